@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from flows.reports.common import PhaseTiming
 from tasks.config.cluster import Cluster
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
-from tasks.output.report import RenderOnly, Report, Seconds
+from tasks.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.output.units import format_duration, plural
 from tasks.snapshots.verify.drill import DrillOutcome, DrillRecord, build_drills_table
 
@@ -27,7 +27,7 @@ class DrillReport(Report):
     remedy: str
     revision: int | None
     hash: int | None
-    keys: int | None
+    key_count: NamedKeys[int | None]
     keys_read: int | None
     seconds: Seconds
     phases: list[PhaseTiming]
@@ -60,7 +60,7 @@ class DrillReport(Report):
             remedy=outcome.remedy,
             revision=contents.revision if contents else None,
             hash=contents.hash if contents else None,
-            keys=contents.keys if contents else None,
+            key_count=contents.keys if contents else None,
             keys_read=outcome.keys_read,
             seconds=outcome.seconds,
             phases=[PhaseTiming(phase=name, seconds=seconds) for name, seconds in outcome.phases],
@@ -84,7 +84,7 @@ class DrillReport(Report):
             return
         yield Headline(f"{subject} was restored successfully in {format_duration(self.seconds)}", "ok")
         yield Table.of(("phase", "took"), [(timing.phase, format_duration(timing.seconds)) for timing in self.phases])
-        keys = f"{plural(self.keys or 0, 'key')}, {self.keys_read} of them read with their values"
+        keys = f"{plural(self.key_count or 0, 'key')}, {self.keys_read} of them read with their values"
         yield Text(f"revision {self.revision}, hash {self.hash}; {keys}", indent=2)
         if self.rto_seconds is not None:
             limit = f"the {format_duration(self.rto_seconds)} that a restore may take"

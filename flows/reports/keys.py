@@ -14,7 +14,7 @@ from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
 from tasks.keys.plan import SavedKeyPlan
 from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
 from tasks.output.keys import KeyName
-from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.output.report import NamedKeys, RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size, plural, replace_unprintable
 from tasks.plans.model import Outcome
 
@@ -37,7 +37,7 @@ _MAX_PREFIX_ROWS = 30
 class OutcomeTotals(ReportPart):
     """A number of keys, and the size of their values."""
 
-    keys: int
+    key_count: NamedKeys[int]
     bytes: int
 
 
@@ -112,7 +112,7 @@ def _common_fields(plan: SavedKeyPlan, options: RestoreKeys) -> dict[str, Any]:
         "compared_at_revision": compared_at_revision,
         "undo": plan.header.undo,
         "chosen": plan.header.words,
-        "counts": {outcome: OutcomeTotals(keys=keys, bytes=size) for outcome, (keys, size) in plan.counts.items()},
+        "counts": {outcome: OutcomeTotals(key_count=keys, bytes=size) for outcome, (keys, size) in plan.counts.items()},
         "warnings": plan.warnings,
         "requested_by": options.requested_by,
         "reason": options.reason,
@@ -124,7 +124,7 @@ class KeysComparedReport(KeysReport):
 
     applied: Literal[False] = False
     prefixes: list[PrefixWrites]
-    keys: list[ComparedKey]
+    compared_keys: NamedKeys[list[ComparedKey]]
     apply_command: RenderOnly[str]
 
     @classmethod
@@ -147,12 +147,14 @@ class KeysComparedReport(KeysReport):
             for listed in comparison.listed_changes
         ]
         command = cluster.command("restore-keys", "--apply", comparison.plan.short, "--confirm", cluster.name)
-        return cls(**_common_fields(comparison.plan, options), prefixes=prefixes, keys=keys, apply_command=command)
+        return cls(
+            **_common_fields(comparison.plan, options), prefixes=prefixes, compared_keys=keys, apply_command=command
+        )
 
     @property
     def has_writes(self) -> bool:
         """Whether the plan writes or deletes a key."""
-        return any(self.counts[kind].keys for kind in KEY_WRITE_KINDS)
+        return any(self.counts[kind].key_count for kind in KEY_WRITE_KINDS)
 
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""
@@ -162,8 +164,8 @@ class KeysComparedReport(KeysReport):
         yield Headline(f"restore-keys {self.cluster}: {source} compared with {target}")
         yield self._render_counts()
         yield self._render_prefixes()
-        if self.keys:
-            yield Verbatim("\n".join(key.format_diff_line() for key in self.keys))
+        if self.compared_keys:
+            yield Verbatim("\n".join(key.format_diff_line() for key in self.compared_keys))
         yield Notes(self.warnings, label="note")
         yield Text("")
         if self.has_writes:
@@ -184,9 +186,9 @@ class KeysComparedReport(KeysReport):
     def _render_counts(self) -> Table:
         rows = []
         for outcome, totals in self.counts.items():
-            if totals.keys:
+            if totals.key_count:
                 name, explanation = _OUTCOME_TEXTS[outcome]
-                rows.append((name, totals.keys, format_size(totals.bytes), explanation))
+                rows.append((name, totals.key_count, format_size(totals.bytes), explanation))
         return Table.of(("what", "keys", "values", ""), rows)
 
     def _render_prefixes(self) -> Table:

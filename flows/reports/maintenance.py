@@ -44,6 +44,8 @@ class MaintenanceReport(PlannedReport):
             ]
             yield Table.of(("member", "before", "after"), sizes)
         if self.largest:
-            prefixes = [(usage.prefix, usage.keys, format_size(usage.bytes), usage.writes) for usage in self.largest]
+            prefixes = [
+                (usage.prefix, usage.key_count, format_size(usage.bytes), usage.writes) for usage in self.largest
+            ]
             yield Table.of(("prefix", "keys", "data", "writes"), prefixes)
             yield Text("etcd keeps the previous values of a key until they are compacted (etcd.auto_compaction).")

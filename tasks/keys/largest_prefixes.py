@@ -9,7 +9,7 @@ from tasks.keys.apply import connect_to_members
 from tasks.keys.compare import format_key
 from tasks.keys.keyspace import iter_key_prefixes, prefix_key_range
 from tasks.output.progress import emit
-from tasks.output.report import ReportPart
+from tasks.output.report import NamedKeys, ReportPart
 from tasks.run import task
 
 #: How many prefixes are listed for their size, and how many for their writes.
@@ -22,7 +22,7 @@ class PrefixUsage(ReportPart):
     """The keys below a prefix."""
 
     prefix: str
-    keys: int
+    key_count: NamedKeys[int]
     bytes: int
     """Of the keys and their current values."""
     writes: int
@@ -46,7 +46,7 @@ def find_largest_prefixes(cluster: Cluster) -> list[PrefixUsage]:
             writes[prefix] += item.version
     listed_prefixes = dict(sizes.most_common(PREFIXES_PER_RANKING) + writes.most_common(PREFIXES_PER_RANKING))
     return [
-        PrefixUsage(prefix=format_key(prefix), keys=keys[prefix], bytes=size, writes=writes[prefix])
+        PrefixUsage(prefix=format_key(prefix), key_count=keys[prefix], bytes=size, writes=writes[prefix])
         for prefix, size in sizes.most_common()
         if prefix in listed_prefixes
     ]

@@ -17,6 +17,10 @@ _Value = TypeVar("_Value")
 #: validated, and is neither in the JSON nor in the schema.
 RenderOnly = Annotated[_Value, GetPydanticSchema(lambda _type, handler: handler(Any)), Field(exclude=True)]
 
+#: Type of a field that is ``keys`` in the JSON. In a flow's report it needs another name in Python: Prefect looks into
+#: results with ``dict(model)``, which would call it.
+NamedKeys = Annotated[_Value, Field(serialization_alias="keys")]
+
 #: A duration or an age; the JSON has it to the millisecond.
 Seconds = Annotated[float, PlainSerializer(lambda seconds: round(seconds, 3), return_type=float)]
 

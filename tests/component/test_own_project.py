@@ -226,4 +226,4 @@ def test_a_backup_and_a_drill_get_their_credentials_from_blocks(
     section = section.replace("https://s3.example.com", f"{running_s3.tls_endpoint}\n        ca: {running_s3.ca}")
     site.members.file.write_text(site.members.file.read_text().partition("snapshots:\n")[0] + section)
     assert [*site.members.run("snapshot-backup")["stores"]] == ["offsite"]
-    site.members.run("restore-drill")
+    assert json.loads(site.deployed.command("trigger", "restore-drill", "prod-a", "--json"))["state"] == "Completed"
