@@ -169,13 +169,13 @@ def test_a_database_whose_pages_form_no_tree_is_refused(tmp_path: Path, shape: s
     path = tmp_path / "db"
     root = create_database(path)
     chain = list(range(root, 1, -1))
-    branches = {
+    shapes: dict[str, dict[int, list[int]]] = {
         "circle": {root: [root, root]},
         "each page many times": {page: [page - 1] * 200 for page in chain[:-1]},
         "no children": {root: []},
-    }[shape]
+    }
     with path.open("r+b") as file:
-        for page, children in branches.items():
+        for page, children in shapes[shape].items():
             file.seek(page * PAGE_BYTES)
             file.write(encode_branch(page, children))
     with pytest.raises(SnapshotDamaged):
