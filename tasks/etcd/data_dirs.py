@@ -42,10 +42,21 @@ esac
 _COPY_RECORDS_SCRIPT = load_script(__file__, "copy_records.sh")
 
 
-def record_copy_file(host: Host, timeline: Timeline) -> FileWrite:
-    """Root's copy of a record. It is written before the record; without that, it means nothing."""
+# Only its name counts, so it needs no temporary file, which a power cut would leave forever.
+_WRITE_RECORD_COPY_SCRIPT = """
+require_root_path "${copy%/*}"
+(umask 022; mkdir -p -- "${copy%/*}"; head -c "$size" >"$copy")
+sync -- "$copy" "${copy%/*}" "${copy%/*/*}"
+"""
+
+
+def write_record_copy(shell: Shell, timeline: Timeline) -> None:
+    """Write root's copy of a record. That is done before the record is written; without that, it means nothing."""
     content = timeline.to_bytes()
-    return FileWrite(f"{host.paths.timelines_dir}/{record_copy_name(content)}", content, 0o644)
+    values = shell_assignments(
+        copy=f"{shell.host.paths.timelines_dir}/{record_copy_name(content)}", size=str(len(content))
+    )
+    shell.run(values + _WRITE_RECORD_COPY_SCRIPT, stdin=[content], what="recording the timeline")
 
 
 @dataclass(frozen=True)
@@ -102,7 +113,7 @@ class RecordTimeline(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the file into the data directory."""
-        shell.write_files([record_copy_file(host, self.timeline)])
+        write_record_copy(shell, self.timeline)
         link = shell_assignments(path=self.path) + _LINK_EXISTING_DATA_SCRIPT if host.existing else ""
         record = FileWrite(f"{self.path}/{TIMELINE_RECORD_FILE}", self.timeline.to_bytes(), 0o600)
         shell.as_owner_of(host.paths.data_dir).write_files([record], before=link)
@@ -145,8 +156,8 @@ class CreateEmptyDataDir(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Create the directory."""
-        create_base = base_data_dir_script(host, context.cluster.data_owner(host))
-        shell.write_files([record_copy_file(host, self.timeline)], before=create_base)
+        shell.run(base_data_dir_script(host, context.cluster.data_owner(host)), what=f"preparing {host.paths.data_dir}")
+        write_record_copy(shell, self.timeline)
         record = f"{self.path}/{TIMELINE_RECORD_FILE if self.joins else PREPARED_RECORD_FILE}"
         files = [
             FileWrite(f"{self.path}/{START_EMPTY_MARKER}", b"", 0o600),

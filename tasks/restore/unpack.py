@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tasks.config.cluster import Host
-from tasks.etcd.data_dirs import base_data_dir_script, record_copy_file
+from tasks.etcd.data_dirs import base_data_dir_script, write_record_copy
 from tasks.plans.model import RunContext, fingerprint
 from tasks.restore.model import RestoredData
 from tasks.ssh.scripts import load_script, shell_assignments
@@ -72,11 +72,11 @@ class UnpackSnapshot:
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Create the new data directory."""
-        record = record_copy_file(host, self.data.timeline.for_member(host.name))
-        shell.write_files([record])
+        timeline = self.data.timeline.for_member(host.name)
+        write_record_copy(shell, timeline)
         shell.as_owner_of(host.paths.data_dir).run(
             unpack_snapshot_script(host, self.data),
-            stdin=[record.content],
+            stdin=[timeline.to_bytes()],
             timeout=300.0 + self.data.bytes / MIN_UNPACK_BYTES_PER_SECOND,
             what="unpacking",
         )

@@ -212,6 +212,8 @@ def describe_installation(host: LabHost) -> str:
     return host.exec(
         "find /etc /opt /usr/local /var/lib/etcd /var/lib/etcd-flows"
         " \\( -path '/var/lib/etcd/*/member' -o -path '/var/lib/etcd-flows/lock*' \\) -prune -o"
+        # named after their checksums; that of an interrupted run means nothing without its data directory
+        " -path '/var/lib/etcd-flows/timelines/*' -o"
         # useradd's own locks, which a power cut leaves and the next useradd passes over
         " -regextype egrep -regex '/etc/(passwd|shadow|group|gshadow|subuid|subgid)[.]([0-9]+|lock)' -o"
         " -printf '%p %y %m %u:%g %l\\n' | sed -E 's/[0-9]{14}/TIMELINE/' | LC_ALL=C sort; "
