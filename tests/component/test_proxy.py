@@ -53,6 +53,8 @@ READ = ["viewer", "operator", "admin"]
     [
         ("GET /v2/dashboard", READ),
         (f"GET /api/flow_runs/{ID}", READ),
+        ("GET /api/deployments/name/upgrade-cluster/zz.upgrade-cluster@own-pool", READ),
+        ("GET /api/deployments/name/upgrade-cluster/zz.upgrade-cluster%40own-pool", READ),
         ("POST /api/flow_runs/filter", READ),
         ("POST /api/ui/flow_runs/history", READ),
         (f"POST /api/deployments/{ID}/create_flow_run", ["operator", "admin"]),
