@@ -17,7 +17,7 @@ from tasks.output.artifacts import publish_blocks
 from tasks.output.progress import report_slow_steps
 from tasks.output.report import FlowFailed, Report
 from tasks.run import Run, current_run
-from tasks.ssh.shell import close_all_connections
+from tasks.ssh.pool import close_unused_connections, keep_connections_open
 
 if TYPE_CHECKING:
     from prefect import Flow
@@ -56,12 +56,13 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
             return self.run(cluster, options)
 
     def run(self, cluster: str, options: OptionsT) -> ReportT:
-        """Run the flow as part of the current run, publish its report as an artifact, and close all connections."""
+        """Run the flow as part of the current run, publish its report as an artifact, and close its connections."""
         check_override_names(options)
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
                 with (
+                    keep_connections_open(),
                     _keep_overview_current(loaded_cluster),
                     noting_refusal(loaded_cluster, self.options_class.flow.name),
                 ):
@@ -71,7 +72,7 @@ class ClusterFlow(Generic[OptionsT, ReportT]):
                     raise FlowFailed(report)
                 return report
             finally:
-                close_all_connections()
+                close_unused_connections()
                 current_run().close()
 
     def _publish_report(self, cluster: Cluster, report: Report) -> None:

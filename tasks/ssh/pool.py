@@ -65,7 +65,9 @@ class PooledConnection:
 
 
 _connections: dict[Hashable, PooledConnection] = {}
-_connections_lock = threading.Lock()
+_connections_lock = threading.RLock()
+#: Number of flows and published tasks that are running in this process.
+_user_count = 0
 
 
 def _pool_key(host: Host) -> Hashable:
@@ -85,6 +87,26 @@ def reserve_connection(host: Host) -> Iterator[PooledConnection]:
         connection = _connections.setdefault(_pool_key(host), PooledConnection())
     with connection.lock:
         yield connection
+
+
+@contextlib.contextmanager
+def keep_connections_open() -> Iterator[None]:
+    """Protect the block from :func:`close_unused_connections`: users run our flows and tasks in parallel threads."""
+    global _user_count
+    with _connections_lock:
+        _user_count += 1
+    try:
+        yield
+    finally:
+        with _connections_lock:
+            _user_count -= 1
+
+
+def close_unused_connections() -> None:
+    """Close all connections, unless a thread is inside :func:`keep_connections_open`."""
+    with _connections_lock:
+        if not _user_count:
+            close_all_connections()
 
 
 def close_all_connections() -> None:

@@ -22,6 +22,7 @@ from tasks.config.cluster import Cluster
 from tasks.members import operations
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.run import Run, current_run
+from tasks.ssh.pool import keep_connections_open
 
 
 @task(name="list-members", task_run_name="list members of {cluster}", cache_policy=NO_CACHE)
@@ -107,7 +108,7 @@ def _own_run() -> Iterator[None]:
         if current_run() is run:  # all tasks that run at the same time get all events
             write_progress_to_run_log(event)
 
-    with run, closing(run), subscribe_to_progress(log_own_progress):
+    with run, closing(run), keep_connections_open(), subscribe_to_progress(log_own_progress):
         yield
 
 

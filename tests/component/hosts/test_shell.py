@@ -294,6 +294,19 @@ def test_a_shell_reconnects_after_all_connections_were_closed(sshd: Sshd) -> Non
         assert shell.run("echo back").text == "back"
 
 
+def test_a_connection_is_closed_only_once_nobody_uses_it(sshd: Sshd) -> None:
+    """One flow or task may end while another one still runs in the same process."""
+    with pool.keep_connections_open(), open_shell(sshd.host()) as shell:
+        shell.run("true")
+        with pool.reserve_connection(shell.host) as connection:
+            link = connection.link
+        pool.close_unused_connections()
+        assert link is not None
+        assert link.is_alive
+    pool.close_unused_connections()
+    wait_for(lambda: not sshd.sessions())
+
+
 def test_threads_share_one_connection_and_one_session(make_sshd: Callable[..., Sshd]) -> None:
     sshd = make_sshd(options=("MaxSessions 1",))
     sshd.trust()
