@@ -10,6 +10,11 @@ from typing import Any
 import pytest
 import yaml
 
+from tasks.checks.backups import check_backups
+from tasks.checks.inspection import inspect_health
+from tasks.config.load import load_cluster
+from tasks.run import Run
+from tasks.ssh.shell import close_all_connections
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
@@ -204,6 +209,20 @@ def test_two_clusters_that_both_serve_get_one_command_and_one_alternative(trio: 
     assert follow_advice(trio) == ["replace-member"]
 
 
+def test_members_that_restart_during_a_check_are_not_taken_for_reset(trio: RunningCluster) -> None:
+    trio.product.must("snapshot-backup")
+    try:
+        with Run():
+            inspection = inspect_health(load_cluster(trio.product.file).cluster)
+            for host in trio.hosts:
+                host.exec("systemctl stop etcd")
+            backups = check_backups(inspection)
+    finally:
+        close_all_connections()
+    assert [finding.level for finding in backups.findings] == ["ok"]
+    assert follow_advice(trio) == ["bootstrap-cluster"]
+
+
 def test_a_majority_in_a_crash_loop_is_restored_from_the_survivor(trio: RunningCluster) -> None:
     etcdctl(trio.hosts[0], "put kept in-the-survivor")
     etcdctl(trio.hosts[2], "get kept")
@@ -214,6 +233,14 @@ def test_a_majority_in_a_crash_loop_is_restored_from_the_survivor(trio: RunningC
         wait_for_crash_loop(host)
     assert follow_advice(trio) == ["disaster-restore"]
     assert etcdctl(trio.hosts[0], "get kept --print-value-only") == "in-the-survivor\n"
+
+
+def test_emptied_hosts_are_not_said_to_have_writes(trio: RunningCluster) -> None:
+    for host in trio.hosts[:2]:
+        lose_data(host)
+    notes = trio.product.must("disaster-restore", "--plan").json["plan"]["notes"]
+    assert not [note for note in notes if "may have writes" in note]
+    assert follow_advice(trio) == ["disaster-restore"]
 
 
 def test_members_that_all_have_new_addresses_are_restored_from_their_own_data(trio: RunningCluster) -> None:
