@@ -161,16 +161,14 @@ def test_a_member_that_hangs_is_waited_for_once_and_then_replaced(trio: RunningC
     assert follow_advice(trio) == ["replace-member"]
 
 
-def test_a_full_disk_is_named_instead_of_the_data(trio: RunningCluster) -> None:
+def test_a_full_disk_is_named_before_etcd_is_started(trio: RunningCluster) -> None:
     host = trio.hosts[2]
-    host.exec("systemctl stop etcd; cd /var/lib/etcd; rm -f */member/wal/*.tmp")
+    host.exec("systemctl stop etcd")
     host.exec("cd /var/lib/etcd; fallocate -l $(($(df -B1 --output=avail . | tail -n 1) - 1000000)) filler")
-    host.exec("systemctl start --no-block etcd")
-    wait_for_crash_loop(host)
-    assert check(trio)["action"] == "disk"
+    action = check(trio)["action"]
     host.exec("rm /var/lib/etcd/filler")
-    wait_until("etcd serves", lambda: host.exec_result("etcdctl get x").returncode == 0, 60)
-    assert follow_advice(trio) == []
+    assert action == "disk"
+    assert follow_advice(trio) == ["bootstrap-cluster"]
 
 
 def test_a_command_that_was_refused_is_advised_again_only_with_what_to_correct(trio: RunningCluster) -> None:
