@@ -1,0 +1,29 @@
+"""Histories that once ended badly, replayed with the operator and the judge of ``make robustness``."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.robustness.histories import parse_history
+from tests.support.robustness.replay import replay_history
+from tests.support.robustness.site import Site
+
+
+@pytest.fixture(scope="module")
+def site(make_product: MakeProduct) -> Site:
+    return Site(make_product())
+
+
+@pytest.mark.parametrize(
+    "history",
+    [
+        # The newest data is only in a safety snapshot, and in directories that no member has used.
+        "empty 1 2; restore @hold; empty 3",
+        # Two members run, but they are no quorum.
+        "partition 1; empty 2",
+    ],
+)
+def test_the_advice_ends_in_a_healthy_cluster_and_keeps_the_writes(site: Site, history: str) -> None:
+    violation = replay_history(site, parse_history(history), seed=1)
+    assert violation is None, "\n".join([*site.log, str(violation)])
