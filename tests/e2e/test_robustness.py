@@ -20,8 +20,8 @@ def site(make_product: MakeProduct) -> Site:
     [
         # The newest data is only in a safety snapshot, and in directories that no member has used.
         "empty 1 2; restore @hold; empty 3",
-        # Two members run, but they are no quorum.
-        "partition 1; empty 2",
+        # Two members run, but they are no quorum. Extended: it waits for connections that time out.
+        pytest.param("partition 1; empty 2", marks=pytest.mark.extended),
     ],
 )
 def test_the_advice_ends_in_a_healthy_cluster_and_keeps_the_writes(site: Site, history: str) -> None:
