@@ -31,6 +31,7 @@ from deployments.cli.commands.doctor_access import (
     release_access_findings,
     ssh_login_findings,
     store_access_findings,
+    store_probe_findings,
 )
 from deployments.cli.output import print_report
 from deployments.server.api import find_prefect_api
@@ -126,6 +127,12 @@ def _list_cluster_checks(name: str, cluster: Cluster) -> list[DoctorCheck]:
         DoctorCheck("release", name, partial(release_access_findings, name, cluster.release)),
         *(
             DoctorCheck("store", name, partial(store_access_findings, name, cluster, store))
+            for store in cluster.snapshots.stores
+        ),
+        *(
+            DoctorCheck(
+                "store test", name, partial(store_probe_findings, name, cluster, store), "warning", time_factor=8
+            )
             for store in cluster.snapshots.stores
         ),
     ]
@@ -279,12 +286,14 @@ class DoctorCheck:
         subject: The cluster or host that it is about; None for this machine.
         run: Returns the findings. An error of ours that it raises becomes a finding, too.
         level: Of the finding for an error or a timeout.
+        time_factor: How many times as long as the others it may take, since it transfers data.
     """
 
     name: str
     subject: str | None
     run: Callable[[], Sequence[Finding]]
     level: FindingLevel = "error"
+    time_factor: int = 1
     context: Context = field(default_factory=copy_context)
 
 
@@ -299,11 +308,11 @@ def run_doctor_checks(checks: Sequence[DoctorCheck], seconds: float = DOCTOR_TIM
         results[index] = checks[index].context.run(run_doctor_check, checks[index])
 
     threads = [threading.Thread(target=run, args=(index,), daemon=True) for index in range(len(checks))]
-    deadline = time.monotonic() + seconds
+    started = time.monotonic()
     for thread in threads:
         thread.start()
-    for thread in threads:
-        thread.join(max(0.0, deadline - time.monotonic()))
+    for check, thread in zip(checks, threads, strict=True):
+        thread.join(max(0.0, started + check.time_factor * seconds - time.monotonic()))
     return [finding for findings in results for finding in findings]
 
 
@@ -316,6 +325,6 @@ def run_doctor_check(check: DoctorCheck) -> Sequence[Finding]:
 
 
 def _timeout_finding(check: DoctorCheck) -> Finding:
-    text = f"no response within {DOCTOR_TIMEOUT_SECONDS:.0f} s"
+    text = f"no response within {check.time_factor * DOCTOR_TIMEOUT_SECONDS:.0f} s"
     remedy = "check the server, and any firewalls and proxies in between"
     return Finding(check.level, check.name, text, check.subject, remedy)

@@ -7,7 +7,7 @@ import shlex
 import stat
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
@@ -38,8 +38,7 @@ from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import create_store_client, read_repository
 from tasks.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
 from tasks.snapshots.format.signing import has_signing_key, load_current_public_key, load_trusted_public_keys
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.probe import StoreProbe, probe_store
+from tasks.snapshots.stores.probe import probe_store
 from tasks.snapshots.stores.s3 import S3Store
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
 from tasks.ssh.shell import Shell
@@ -178,7 +177,7 @@ def encryption_key_finding(name: str, cluster: Cluster) -> Finding:
 
 
 def store_access_findings(name: str, cluster: Cluster, settings: StoreSettings) -> list[Finding]:
-    """The state of a store's snapshots, and whether everything works that the flows need from it.
+    """Whether a store can be read, and the state of its snapshots.
 
     Raises:
         StoreError: The store can't be read.
@@ -193,7 +192,6 @@ def store_access_findings(name: str, cluster: Cluster, settings: StoreSettings) 
             store_catalog_finding(name, repository.catalogs[0], datetime.now(UTC), cluster.command("snapshots list"))
         ]
         findings += old_encryption_findings(name, repository.catalogs[0], cluster)
-        findings += store_probe_findings(name, store, probe_store(store), takes_backups=has_signing_key(cluster))
         if isinstance(store, S3Store) and (problem := store.describe_lifecycle_problem()):
             remedy = "use a lifecycle rule that removes only noncurrent versions (NoncurrentVersionExpiration); "
             remedy += "snapshots.retention removes old snapshots"
@@ -203,24 +201,24 @@ def store_access_findings(name: str, cluster: Cluster, settings: StoreSettings) 
         store.close()
 
 
-def store_probe_findings(
-    name: str, store: SnapshotStore, probe: StoreProbe, *, takes_backups: bool
-) -> Iterator[Finding]:
-    """What was tried with a store. Pure.
-
-    Args:
-        takes_backups: False on a machine that can't sign them, and whose credentials therefore need not write.
-    """
+def store_probe_findings(name: str, cluster: Cluster, settings: StoreSettings) -> list[Finding]:
+    """Whether everything works that the flows need from a store; tried with test objects."""
+    if _needs_block(settings):
+        return [Finding("ok", "store test", f"{settings.name}: {_NOT_CHECKED}", name)]
+    with closing(create_store_client(settings, cluster.name, cluster_state_dir(cluster))) as store:
+        probe = probe_store(store)
+    findings = []
     if probe.working:
         text = f"{store.name}: tried with test objects: {', '.join(probe.working)}"
         if "undelete" not in probe.working and not probe.errors:
             text += "; `snapshots undelete` has no earlier versions to recover here"
-        yield Finding("ok", "store", text, name)
+        findings.append(Finding("ok", "store test", text, name))
     for use, error in probe.errors.items():
-        is_needed = use == "restores" or (use == "backups" and takes_backups)
-        yield Finding(
-            "error" if is_needed else "warning", "store", f"{use} would fail: {error.message}", name, error.remedy or ""
-        )
+        # A machine that can't sign takes no backups, so its credentials need not write.
+        is_needed = use == "restores" or (use == "backups" and has_signing_key(cluster))
+        level: FindingLevel = "error" if is_needed else "warning"
+        findings.append(Finding(level, "store test", f"{use} would fail: {error.message}", name, error.remedy or ""))
+    return findings
 
 
 def store_catalog_finding(name: str, catalog: Catalog, now: datetime, listing: str = "") -> Finding:

@@ -14,6 +14,8 @@ from tasks.snapshots.stores.base import ObjectUpload
 
 #: Seconds without progress after which a store is dropped: a hanging network file system would block the run.
 UPLOAD_STALL_SECONDS = 600.0
+#: The same if a repair is waiting, and another store has the snapshot.
+URGENT_STALL_SECONDS = 20.0
 #: Seconds without progress after which the log says which store the run is waiting for.
 SLOW_STORE_SECONDS = 10.0
 _ABORT_TIMEOUT_SECONDS = 60.0
@@ -119,9 +121,14 @@ class _StoreWriter:
 
 
 class ParallelUploads:
-    """The uploads of one snapshot to all its stores."""
+    """The uploads of one snapshot to all its stores.
 
-    def __init__(self, uploads: Mapping[str, ObjectUpload]) -> None:
+    Args:
+        is_urgent: Whether a repair waits for it: a store that hangs is then dropped soon if another has the snapshot.
+    """
+
+    def __init__(self, uploads: Mapping[str, ObjectUpload], *, is_urgent: bool = False) -> None:
+        self._is_urgent = is_urgent
         self._spool = SpoolFile()
         self._writers = [_StoreWriter(name, upload, self._spool) for name, upload in uploads.items()]
         self._stall_seconds = UPLOAD_STALL_SECONDS
@@ -167,8 +174,9 @@ class ParallelUploads:
         Raises:
             StoreError: Nothing was stored, and no store is left.
         """
+        have_all_ended = not self._running_writers()  # first: the last one may succeed in between
         stored = {writer.name: writer.proof for writer in self._writers if writer.proof and writer.error is None}
-        if not stored and not self._running_writers():
+        if not stored and have_all_ended:
             raise self._all_failed_error()
         return stored, self._errors()
 
@@ -193,10 +201,13 @@ class ParallelUploads:
             emit("warning", f"store {writer.name} has not responded for {writer.idle_seconds:.0f} s; waiting for it")
 
     def _drop_if_stalled(self, writer: _StoreWriter) -> None:
-        if writer.is_running and writer.idle_seconds > self._stall_seconds:
+        stall_seconds = self._stall_seconds
+        if self._is_urgent and any(other.proof for other in self._writers):
+            stall_seconds = min(stall_seconds, URGENT_STALL_SECONDS)
+        if writer.is_running and writer.idle_seconds > stall_seconds:
             writer.drop(
                 StoreUnavailable(
-                    f"store {writer.name} has accepted no data for {self._stall_seconds:.0f} seconds: it hangs",
+                    f"store {writer.name} has accepted no data for {stall_seconds:.0f} seconds: it hangs",
                     state="the other stores are not affected",
                     remedy=f"check the server or network file system of store {writer.name}",
                 )

@@ -127,6 +127,7 @@ def stream_snapshot_to_stores(
     on_stored: Callable[[TransferStats], None] | None = None,
     expected_bytes: int | None = None,
     trailer: Literal["required", "optional"] = "required",
+    is_urgent: bool = False,
 ) -> TransferStats:
     """Transfer a snapshot to stores.
 
@@ -138,13 +139,14 @@ def stream_snapshot_to_stores(
         expected_bytes: Bytes to expect, for the progress only.
         trailer: ``required``: a snapshot with a wrong or missing trailer is refused before anything is committed;
             ``optional`` for a copy of a raw database, which has none.
+        is_urgent: See :class:`tasks.snapshots.backup.fanout.ParallelUploads`.
 
     Raises:
         SnapshotError: The stream ended too early; all uploads were aborted.
         StoreError: Every store failed.
         Exception: Any exception of the source, unchanged; all uploads were aborted.
     """
-    transfer = _Transfer(codec, uploads, trailer)
+    transfer = _Transfer(codec, ParallelUploads(uploads, is_urgent=is_urgent), trailer)
     meter = ProgressMeter("uploading snapshot")
 
     def report_progress() -> None:
@@ -177,12 +179,12 @@ class _Transfer:
     """The threads of one :func:`stream_snapshot_to_stores`."""
 
     def __init__(
-        self, codec: SnapshotCodec, uploads: Mapping[str, ObjectUpload], trailer: Literal["required", "optional"]
+        self, codec: SnapshotCodec, uploads: ParallelUploads, trailer: Literal["required", "optional"]
     ) -> None:
         self.started = monotonic()
         self.raw_blocks: AbortableQueue[bytes | None] = AbortableQueue(_QUEUE_BLOCKS)
         self.captured, self.encoded, self.is_encoded = 0, 0, False
-        self.uploads = ParallelUploads(uploads)
+        self.uploads = uploads
         self._compressed_blocks: AbortableQueue[bytes | None] = AbortableQueue(_QUEUE_BLOCKS)
         self._codec, self._trailer = codec, trailer
         self._digest: DatabaseDigest | None = None

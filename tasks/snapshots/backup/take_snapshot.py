@@ -202,6 +202,7 @@ def store_snapshot(
             on_stored=writer.write_new_manifests,
             expected_bytes=capture.expected_bytes,
             trailer=capture.trailer,
+            is_urgent=request.kind == "safety",
         )
         stored = writer.finish(transferred)
     if not stored.manifests:

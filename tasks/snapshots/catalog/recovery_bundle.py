@@ -355,9 +355,11 @@ def _is_same_store(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     """Whether two entries are the same store; credentials and other settings may differ."""
 
     def identity(entry: Mapping[str, Any]) -> tuple[str, ...]:
-        s3 = entry.get("s3") or {}
-        prefix = str(s3.get("prefix") or "").strip("/")
-        return (str(entry.get("directory") or ""), str(s3.get("bucket") or ""), prefix, str(s3.get("endpoint") or ""))
+        server = entry.get("s3") or entry.get("azure") or {}
+        names = (
+            str(server.get(key) or "").strip("/") for key in ("bucket", "account", "container", "prefix", "endpoint")
+        )
+        return (str(entry.get("directory") or ""), *names)
 
     return identity(first) == identity(second)
 

@@ -21,6 +21,7 @@ import shutil
 import struct
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -43,6 +44,7 @@ from tasks.snapshots.format.signing import (
     verify_signed_object,
 )
 from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore, collect_listing
+from tasks.threads import start_in_daemon_thread
 
 SEGMENT_KEY_PREFIX = "changes/"
 #: Maximum stored bytes of a segment. A watch is interrupted after 16 MiB, but one response may be larger.
@@ -200,6 +202,8 @@ def upload_segment_backlog(store: SnapshotStore, backlog_dir: Path, time_limit: 
     return True
 
 
+#: Seconds for which other stores wait for one that does not respond; only once, however long it hangs.
+UPLOAD_PATIENCE_SECONDS = 10.0
 #: After a failed upload, a store is skipped for this many times as long as the upload took, up to a maximum.
 _BACKOFF_FACTOR, _MAX_BACKOFF_SECONDS = 10.0, 900.0
 
@@ -216,6 +220,7 @@ class SegmentWriter:
     ) -> None:
         self._stores, self._encryption_keys, self._key, self._backlog_dir = stores, encryption_keys, key, backlog_dir
         self._backoff_by_store = dict[str, tuple[float, StoreError]]()  # when to try again, and why it failed
+        self._unfinished_uploads = dict[str, Future[StoreError | None]]()
         #: Whether a working store may still have a backlog; if so, write the next segment immediately.
         self.has_backlog = True
 
@@ -242,13 +247,27 @@ class SegmentWriter:
             (self._backlog_dir / ALL_STORES_BACKLOG_DIR / name.replace("/", "+")).unlink()
         failed, dropped, self.has_backlog = dict[str, StoreError](), 0, False
         for store in self._stores:
-            if error := self._upload(store, None if store in backlogged_stores else (name, data)):
+            error = (
+                self._upload_in_background(store) if store in backlogged_stores else self._upload(store, (name, data))
+            )
+            if error:
                 problem = "" if store in backlogged_stores else self._add_to_backlog(store, name, data)
                 failed[store] = _backlog_error(store, error, problem)
                 dropped += bool(problem)
         if dropped == len(self._stores):
             raise next(iter(failed.values()))
         return failed
+
+    def _upload_in_background(self, store: str) -> StoreError | None:
+        """Upload a store's backlog. If that takes long, it continues in its thread, and the other stores go on."""
+        upload = self._unfinished_uploads.pop(store, None)
+        if upload is None or upload.done():
+            upload = start_in_daemon_thread(lambda: self._upload(store, None), f"changes-{store}")
+            wait([upload], UPLOAD_PATIENCE_SECONDS)
+        if upload.done():
+            return upload.result()
+        self._unfinished_uploads[store] = upload
+        return StoreUnavailable(f"store {store} does not respond", remedy="check its server or mount, and the network")
 
     def _upload(self, store: str, new_segment: tuple[str, bytes] | None) -> StoreError | None:
         """Upload a store's backlog, then a new segment that is not in it; return an error if some are still missing.

@@ -77,8 +77,8 @@ _EXCEPTION_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
     ),
     (
         "ClientAuthenticationError",
-        StoreError,
-        "no credentials found",
+        StoreUnavailable,  # also if the service that issues tokens does not respond
+        "no credentials were found, or no token was issued for them",
         "set account_key or sas_token of this store by reference, or give this machine a managed identity",
     ),
     *CONNECTION_EXPLANATIONS,

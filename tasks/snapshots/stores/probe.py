@@ -8,12 +8,16 @@ import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Literal
 
 from tasks.errors import StoreCorrupt, StoreError
 from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.s3_upload import MIN_PART_BYTES
+
+#: Below ``data/``, so that the objects get the tags and the storage class of snapshots. Catalogs ignore this folder.
+_PROBE_FOLDER = "data/probe/"
+#: So large that it is uploaded, and recovered, in several parts.
+_LARGE_OBJECT_BYTES = (8 << 20) + 1
 
 StoreUse = Literal["backups", "restores", "retention", "undelete"]
 
@@ -41,10 +45,10 @@ class StoreProbe:
 
 
 def probe_store(store: SnapshotStore) -> StoreProbe:
-    """Write two objects of 5 MiB in all to the folder ``probe/``, which nothing else uses; read and delete them."""
-    folder = f"probe/{secrets.token_hex(8)}/"
+    """Write two objects of 8 MiB in all; list, read, delete and recover them. Delete those of earlier probes, too."""
+    folder = f"{_PROBE_FOLDER}{secrets.token_hex(8)}/"
     small_key, large_key = f"{folder}small", f"{folder}large"
-    contents = {small_key: os.urandom(64), large_key: os.urandom(MIN_PART_BYTES + 1)}  # the large one has two parts
+    contents = {small_key: os.urandom(64), large_key: os.urandom(_LARGE_OBJECT_BYTES)}
     probe = StoreProbe()
     try:
         with probe.record("backups"):
@@ -62,26 +66,28 @@ def probe_store(store: SnapshotStore) -> StoreProbe:
             _check_contents(store, folder, {})
             store.sweep(datetime.min.replace(tzinfo=UTC))  # lists unfinished uploads; none is so old
         if not probe.errors:
-            _try_undelete(store, small_key, contents[small_key], probe)
+            _try_undelete(store, folder, contents, probe)
     finally:
         with suppress(StoreError):  # it is in the result already
-            for leftover in list(store.list(folder)):
-                store.delete(leftover.key)
+            for leftover in list(store.list(_PROBE_FOLDER)):
+                if leftover.key in contents or leftover.modified < datetime.now(UTC) - timedelta(hours=1):
+                    store.delete(leftover.key)
     return probe
 
 
-def _try_undelete(store: SnapshotStore, deleted_key: str, content: bytes, probe: StoreProbe) -> None:
+def _try_undelete(store: SnapshotStore, folder: str, contents: dict[str, bytes], probe: StoreProbe) -> None:
     try:
         history = store.originals()
-        if history is None or not list(history.list(deleted_key)):
+        if history is None or not list(history.list(folder)):
             return
     except StoreError as error:
         probe.errors["undelete"] = error
         return
     with probe.record("undelete"):
-        history.get(deleted_key)
-        history.recover(deleted_key)
-        _check_contents(store, deleted_key, {deleted_key: content})
+        history.get(f"{folder}small")
+        for key in contents:
+            history.recover(key)
+        _check_contents(store, folder, contents)
 
 
 def _check_contents(store: SnapshotStore, prefix: str, contents: dict[str, bytes]) -> None:

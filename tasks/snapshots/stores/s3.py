@@ -159,7 +159,8 @@ class S3Store:
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         """Yield all objects whose key starts with the prefix, sorted by key."""
         items = self._paginate("list_objects_v2", "Contents", prefix, ContinuationToken="NextContinuationToken")
-        entries = collect_listing(filter(None, map(self._parse_listing_item, items)))
+        listed = filter(None, map(self._parse_listing_item, items))
+        entries = collect_listing(entry for entry in listed if entry.key.startswith(prefix))  # rclone resolves ..
         yield from sorted(entries, key=lambda entry: entry.key)  # SeaweedFS and rclone have an order of their own
 
     def _parse_listing_item(self, item: dict[str, Any]) -> ObjectInfo | None:
@@ -169,8 +170,13 @@ class S3Store:
         return ObjectInfo(key, item["Size"], _to_utc(item["LastModified"]))
 
     def delete(self, key: str) -> None:
-        """Remove an object."""
-        self._bucket.call_on_object("delete_object", check_object_key(key), "remove")
+        """Remove an object. Amazon does not mind if it is missing, but other servers answer NoSuchKey."""
+        try:
+            self._bucket.call_on_object("delete_object", check_object_key(key), "remove")
+        except StoreMissing as error:
+            response = parse_s3_error_response(error.__cause__)
+            if response is None or response.code != "NoSuchKey":
+                raise
 
     def sweep(self, older_than: datetime) -> tuple[str, ...]:
         """Abort multipart uploads that started before ``older_than``, and return a description of each."""

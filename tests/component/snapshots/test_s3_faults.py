@@ -248,6 +248,13 @@ def test_the_probe_names_what_a_refused_request_prevents(
     assert list(probe_store(store).errors) == [failing_use]
 
 
+def test_deleting_a_missing_object_is_no_error_on_a_server_that_says_so(
+    spoiled_store: S3Store, s3_proxy: FaultProxy
+) -> None:
+    s3_proxy.add(method="DELETE", status=404, code="NoSuchKey")
+    spoiled_store.delete("manifests/a.json")
+
+
 def test_a_listing_that_repeats_its_token_is_an_error(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     page = "<IsTruncated>true</IsTruncated><NextContinuationToken>again</NextContinuationToken>"
     s3_proxy.add(contains="list-type", status=200, body=f"<ListBucketResult>{page}</ListBucketResult>")

@@ -156,6 +156,24 @@ def test_a_backup_reaches_the_other_stores(
     assert [entry.id for entry in catalog_of(stores.offsite).entries] == [result[0].manifest.id]
 
 
+def test_a_safety_snapshot_does_not_wait_until_a_store_times_out(
+    stores: Stores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(directory, "FILESYSTEM_TIMEOUT_SECONDS", 600.0)
+    monkeypatch.setattr(fanout, "UPLOAD_STALL_SECONDS", 600.0)
+    monkeypatch.setattr(fanout, "URGENT_STALL_SECONDS", 0.1)
+    stores.responds.clear()
+    data, now = database("x", 4), datetime.now(UTC)
+    request, capture = (
+        BackupRequest(specs.cluster(), None, "safety", "run"),
+        SnapshotCapture(iter([data]), len(data), lambda: FACTS),
+    )
+    result = store_snapshot(
+        request, UploadTarget(stores.all, None, KEY, lambda _: None), capture, new_snapshot_id(now), now
+    )
+    assert (list(result.manifests), list(result.failed)) == (["offsite"], ["nfs"])
+
+
 def test_a_store_that_reads_back_slowly_is_not_dropped(stores: Stores, monkeypatch: pytest.MonkeyPatch) -> None:
     """What counts is whether it responds."""
     progress, data = DirectoryUpload.progress, bytes(8000)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Callable
 from functools import partial
 from itertools import count
@@ -26,6 +27,7 @@ from tasks.snapshots.catalog.segments import (
     upload_segment_backlog,
 )
 from tasks.snapshots.stores.directory import DirectoryStore
+from tests.lab.system import wait_until
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add, changes, snapshot
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, catalog_of
 
@@ -77,6 +79,25 @@ def test_a_store_that_returns_gets_its_backlog_in_parts(
         assert bool(late) == (number < 14), "three files each time, and one is new"
         assert segment_writer.has_backlog == (10 <= number < 14)
     assert stored_revisions(second) == list(range(10, 210, 10))
+
+
+def test_changes_reach_the_other_store_while_a_request_hangs(
+    stores: list[UnreliableStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (first, second), responds = stores, threading.Event()
+
+    def hang(*arguments: Any) -> None:
+        assert responds.wait(60)
+        DirectoryStore.put(first, *arguments)
+
+    monkeypatch.setattr(segments, "UPLOAD_PATIENCE_SECONDS", 0.1)
+    monkeypatch.setattr(first, "put", hang)
+    segment_writer = writer(stores, tmp_path)
+    errors = segment_writer.write(changes(10, 20, NOW))
+    assert "does not respond; changes wait on this machine" in errors[first.name].message
+    wait_until("the other store has them", lambda: stored_revisions(second) == [20], 60)
+    responds.set()
+    wait_until("the first store has them, too", lambda: stored_revisions(first) == [20], 60)
 
 
 def test_a_store_that_hangs_is_skipped_for_a_while(
