@@ -20,7 +20,7 @@ PREFECT_SETTINGS_FILES = (".env", "prefect.toml", "pyproject.toml")
 
 
 def describe_foreign_control(path: Path) -> str:
-    """Say how another user decides what a file or directory contains; empty if none does, or if it does not exist.
+    """Say how another user decides what a file or directory contains; empty if none does, or could by creating it.
 
     Trusted are root, this user, the one who ran sudo, and the owner of this code. So is the group of a file that one of
     them has made writable for it.
@@ -29,9 +29,14 @@ def describe_foreign_control(path: Path) -> str:
     if os.geteuid() == 0 and os.environ.get("SUDO_UID", "").isdecimal():
         trusted_users.add(int(os.environ["SUDO_UID"]))
     try:
-        entry, target, directory = path.lstat(), path.stat(), path.parent.stat()
+        directory = path.parent.stat()
     except OSError:
         return ""
+    try:
+        entry, target = path.lstat(), path.stat()
+    except OSError:  # its owner may have moved it away for this moment
+        is_shared = directory.st_uid not in trusted_users or directory.st_mode & stat.S_IWOTH
+        return "another user can create it in its directory" if is_shared else ""
     for owner in (entry.st_uid, target.st_uid):
         if owner not in trusted_users:
             return f"it belongs to another user (uid {owner})"

@@ -10,10 +10,10 @@ script_uid=$(id -u)
 is_root() { [ "$script_uid" = 0 ]; }
 
 # Arguments: a path; optionally a user id that is trusted like root. Follows links up to the first entry that belongs to
-# another user. Sets walk_path (the path without these links), walk_foreign (that entry; empty if there is none) and
-# walk_entries (those before it, one a line).
+# another user. Sets walk_path (the path without these links), walk_foreign (that entry; empty if there is none),
+# walk_entries (those before it, one a line) and walk_missing (the first one that does not exist, if any).
 walk() {
-  walk_path='' walk_foreign='' walk_entries=/ walk_links=0 walk_rest=$1
+  walk_path='' walk_foreign='' walk_missing='' walk_entries=/ walk_links=0 walk_rest=$1
   case $1 in /*) ;; *) walk_rest=$(pwd -P)/$1 ;; esac
   while [ -n "$walk_rest" ]; do
     walk_name=${walk_rest%%/*}
@@ -22,9 +22,10 @@ walk() {
     case $walk_name in '' | .) continue ;; ..) walk_path=${walk_path%/*}; continue ;; esac
     walk_path=$walk_path/$walk_name
     [ -z "$walk_foreign" ] || continue
-    [ -e "$walk_path" ] || [ -L "$walk_path" ] || continue
-    # shellcheck disable=SC3067 # dash, bash and BusyBox have -O
-    if [ -L "$walk_path" ] || [ ! -O "$walk_path" ]; then
+    if [ ! -e "$walk_path" ] && [ ! -L "$walk_path" ]; then walk_missing=${walk_missing:-$walk_path}; continue; fi
+    # In a sticky directory, another user can swap an entry between two tests, so the one answer of stat decides.
+    # shellcheck disable=SC3065,SC3067 # dash, bash and BusyBox have -k and -O
+    if [ -k "${walk_path%/*}/" ] || [ -L "$walk_path" ] || [ ! -O "$walk_path" ]; then
       case $(stat -c %u -- "$walk_path") in 0 | "${2:-0}") ;; *) walk_foreign=$walk_path; continue ;; esac
     fi
     if [ ! -L "$walk_path" ]; then
@@ -39,7 +40,8 @@ $walk_path"
 }
 
 # After walk: prints the first entry that other users can write, if any. In a sticky directory above, such as /tmp, they
-# can't replace what is root's. The groups root and staff (50) are root's equals (Debian Policy 9.1.2).
+# can't replace what is root's, but can create what is missing. The groups root and staff (50) are root's equals (Debian
+# Policy 9.1.2).
 shared_entry() (
   set -f
   IFS='
@@ -47,23 +49,34 @@ shared_entry() (
   # shellcheck disable=SC2044,SC2086 # one word for each line
   for entry in $(find $walk_entries -maxdepth 0 \( -perm -002 -o -perm -020 ! -gid 0 ! -gid 50 \)); do
     # shellcheck disable=SC3065 # dash, bash and BusyBox have -k
-    if [ ! -k "$entry" ] || [ "$entry" = "$walk_path" ]; then echo "$entry"; exit; fi
+    if [ ! -k "$entry" ] || [ "$entry" = "$walk_path" ] || [ "$entry" = "${walk_missing%/*}" ]; then
+      echo "$entry"
+      exit
+    fi
   done
 )
+
+# Prints a text as one word of a command that can be pasted.
+quote_word() {
+  case $1 in
+    *[!A-Za-z0-9/._+-]*) printf "'%s'" "$(printf %s "$1" | sed "s/'/'\\\\''/g")" ;;
+    *) printf %s "$1" ;;
+  esac
+}
 
 # Fails unless only root, or the login that has become root, can change what a path refers to.
 require_root_path() (
   is_root || exit 0
   walk "$1" "${SUDO_UID-}"
   if [ -n "$walk_foreign" ]; then
-    echo "$1 is not used, since $walk_foreign belongs to $(stat -c %U -- "$walk_foreign"), not to root" >&2
-    echo "check what is there, then run on the host: chown -h root: $walk_foreign" >&2
+    echo "$1 is not used, since $walk_foreign belongs to $(stat -c %U -- "$walk_foreign"), not to root;" \
+      "check what is there, then run on the host: chown -h root: $(quote_word "$walk_foreign")" >&2
     exit 1
   fi
   shared=$(shared_entry)
   [ -n "$shared" ] || exit 0
-  echo "$1 is not used, since other users than root can write to $shared" >&2
-  echo "check what is there, then run on the host: chmod go-w $shared" >&2
+  echo "$1 is not used, since other users than root can write to $shared;" \
+    "check what is there, then run on the host: chmod go-w $(quote_word "$shared")" >&2
   exit 1
 )
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib.resources
 import json
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -84,6 +85,8 @@ def run_monitoring_export(cluster_name: str, *, as_json: bool, **options: Any) -
     cluster = load_cluster(cluster_name).cluster
     request = MonitoringExportRequest(**options)
     directory = request.directory or Path(f"etcd-{cluster.name}")
+    with suppress(OSError):  # first, so that no other user can create it after the check; writing reports an error
+        directory.mkdir(exist_ok=True)
     if not request.directory and (problem := describe_foreign_control(directory)):
         raise InputError(f"{directory} is not used, since {problem}", remedy="name a directory for the files")
     client_files = _load_client_files(cluster)

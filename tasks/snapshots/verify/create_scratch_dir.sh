@@ -17,6 +17,7 @@ free=$(df --output=avail -B1 -- "$parent" | tail -n 1)
 echo "$free"
 [ "$free" -ge "$needed" ] || exit 0
 place=$(mktemp -d -- "$parent/etcd-flows-drill-XXXXXXXXXX")
+require_root_path "$place" || { rmdir -- "$place"; exit 1; } # otherwise another user could swap it
 : >"$place/beat"
 nohup sh -c "$watch" drill-watch "$place" "$patience" </dev/null >/dev/null 2>&1 &
 echo "$!" >"$place/watch"

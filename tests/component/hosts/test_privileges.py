@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shlex
 import shutil
 import subprocess
 import tempfile
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tasks.config.cluster import Host
+from tasks.config.ownership import describe_foreign_control
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.etcd import data_dirs
 from tasks.etcd.actions import chown_script, mkdir_script
@@ -25,6 +27,7 @@ from tasks.monitoring.flow_metrics import edit_remote_file
 from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, make_plan
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot
 from tasks.restore.verification import CompareRevision
+from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.ssh.transfer import pull_file
 from tasks.timelines.record import StateFile
@@ -348,3 +351,34 @@ esac
         "ETCD_CLIENT_CERT_AUTH": "true",
         "ETCD_LOG_LEVEL": "warn",
     }
+
+
+def run_privilege_function(*words: str | Path) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        ["sh", "-c", f'{PRIVILEGE_FUNCTIONS}\n"$@"', "sh", *words], capture_output=True, text=True, check=False
+    )
+
+
+def test_a_name_that_anyone_can_create_is_not_trusted(tmp_path: Path) -> None:
+    """Otherwise, a user who keeps renaming a program would have it run, sooner or later."""
+    shared = tmp_path / "shared"
+    put(shared / "roots")
+    shared.chmod(0o1777)
+    assert run_privilege_function("require_root_path", shared / "roots").returncode == 0
+    assert run_privilege_function("require_root_path", shared / "missing").returncode == 1
+
+
+def test_the_remedy_for_a_foreign_path_has_it_as_one_word(tmp_path: Path) -> None:
+    program = tmp_path / "it's;id"
+    put(program)
+    give_to_user(program)
+    remedy = run_privilege_function("require_root_path", program).stderr.splitlines()[-1]
+    assert shlex.split(remedy.partition("on the host: ")[2]) == ["chown", "-h", "root:", str(program)]
+
+
+def test_a_file_that_was_moved_away_in_a_shared_directory_is_not_trusted(tmp_path: Path) -> None:
+    assert not describe_foreign_control(tmp_path / "x.yaml")
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    shared.chmod(0o1777)
+    assert describe_foreign_control(shared / "x.yaml")
