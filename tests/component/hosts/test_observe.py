@@ -116,7 +116,7 @@ def test_a_data_dir_is_classified_by_its_contents(tmp_path: Path) -> None:
     (data / ".20261222001830.part").mkdir()  # of an interrupted restore
     assert kind() == ("empty", ())
     (data / ".hidden\nname").touch()
-    assert kind() == ("foreign", (".hidden\nname",))
+    assert kind() == ("foreign", (".hidden | name",))
     (data / "member").mkdir()
     assert kind()[0] == "etcd"
     fact = gather_facts(local_host(), data_dir=str(data)).data_dir

@@ -236,7 +236,7 @@ def test_modes_on_a_real_disk_are_corrected(tmp_path: Path) -> None:
     }
     (pki / "server.key").chmod(0o666)
     (pki / "etcdctl-etcd-client.key").chmod(0o644)
-    pki.chmod(0o777)
+    pki.chmod(0o700)  # if others could write to it, root would not use it
     (step,) = plan_from_disk(cluster, authority).steps
     assert isinstance(step.action, WriteCertificates)
     assert not step.action.needs_ca_key

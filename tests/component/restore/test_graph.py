@@ -67,6 +67,7 @@ def test_all_stops_come_before_the_first_start_and_each_start_after_the_previous
             {"store previous data"},
             {"back up"},
             {"read members"},
+            {"update overview"},
         ],
     )
 
@@ -82,4 +83,7 @@ def test_the_tasks_of_a_rollback_run_after_the_task_that_has_failed(
         members.run(*RESTORE, code=1)
     finally:
         members.file.write_text(original_text)
-    assert_graph(server, [*PLANNING, *PREPARATION, {"run stop hooks"}, {"inspect hosts"}, {"run start hooks"}])
+    assert_graph(
+        server,
+        [*PLANNING, *PREPARATION, {"run stop hooks"}, {"inspect hosts"}, {"run start hooks"}, {"update overview"}],
+    )
