@@ -4,7 +4,7 @@ Without ``apply``, the keys are only compared, and a plan is saved. With ``apply
 Keys that have changed since the comparison are left unchanged.
 
 Manual equivalent: restore the snapshot into a temporary etcd, `etcdctl get` the keys from it and from the cluster,
-compare them, take a snapshot, and write each key with `etcdctl txn`.
+compare them, take a snapshot, write each key with `etcdctl txn`, and take a backup.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.inspect import inspect_cluster, inspect_members
-from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_safety_snapshot
+from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_final_backup, plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
@@ -32,7 +32,7 @@ from tasks.keys.apply import KeyWriteProgress
 from tasks.keys.plan import KeyRestorePolicy, key_plans_dir, load_key_plan
 from tasks.keys.selection import build_key_selection, select_all_keys
 from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.plans.model import Plan, make_plan
+from tasks.plans.model import Phase, Plan, Stage, make_plan
 
 FLOW = RestoreKeys.flow.name
 
@@ -97,8 +97,9 @@ def apply_saved_plan(cluster: Cluster, options: RestoreKeys) -> KeysWrittenRepor
 
 def plan_key_restore(state: ClusterState, restore: KeyRestore, accept: tuple[str, ...]) -> Plan:
     """The phases that apply a saved plan, in order."""
-    phases = [
+    phases: list[Phase | Stage] = [
         plan_safety_snapshot(state, accept, "before keys are restored"),
         plan_key_writes(restore),
+        plan_final_backup(state, "the restore of the keys"),
     ]
     return make_plan(FLOW, state.cluster.name, phases)

@@ -17,7 +17,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
-from tasks.cluster.safety_snapshot import check_safety_snapshot_store
+from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_final_backup
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.members.plan import plan_hash_comparison
@@ -83,7 +83,10 @@ def plan_upgrade(state: ClusterState, accept: Collection[str] = ()) -> Plan:
         )
         stages = [plan_version_stage(state, change, accept, is_last=change is changes[-1]) for change in changes]
         return make_plan(
-            FLOW, cluster.name, [rehearsal, *stages, phases.plan_final_backup(state)], upgrade_notes(changes)
+            FLOW,
+            cluster.name,
+            [rehearsal, *stages, plan_final_backup(state, "the upgrade")],
+            upgrade_notes(changes),
         )
 
     repair = Stage(
@@ -97,7 +100,7 @@ def plan_version_stage(state: ClusterState, change: VersionChange, accept: Colle
     """The stage for one version. If it fails, all members are rolled back to the previous one."""
     members = [host.name for host in state.cluster.hosts]
     final_comparison = [plan_hash_comparison("compare the data of the members again", members)] if is_last else []
-    final_backup = [phases.plan_final_backup(state)] if is_last else []
+    final_backup = [plan_final_backup(state, "the upgrade")] if is_last else []
     return Stage(
         plan_hash_comparison("compare the data of the members", members),
         phases.plan_snapshot_before_upgrade(state, accept),

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.identity import timeline_to_sign
 from tasks.output.progress import emit
 from tasks.overrides import Override
-from tasks.plans.model import RunContext, Step
+from tasks.plans.executor import warn_and_continue
+from tasks.plans.model import RunContext, Stage, Step
 from tasks.plans.phases import ClusterPhase
 from tasks.snapshots.backup.run import take_snapshot
 
@@ -64,3 +66,23 @@ def take_safety_snapshot(state: ClusterState, accept: Collection[str], reason: s
             emit("warning", f"the members' current data is not stored (--accept no-safety-snapshot): {error.message}")
             return ""
         raise _not_stored_error(error.message, error.remedy) from error
+
+
+def plan_final_backup(state: ClusterState, operation: str) -> Stage:
+    """Take a backup, if there is a store: otherwise the newest snapshot has the data from before the operation.
+
+    Args:
+        operation: For messages, such as ``the upgrade``.
+    """
+
+    def back_up(context: RunContext) -> None:
+        timeline = read_current_timeline(context.cluster, context.lock)
+        take_snapshot(context.cluster, timeline, "manual", f"after {operation}", context.lock)
+
+    step = Step("", "back-up", "take a snapshot, and write it to all stores")
+    steps = (step,) if state.cluster.snapshots.stores else ()
+    return Stage(
+        ClusterPhase("back-up", "back up the data that is in use now", steps, back_up),
+        title=f"{operation} is complete",
+        on_failure=warn_and_continue(f"no backup was taken after {operation}", state.cluster, "snapshot-backup"),
+    )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -22,11 +21,9 @@ from tasks.members.rolling import plan_rolling_restart
 from tasks.output.progress import emit
 from tasks.output.units import format_duration
 from tasks.overrides import Override
-from tasks.plans.executor import warn_and_continue
-from tasks.plans.model import Phase, Plan, RunContext, Stage, Step, make_plan
+from tasks.plans.model import Phase, Plan, Step, make_plan
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.releases.fetch import CachedRelease
-from tasks.snapshots.backup.run import take_snapshot
 from tasks.upgrades.actions import CheckV2Store, RewriteVotingMembers, RunDowngradeCommand, WaitForStorageVersion
 from tasks.upgrades.rehearsal import rehearse_upgrade
 from tasks.upgrades.versions import (
@@ -86,22 +83,6 @@ def plan_snapshot_before_upgrade(state: ClusterState, accept: Collection[str]) -
     step = Step(state.cluster.hosts[0].name, "backup", "store the members' current data")
     snapshot = plan_safety_snapshot(state, accept, "before an upgrade of etcd")
     return replace(snapshot, name="store a snapshot", steps=(step,))
-
-
-def plan_final_backup(state: ClusterState) -> Stage:
-    """Take a backup, if there is a store: a restore after the upgrade should not need one of the previous version."""
-
-    def back_up(context: RunContext) -> None:
-        timeline = read_current_timeline(context.cluster, context.lock)
-        take_snapshot(context.cluster, timeline, "manual", "after an upgrade of etcd", context.lock)
-
-    step = Step("", "back-up", "take a snapshot, and write it to all stores")
-    steps = (step,) if state.cluster.snapshots.stores else ()
-    return Stage(
-        ClusterPhase("back-up", "back up the upgraded data", steps, back_up),
-        title="the upgrade is complete",
-        on_failure=warn_and_continue("no backup was taken after the upgrade", state.cluster, "snapshot-backup"),
-    )
 
 
 def plan_prepared_restart_cleanup(

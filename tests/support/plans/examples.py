@@ -26,7 +26,7 @@ from flows.rotate_ca import plan_trust_stage
 from flows.snapshot_backup import plan_backup
 from flows.upgrade_cluster import plan_upgrade
 from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.snapshots import RetentionSettings, SnapshotSettings
+from tasks.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.key_restore.compare import compare_keys
 from tasks.key_restore.source import ComparedKeyspaces
 from tasks.key_restore.write import KeyRestore
@@ -162,6 +162,8 @@ def plan_example_key_restore() -> Plan:
     keyspaces = ComparedKeyspaces(old_keys, plan_model.of({}).live())
     with _bootstrapped_cluster() as state:
         comparison = compare_keys(state.cluster, keyspaces, build_key_selection(prefixes=["/"]), KeyRestorePolicy())
+        stores = (StoreSettings(name="local", directory=Path("/srv/backups")),)
+        state = replace(state, cluster=replace(state.cluster, snapshots=SnapshotSettings(stores=stores)))
         return plan_key_restore(state, KeyRestore(state.cluster, comparison.plan, keyspaces), ())
 
 

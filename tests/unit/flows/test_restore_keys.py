@@ -43,9 +43,10 @@ def compare(cluster: Cluster, keyspaces: ComparedKeyspaces, prefix: str = "/") -
     return compare_keys(cluster, keyspaces, build_key_selection(prefixes=[prefix]), KeyRestorePolicy())
 
 
-def test_a_safety_snapshot_is_stored_before_the_keys_are_written() -> None:
+def test_a_safety_snapshot_is_stored_before_the_keys_are_written_and_a_backup_afterwards() -> None:
+    """Otherwise the newest data in the stores would have the mistake that was undone."""
     plan = plan_example_key_restore()
-    assert [phase.task for phase in plan.phases] == ["safety-snapshot", "write-keys"]
+    assert [phase.task for phase in plan.phases] == ["safety-snapshot", "write-keys", "back-up"]
 
 
 def test_a_snapshot_is_attempted_only_if_the_plan_needs_old_values(cluster: Cluster) -> None:
