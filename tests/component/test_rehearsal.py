@@ -133,6 +133,7 @@ def test_log_entries_that_a_new_version_cannot_read_fail_the_rehearsal(members: 
     assert "does not work with etcd 3.7.3: execute job failed: unmarshal should never fail" in rehearsal.failure
 
 
+@pytest.mark.extended  # it needs a second rehearsal; the first test has one that succeeds
 def test_a_v2_key_fails_the_rehearsal(members: LoopbackCluster) -> None:
     """A single key that was written through the v2 API, years ago."""
     host = members.cluster.host(NAMES[0])

@@ -124,6 +124,7 @@ def renumber(host: LabHost, old: str, new: str) -> None:
     host.exec(f"ip address del {old}/24 dev eth0 && ip address add {new}/24 dev eth0")
 
 
+@pytest.mark.extended  # test_monitoring.py changes an address, too
 def test_a_member_keeps_its_id_when_its_address_changes(trio: RunningCluster) -> None:
     """The member keeps its data and its id."""
     product, host = trio.product, trio.hosts[1]
@@ -146,6 +147,7 @@ def test_a_member_keeps_its_id_when_its_address_changes(trio: RunningCluster) ->
     assert_healthy(trio.hosts)
 
 
+@pytest.mark.extended  # like the rebuild on a bare machine
 def test_a_member_moves_to_another_host(trio: RunningCluster, writer: BackgroundWriter, lab: Lab) -> None:
     """A fourth member is added, and the first is removed."""
     product, first, new = trio.product, trio.hosts[0], lab.hosts[3]

@@ -40,13 +40,8 @@ def scenario(lab: Lab, make_product: MakeProduct) -> RestoreScenario:
     return prepare_scenario(make_product(), lab.fresh(3))
 
 
-@pytest.mark.parametrize(
-    ("step", "data"),
-    [
-        pytest.param("*/hold", AFTER, marks=pytest.mark.extended),
-        ("etcd-02/switch", BEFORE),
-    ],
-)
+@pytest.mark.extended  # test_restore.py finishes killed restores, and tests/component/hosts/test_lock.py has the lock
+@pytest.mark.parametrize(("step", "data"), [("*/hold", AFTER), ("etcd-02/switch", BEFORE)])
 def test_a_second_operator_is_refused_and_then_finishes_the_killed_restore(
     scenario: RestoreScenario, make_product: MakeProduct, step: str, data: dict[str, str]
 ) -> None:

@@ -31,6 +31,7 @@ FILES_WITH_INTERNAL_ERRORS = {
     "tasks/ssh/transfer.py",
     "tasks/snapshots/backup/pipeline.py",
     "tasks/snapshots/stores/directory.py",
+    "tasks/snapshots/stores/azure.py",
     "tasks/snapshots/stores/base.py",
     "tasks/snapshots/stores/s3_upload.py",
 }

@@ -190,6 +190,7 @@ def test_a_run_that_was_suspended_changes_nothing_more(
     assert not (tmp_path / "changed").exists()
 
 
+@pytest.mark.extended  # it waits for leases to end, as other tests here do
 def test_a_command_that_was_sent_before_its_run_was_suspended_is_refused(hosts: list[Host], tmp_path: Path) -> None:
     """It may arrive hours later."""
     held = take(hosts)

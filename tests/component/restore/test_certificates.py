@@ -44,7 +44,10 @@ def copy(members: LoopbackCluster) -> tuple[str, ...]:
 
 @pytest.mark.parametrize(
     ("spoil", "headline", "finding"),
-    [(expire, "have expired", "expired on "), (copy, "are for other hosts", "is not valid for 127.")],
+    [
+        (expire, "have expired", "expired on "),
+        pytest.param(copy, "are for other hosts", "is not valid for 127.", marks=pytest.mark.extended),
+    ],
 )
 def test_unusable_certificates_are_reported_and_the_advice_repairs_them(
     members: LoopbackCluster, spoil: Callable[[LoopbackCluster], tuple[str, ...]], headline: str, finding: str

@@ -131,6 +131,7 @@ restore:
         members.file.write_text(plain)
 
 
+@pytest.mark.extended  # test_restore.py restores a survivor, too
 def test_a_survivor_is_restored_although_its_authentication_refuses_snapshots(members: LoopbackCluster) -> None:
     """Users for etcd-flows can't be created without a quorum."""
     members.ctl(NAMES[0], "put kept newest")

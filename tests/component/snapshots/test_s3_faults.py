@@ -146,6 +146,7 @@ def test_committing_an_upload_that_was_swept_fails(spoiled_store: S3Store, s3_pr
     assert_nothing_is_left(spoiled_store)
 
 
+@pytest.mark.extended  # it waits 20 s for parts; test_stores.py has the sweep
 def test_an_abort_that_fails_is_left_to_the_sweep(spoiled_store: S3Store, s3_proxy: FaultProxy) -> None:
     fault = s3_proxy.add(method="DELETE", contains="uploadId=", status=503)
     with spoiled_store.upload("data/x") as pending_upload:
