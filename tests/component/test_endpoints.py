@@ -95,12 +95,12 @@ def test_all_commands_that_need_no_ssh_work_with_endpoints(newcomer: EndpointsRe
     changes = newcomer.start("continuous-backup", "--minutes", "1")
     newcomer.cluster.ctl("put", "later", "stored")  # now: the commands below can take longer than that minute
     opened = newcomer.run("verify-snapshots")
-    assert [verification["ok"] for verification in opened["verified"]] == [True]
+    assert [verification["ok"] for verification in opened["verified"]] == [True, True], "before and after the undo"
     report = newcomer.run("check-cluster", code=1)
     wrong = {finding["check"] for finding in report["findings"] if finding["level"] != "ok"}
     assert wrong == {"certificates"}, "they are valid for a day"
     assert all("% of the quota" in finding["text"] for finding in report["findings"] if finding["check"] == "database")
-    assert len(newcomer.run("prune-snapshots", "--plan")["stores"][0]["snapshots"]) == 2
+    assert len(newcomer.run("prune-snapshots", "--plan")["stores"][0]["snapshots"]) == 3
     newcomer.run("snapshots browse", "latest")
     newcomer.run("doctor")
     (status,) = newcomer.run("status")["clusters"]

@@ -60,12 +60,12 @@ def test_a_mistake_is_undone_to_the_second(followed: LoopbackCluster) -> None:
     assert [(version["revision"], version["what"]) for version in versions] == [(bad, "changed"), (good, "created")]
     assert versions[1]["at"] < before.isoformat() < versions[0]["at"]
 
+    latest = members.run("disaster-restore", "--snapshot", "latest", "--plan")["plan"]["notes"]
+    assert any(f"revision {stored_revision(members)}, the state at" in note for note in latest), latest
+
     planned = members.run("restore-keys", "--undo", str(bad))
     members.run("restore-keys", "--apply", planned["plan"], "--confirm", "demo")
     assert kept_values(members) == {"good"}
-
-    latest = members.run("disaster-restore", "--snapshot", "latest", "--plan")["plan"]["notes"]
-    assert any(f"revision {stored_revision(members)}, the state at" in note for note in latest), latest
 
     put(members, "worse")
     members.run("disaster-restore", "--snapshot", f"at {before:%Y-%m-%d %H:%M:%S}", "--confirm", "demo")
