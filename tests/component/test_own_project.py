@@ -20,9 +20,9 @@ import pytest
 
 from deployments.server.process import SERVER_SETTINGS
 from flows.declarations.deployments import deployment_name
-from tasks.etcd.members import etcdctl_command
+from tasks.etcd.members import etcdctl_command_line
 from tests.lab.releases import VERSIONS
-from tests.lab.system import wait_until
+from tests.lab.system import outside, wait_until
 from tests.support.cli.docs_runner import DocsRunner
 from tests.support.etcd.loopback import CLI, NAMES, ROOT, LoopbackCluster, bare_loopback_hosts
 from tests.support.prefect.names import find_deployment_names
@@ -189,7 +189,7 @@ def test_a_crashed_continuous_backup_is_started_again_for_its_cluster(site: Site
 
 def test_a_failed_migration_is_undone_by_a_restore(site: Site, tmp_path: Path) -> None:
     site.members.ctl(NAMES[0], "put schema 1")
-    etcdctl = etcdctl_command(site.members.cluster.host(NAMES[0]))
+    etcdctl = etcdctl_command_line(site.members.cluster.host(NAMES[0]))
     (tmp_path / "migrate.sh").write_text(f"#!/bin/sh\n{etcdctl} put schema half && echo half migrated\nexit 1\n")
     (tmp_path / "migrate.sh").chmod(0o755)
     output = site.follow("Back up, migrate", tmp_path).type("! python migrate.py")
@@ -215,8 +215,8 @@ def test_a_backup_and_a_drill_get_their_credentials_from_blocks(
     """prefect-aws is installed only for the script: its dependencies hold boto3 back."""
     packages = tmp_path / "packages"
     install = [sys.executable, "-m", "pip", "install", "-q", "--target", str(packages)]
-    subprocess.run([*install, "--no-deps", "prefect-aws"], check=True, timeout=300)
-    subprocess.run([*install, "aiobotocore[boto3]", "pyparsing", "typer"], check=True, timeout=300)
+    outside(lambda: subprocess.run([*install, "--no-deps", "prefect-aws"], check=True, timeout=300))
+    outside(lambda: subprocess.run([*install, "aiobotocore[boto3]", "pyparsing", "typer"], check=True, timeout=300))
     user, bucket = running_s3.owner, running_s3.make_bucket()
     secrets = {"AGE_IDENTITY": IDENTITY, "AWS_ACCESS_KEY_ID": user.access_key, "AWS_SECRET_ACCESS_KEY": user.secret_key}
     site.follow("Credentials from blocks", tmp_path, PYTHONPATH=str(packages), **secrets).type("python save_blocks.py")
