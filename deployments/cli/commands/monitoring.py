@@ -85,12 +85,12 @@ def run_monitoring_export(cluster_name: str, *, as_json: bool, **options: Any) -
     cluster = load_cluster(cluster_name).cluster
     request = MonitoringExportRequest(**options)
     directory = request.directory or Path(f"etcd-{cluster.name}")
+    client_files = _load_client_files(cluster)
+    files = _render_files(cluster, request, str(directory.resolve()), client_files)
     with suppress(OSError):  # first, so that no other user can create it after the check; writing reports an error
         directory.mkdir(exist_ok=True)
     if not request.directory and (problem := describe_foreign_control(directory)):
         raise InputError(f"{directory} is not used, since {problem}", remedy="name a directory for the files")
-    client_files = _load_client_files(cluster)
-    files = _render_files(cluster, request, str(directory.resolve()), client_files)
     changed = write_changed_files(directory, files)
     instructions = [
         *_render_instructions(request, directory.resolve()),

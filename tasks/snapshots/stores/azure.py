@@ -256,7 +256,7 @@ class AzureUpload(ObjectUpload):
         return len(block)
 
     def _wait_for_blocks(self, remaining: int) -> None:
-        """Wait until at most so many blocks are in transfer. If one has failed, the upload ends."""
+        """Wait until at most ``remaining`` blocks are in transfer. If one has failed, the upload ends."""
         try:
             while len(self._blocks_in_transfer) > remaining:
                 self.sent += self._blocks_in_transfer.popleft().result()
