@@ -105,8 +105,11 @@ def test_the_newest_the_verified_and_the_pinned_are_never_removed(
     )
     regular = [candidate for candidate in sound if candidate.kind in ("scheduled", "manual")]
     verified = [candidate for candidate in regular if candidate.verified]
-    assert not gone & {candidate.id for candidate in sound[:1]}
-    assert not gone & {candidate.id for candidate in regular[:1]}
+    for group in filter(None, (sound, regular)):
+        if is_in_the_future(group[0]):  # then all are, and their revisions decide which one is the newest
+            assert {candidate.id for candidate in group} - gone
+        else:
+            assert group[0].id not in gone
     assert not gone & {candidate.id for candidate in verified[: settings.min_verified]}
     assert not gone & {candidate.id for candidate in store if candidate.pinned}
     if not all_named:
