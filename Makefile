@@ -20,7 +20,7 @@ PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --disable-pip-versi
 PYTEST := $(BIN)/python -m pytest
 # Files in the order in which they are named, the long ones first: at the end many short ones keep all workers busy.
 PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-SHELL_SCRIPTS = $(shell find flows tasks deployments tests docs -name '*.sh') $(wildcard .ci/*) docs/units/etcd-flows
+SHELL_SCRIPTS = $(shell find flows tasks deployments tests tools -name '*.sh') $(wildcard .ci/*) docs/units/etcd-flows
 TEST_PACKAGES := openssh-server strace csh tcsh fish zsh age zstd postgresql nginx-light curl jq
 S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
@@ -50,19 +50,24 @@ dev: $(VENV)/.dev
 demo: $(VENV)/.run
 	@$(BIN)/etcd-flows demo
 
-# The parts of docs/ that are made from the code; a test compares.
-docs: $(VENV)/.dev
-	$(BIN)/python -m docs.generate
+# The parts of docs/ that are made from the code (a test compares); then the site, in build/site.
+docs: $(VENV)/.dev $(BIN)/zensical
+	$(BIN)/python -m tools.reference
+	$(BIN)/python -m tools.site
+	@echo "to read it: $(BIN)/python -m http.server -b 127.0.0.1 -d build/site"
+
+$(BIN)/zensical: | $(BIN)/python
+	@$(PIP) zensical
 
 # Grafana's dashboards, as they are shipped; a test compares.
 dashboards: $(VENV)/.dev
-	$(BIN)/python -m docs.dashboards.generate
+	$(BIN)/python -m tools.dashboards.generate
 
 # Of docs/ui.md, taken anew with a real server, a real cluster and Debian's Chromium (or CHROMIUM=path).
 pictures: $(VENV)/.dev
 	@.ci/packages chromium
 	@$(PIP) playwright pillow
-	$(BIN)/python -m docs.pictures
+	$(BIN)/python -m tools.pictures
 
 lint: $(VENV)/.dev
 	$(BIN)/ruff check .

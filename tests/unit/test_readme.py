@@ -67,7 +67,7 @@ def _anchors(text: str) -> set[str]:
 
 
 def test_generated_docs_are_up_to_date() -> None:
-    from docs.generate import pages
+    from tools.reference import pages
 
     for place, text in pages().items():
         assert place.exists(), f"{place}: run `make docs`, then write above the mark what the flow is for"

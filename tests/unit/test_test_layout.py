@@ -24,5 +24,5 @@ def test_an_import_of_a_test_is_recognized(line: str) -> None:
 
 
 def test_no_module_imports_a_test_or_a_conftest() -> None:
-    paths = [*TESTS.rglob("*.py"), *(TESTS.parent / "docs").rglob("*.py")]
+    paths = [*TESTS.rglob("*.py"), *(TESTS.parent / "tools").rglob("*.py")]
     assert [str(path) for path in paths if TEST_IMPORT.search(path.read_text())] == []

@@ -10,12 +10,12 @@ import pytest
 import yaml
 
 from deployments.cli.commands.schema import build_cluster_file_schema
-from docs.generate import reference_rows
 from tasks.config.cluster_file import ClusterFile
 from tasks.config.etcd import EtcdSettings
 from tasks.config.hosts import ClientCertificate
 from tasks.config.load import config_sections_by_path
 from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse
+from tools.reference import reference_rows
 
 SCHEMA = build_cluster_file_schema()
 VALIDATOR = jsonschema.Draft202012Validator(SCHEMA)

@@ -6,10 +6,10 @@ import re
 
 import pytest
 
-from docs.dashboards.generate import files
 from tasks.monitoring.flow_metrics import METRIC_FAMILIES
 from tasks.monitoring.grafana import read_grafana_dashboards
 from tests.support.monitoring.dashboard_queries import boards, list_panel_queries, panels
+from tools.dashboards.generate import files
 
 BOARDS = boards()
 VALUES = {"cluster": "a", "member": "m", "__rate_interval": "1m"}

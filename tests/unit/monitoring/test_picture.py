@@ -6,7 +6,7 @@ import xml.etree.ElementTree as Xml
 from collections.abc import Mapping
 from itertools import pairwise
 
-from docs.dashboards.picture import PANELS, Series, draw, panel
+from tools.dashboards.picture import PANELS, Series, draw, panel
 
 BEGIN, END = 1_800_000_000.0, 1_800_000_240.0
 SVG = "{http://www.w3.org/2000/svg}"

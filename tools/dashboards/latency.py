@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from docs.dashboards.panels import Panel, Query, chosen_members, heatmap_panel, lines, quantile, rate
+from tools.dashboards.panels import Panel, Query, chosen_members, heatmap_panel, lines, quantile, rate
 
 _FSYNC = "etcd_disk_wal_fsync_duration_seconds"
 _COMMIT = "etcd_disk_backend_commit_duration_seconds"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from docs.dashboards.panels import (
+from tools.dashboards.panels import (
     GREEN,
     NOT_REPORTED,
     ORANGE,

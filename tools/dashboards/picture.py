@@ -1,6 +1,6 @@
 """Draws some panels of the dashboards from what a Prometheus knows, for the README.
 
-``python -m docs.dashboards.picture http://127.0.0.1:9090 CLUSTER FILE.svg --minutes 5``. The queries are those of the
+``python -m tools.dashboards.picture http://127.0.0.1:9090 CLUSTER FILE.svg --minutes 5``. The queries are those of the
 shipped dashboards; the picture has a white ground of its own, and neither script nor link.
 """
 

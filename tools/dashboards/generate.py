@@ -1,4 +1,4 @@
-"""Writes the dashboards that are shipped: ``python -m docs.dashboards.generate``; a test compares."""
+"""Writes the dashboards that are shipped: ``python -m tools.dashboards.generate``; a test compares."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from grafana_foundation_sdk.builders import dashboard as builders
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.models import dashboard as models
 
-from docs.dashboards import backup, latency, member, overview
-from docs.dashboards.panels import SOURCE, Panel
 from tasks.monitoring.rules import ETCD_SCRAPE_JOB, promql_selector
+from tools.dashboards import backup, latency, member, overview
+from tools.dashboards.panels import SOURCE, Panel
 
 DASHBOARD_DIR = Path(__file__).resolve().parents[2] / "tasks" / "monitoring" / "dashboards"
 _TAG = "etcd-flows"

@@ -37,8 +37,8 @@ from flows.declarations.deployments import deployment_name
 from tests.lab import releases
 from tests.support.ports import free_port
 
-IMAGES = Path(__file__).resolve().parent / "images"
-ROOT = IMAGES.parents[1]
+ROOT = Path(__file__).resolve().parents[1]
+IMAGES = ROOT / "docs" / "images"
 CLI = (sys.executable, "-m", "deployments.cli.main")
 CLUSTER = "prod-a"
 #: Milliseconds that a page may take: the machine may be busy.

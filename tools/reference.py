@@ -33,8 +33,8 @@ from tasks.output.units import format_duration
 from tasks.plans.diagram import format_mermaid
 from tests.support.plans.examples import EXAMPLE_PLANS
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent
+ROOT = Path(__file__).resolve().parents[1]
+DOCS = ROOT / "docs"
 MARK = "<!-- from here on made by `make docs` -->"
 #: Flows that lock no host, so that several runs can be active at the same time.
 UNLOCKED = frozenset({"preflight-cluster", "prune-snapshots", "check-cluster", "restore-drill"})
@@ -42,16 +42,16 @@ UNLOCKED = frozenset({"preflight-cluster", "prune-snapshots", "check-cluster", "
 
 def pages() -> dict[Path, str]:
     """Return the full text of all generated pages, by path."""
-    flows = {HERE / "flows" / f"{declaration.flow.name}.md": _flow_page(declaration) for declaration in FLOWS}
-    generated = {HERE / "cluster-file.md": cluster_file_page(), HERE / "events.md": _events_page()}
+    flows = {DOCS / "flows" / f"{declaration.flow.name}.md": _flow_page(declaration) for declaration in FLOWS}
+    generated = {DOCS / "cluster-file.md": cluster_file_page(), DOCS / "events.md": _events_page()}
     generated[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
-    return {**generated, HERE / "flows" / "README.md": _index(), **flows}
+    return {**generated, DOCS / "flows" / "README.md": _index(), **flows}
 
 
 def _runbook() -> str:
     """docs/alerts.md as one page without links, as Prometheus serves no other page of ours."""
     parser = MarkdownIt()
-    tokens = parser.parse((HERE / "alerts.md").read_text())
+    tokens = parser.parse((DOCS / "alerts.md").read_text())
     for heading, text in pairwise(tokens):
         if heading.type == "heading_open":
             heading.attrSet("id", text.content.lower())
@@ -142,7 +142,7 @@ def _events_page() -> str:
     ]
     told_of += [(name, f"`{event}`", subject) for name, event, subject, _ in EVENT_NOTIFICATIONS]
     parts = [
-        (HERE / "events.md").read_text().partition(MARK)[0].rstrip(),
+        (DOCS / "events.md").read_text().partition(MARK)[0].rstrip(),
         MARK,
         "## The events",
         as_markdown_rows(("event", "when", "payload"), rows),
@@ -172,7 +172,7 @@ def _index() -> str:
 
 
 def _flow_page(declared: type[FlowOptions]) -> str:
-    place = HERE / "flows" / f"{declared.flow.name}.md"
+    place = DOCS / "flows" / f"{declared.flow.name}.md"
     written = place.read_text().partition(MARK)[0].rstrip() if place.exists() else ""
     written = written or f"# {declared.flow.name}\n\n{_summary(declared)}"
     return "\n\n".join([written, MARK, *_usage(declared), *_diagrams(declared), *_options(declared)]) + "\n"
