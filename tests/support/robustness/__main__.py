@@ -11,11 +11,12 @@ import secrets
 import sys
 import tempfile
 import time
+import traceback
+from itertools import groupby
 from pathlib import Path
 
 from tests.lab import releases
 from tests.lab.lab import Lab, remove_abandoned_labs
-from tests.lab.system import LabError
 from tests.support.cli.cluster_cli import ROOT, ClusterCli
 from tests.support.cli.fork_server import FIRST_RUNS
 from tests.support.robustness.histories import History, format_history, generate_history, parse_history, shrink_history
@@ -29,26 +30,30 @@ _OUTPUTS = ROOT / "build/robustness"
 def main() -> int:
     """Return 1 if a history has failed."""
     options = _parse_arguments()
-    histories = [(options.seed, history) for history in options.history]
+    histories = [(seed, history) for seed in options.seed for history in options.history]
     if not histories:
-        histories = [(seed, generate_history(seed)) for seed in range(options.seed, options.seed + options.count)]
+        seeds = [first + offset for first in options.seed for offset in range(options.count)]
+        histories = [(seed, generate_history(seed)) for seed in seeds]
     mirror = releases.mirror()
     remove_abandoned_labs()
     lab = Lab(f"robustness-{os.getpid()}", in_memory=True)
     try:
         lab.enter()
         site = _build_site(lab, mirror)
-        failed_count = sum(not _explore(site, history, seed, options) for seed, history in histories)
+        verdicts = [_explore(site, history, seed, options) for seed, history in histories]
     finally:
         lab.close()
-    print(f"{len(histories) - failed_count} of {len(histories)} histories have passed")
-    return 1 if failed_count else 0
+    longest_run = max((len(list(run)) for has_passed, run in groupby(verdicts) if has_passed), default=0)
+    print(f"{sum(verdicts)} of {len(verdicts)} histories have passed, {longest_run} in a row")
+    return 0 if all(verdicts) else 1
 
 
 def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.support.robustness", description=__doc__)
-    parser.add_argument("--seed", type=int, default=secrets.randbelow(10**9), help="the first one; default: random")
-    parser.add_argument("--count", type=int, default=150, help="how many seeds")
+    parser.add_argument(
+        "--seed", type=int, nargs="+", default=[secrets.randbelow(10**9)], help="where to start; default: random"
+    )
+    parser.add_argument("--count", type=int, default=150, help="how many seeds from each start")
     parser.add_argument(
         "--history",
         type=parse_history,
@@ -57,7 +62,7 @@ def _parse_arguments() -> argparse.Namespace:
         help="replay this one, such as 'backup; empty 1 2; restore @hold'; the seed then only makes the choices",
     )
     parser.add_argument("--no-shrink", action="store_true", help="don't shorten the histories that fail")
-    parser.add_argument("--verbose", action="store_true", help="also print the steps of the histories that pass")
+    parser.add_argument("--verbose", action="store_true", help="also print and keep those that pass")
     return parser.parse_args()
 
 
@@ -71,8 +76,8 @@ def _explore(site: Site, history: History, seed: int, options: argparse.Namespac
     """Run a history, print how it has ended, and return whether it has passed."""
     try:
         violation = _replay_and_print(site, history, seed, verbose=options.verbose)
-    except LabError as error:
-        print(f"the lab has failed: {error}\n", flush=True)
+    except Exception:  # noqa: BLE001 - a run takes hours, and the next history starts from images
+        print(f"the lab or this program has failed:\n{traceback.format_exc()}", flush=True)
         return False
     if violation is None:
         return True
@@ -99,10 +104,10 @@ def _replay_and_print(site: Site, history: History, seed: int, *, verbose: bool)
     print(f"{'FAILED' if violation else 'passed'} in {time.monotonic() - started:.0f} s", flush=True)
     if violation or verbose:
         print("\n".join(site.log), flush=True)
-    if violation:
         _OUTPUTS.mkdir(parents=True, exist_ok=True)
         path = _OUTPUTS / f"{seed} {format_history(history)}.log".replace(";", "").replace(" ", "_")
-        path.write_text("\n".join([*site.outputs, str(violation)]))
+        path.write_text("\n".join([*site.outputs, str(violation or "passed")]))
+    if violation:
         print(f"{violation}\nall output: {path}", flush=True)
     return violation
 

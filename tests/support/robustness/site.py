@@ -102,7 +102,14 @@ class Site:
 
         on_each(self.hosts, lambda host: host.small_disk(_DATA_DISK_MIB, DATA_DISK))
         self._empty_images = self._save_images("empty")
-        product.describe(self.hosts, snapshots=product.snapshots, etcd={"quota": "256MiB"}, ssh={"connect_timeout": 3})
+        # With the default timeouts, most of a run is spent waiting for hosts that are off and members without a quorum.
+        product.describe(
+            self.hosts,
+            snapshots=product.snapshots,
+            etcd={"quota": "256MiB", "start_timeout": 20},
+            ssh={"connect_timeout": 3},
+            retries={"attempts": 2},
+        )
         product.bootstrap()
         product.must("snapshot-backup")
         on_each(self.hosts, LabHost.power_cut)
