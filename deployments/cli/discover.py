@@ -27,10 +27,12 @@ fi
 # Prints client certificate and key that other tools leave next to the members' own: kubeadm, etcdadm, rke2, kubespray.
 _CLIENT_CERTIFICATE_SCRIPT = """
 ca=$(etcd_file ETCD_TRUSTED_CA_FILE /nowhere/ca.crt)
-cd -- "${ca%/*}"
-for cert in healthcheck-client.crt etcdctl-etcd-client.crt client.crt admin-*.pem; do
+pki=${ca%/*}
+for cert in "$pki"/healthcheck-client.crt "$pki"/etcdctl-etcd-client.crt "$pki"/client.crt "$pki"/admin-*.pem; do
   case $cert in *-key.pem) continue ;; *.pem) key=${cert%.pem}-key.pem ;; *) key=${cert%.crt}.key ;; esac
-  if [ -f "$cert" ] && [ -f "$key" ]; then cat -- "$ca"; echo ==; cat -- "$cert"; echo ==; cat -- "$key"; break; fi
+  [ -f "$cert" ] && [ -f "$key" ] || continue
+  read_as_member "$ca"; echo ==; read_as_member "$cert"; echo ==; read_as_member "$key"
+  break
 done
 """
 
@@ -112,7 +114,10 @@ def discover_etcd(host: Host) -> DiscoveredEtcd | None:
 
 
 def fetch_existing_client_cert(host: Host) -> tuple[str, ...]:
-    """CA, certificate and key (PEM) of a client, which the other tool has left on the host; empty if there is none."""
+    """CA, certificate and key (PEM) of a client, which the other tool has left on the host.
+
+    Empty if there is none that etcd's user may read: that user chooses where we look.
+    """
     with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
         output = shell.run(
             _FIND_ETCD_SCRIPT + _CLIENT_CERTIFICATE_SCRIPT, check=False, what="reading its client certificate"

@@ -244,7 +244,7 @@ def data_dirs_to_replace(facts: HostFacts) -> tuple[str, ...]:
 _CHECK_NO_ETCD_RUNS_SCRIPT = """
 for process in /proc/[0-9]*/exe; do
   case $(readlink "$process" 2>/dev/null || :) in
-    "$etcd" | "$etcd (deleted)")
+    "$etcd" | "$etcd (deleted)" | "$etcd-v"*/etcd | "$etcd-v"*"/etcd (deleted)")
       case $(stat -c %u -- "${process%/exe}" 2>/dev/null) in 0 | "$(stat -L -c %u -- "$base")") ;; *) continue ;; esac
       echo "etcd is running outside its unit (${process%/exe}): stop whatever runs it, then run again" >&2
       exit 1 ;;

@@ -105,11 +105,11 @@ def build_facts_script(query: FactQuery) -> str:
         f"report_programs {shlex.quote(query.programs)}",
     ]
     for number, path in enumerate(query.paths):
-        path_word = shlex.quote(path)
+        path_words = shlex.quote(path)
         setting = _SETTING_BY_CERTIFICATE.get(posixpath.basename(path))
         if query.existing and setting:
-            path_word = f'"$(etcd_file {setting} {path_word})"'
-        calls.append(f"report_file {number} {'content' if path in query.contents else 'stat'} {path_word}")
+            path_words = f'"$(etcd_file {setting} {path_words})" read_as_member'
+        calls.append(f"report_file {number} {'content' if path in query.contents else 'stat'} {path_words}")
     calls.append(f"report_data_dir {shlex.join([query.data_dir, query.state])}")
     calls.append(f"report_record_copies {shlex.quote(query.record_copies)}")
     calls.append(f"report_data_users {shlex.quote(query.data_dir)}")

@@ -35,7 +35,8 @@ report_programs() {
   programs=$(cat -- "$1" 2>/dev/null) || programs=
 }
 
-# Arguments: number, what is wanted (stat, content), path. With stat, links are followed: etcd's programs are links.
+# Arguments: number, what is wanted (stat, content), path; optionally a function that prints a file which root must not
+# open. With stat, links are followed: etcd's programs are links.
 report_file() {
   follow=
   if [ -L "$3" ] && [ "$2" = content ]; then kind='link'
@@ -53,7 +54,10 @@ report_file() {
   printf 'file\t%s\t%s\t%s\n' "$1" "$kind" "$attributes"
   if [ "$kind" = link ] && [ -z "$follow" ]; then return 0; fi
   [ -f "$3" ] && [ -r "$3" ] || return 0
-  if [ "$2" = content ] && [ "${attributes##* }" -le 1048576 ]; then
+  if [ $# -gt 3 ]; then
+    content=$("$4" "$3" 2>/dev/null | base64 -w0)
+    [ -z "$content" ] || printf 'content\t%s\t%s\n' "$1" "$content"
+  elif [ "$2" = content ] && [ "${attributes##* }" -le 1048576 ]; then
     content=$(base64 -w0 <"$3") && printf 'content\t%s\t%s\n' "$1" "$content"
   else
     case $programs in

@@ -27,9 +27,24 @@ working_user() (
   case $user,$owner in 0,* | ?*,*:*) echo "$user" ;; *) echo "$owner" ;; esac
 )
 
+# Prints a file with the rights of etcd, which may have chosen its name, or replaced it with a link. A path below the root
+# of the running member is read with that process's groups. The unit's user counts first: the process can be any
+# program by now, also one with the setuid bit.
+read_as_member() (
+  user=$(etcd_user) path=$1 root=/proc/${etcd_pid:-0}/root
+  case $path in
+    "$root"/*)
+      [ "${user:-0}" != 0 ] || user=$(awk '$1 == "Uid:" { print $2 }' "${root%/*}/status")
+      groups=$(awk '$1 == "Gid:" { printf "%s", $2 } $1 == "Groups:" { for (n = 2; n <= NF; n++) printf ",%s", $n }' \
+        "${root%/*}/status")
+      user=${user:?}:${groups:?} path=/proc/self/fd/6${path#"$root"}
+      exec 6<"$root" ;;
+  esac
+  as_user "${user:-0}" timeout 10 head -c 1048576 -- "$path" </dev/null
+)
+
 # Reads words, one a line: variables, `--flag=value` or `--flag value`. Prints all settings as ETCD_NAME=value. If there
-# is a configuration file, etcd uses nothing else; the argument is the root directory that its path is for. Without
-# one, the file is read as etcd's user, who may have replaced it with a link, and gets these settings.
+# is a configuration file, etcd uses nothing else; the argument, if any, is the root directory that its path is for.
 etcd_settings() {
   etcd_all=$(awk '
     /^ETCD_[A-Z0-9_]+=/ { print; next }
@@ -44,9 +59,7 @@ etcd_settings() {
     END { if (name) print name "=true" }')
   etcd_conf=$(printf '%s\n' "$etcd_all" | sed -n 's/^ETCD_CONFIG_FILE=//p' | tail -n 1)
   if [ -z "$etcd_conf" ]; then printf '%s\n' "$etcd_all"; return 0; fi
-  etcd_reader=0
-  [ $# -gt 0 ] || etcd_reader=$(etcd_user)
-  as_user "${etcd_reader:-0}" timeout 10 head -c 1048576 -- "${1-}$etcd_conf" | awk '
+  read_as_member "${1:+$1/}$etcd_conf" | awk '
     { sub(/[ \t]+#.*/, "") }
     /^[a-z]/ { section = /^peer-transport-security:/ ? "PEER_" : "" }
     /^ *[a-z-]+: *[^ ]/ {
@@ -129,14 +142,20 @@ etcd_manifest() {
   if [ -e "$etcd_runs" ]; then echo "$etcd_runs"; else echo "$etcd_aside/${etcd_runs##*/}"; fi
 }
 
-# A file that a setting of the running etcd names; otherwise the second argument.
+# A file that a setting of the running etcd names; otherwise the second argument. Read it with read_as_member.
 etcd_file() {
   etcd_name=$(etcd_setting "$1")
-  if [ -n "$etcd_name" ]; then echo "/proc/$etcd_pid/root$etcd_name"; else echo "$2"; fi
+  if [ -n "$etcd_name" ]; then echo "/proc/$etcd_pid/root/${etcd_name#/}"; else echo "${2-}"; fi
 }
 
-# etcdctl with the certificate of the running member, which etcd itself also uses as a client.
-member_etcdctl() {
+# Prints the files that these settings name.
+read_etcd_files() {
+  for etcd_variable; do read_as_member "$(etcd_file "$etcd_variable")" && echo || return; done
+}
+
+# etcdctl with the certificate of the running member, which etcd itself also uses as a client. It gets copies, which
+# have no name, and are never on a disk.
+member_etcdctl() (
   etcd_find
   if [ "$etcd_pid" = 0 ]; then echo "etcd is not running" >&2; return 1; fi
   etcd_ctl=$etcd_bin/etcdctl
@@ -144,9 +163,13 @@ member_etcdctl() {
     echo "there is no etcdctl that only root can change: install one in $etcd_bin" >&2
     return 127
   }
-  run_trusted "$etcd_ctl" --cacert="$(etcd_file ETCD_TRUSTED_CA_FILE)" --cert="$(etcd_file ETCD_CERT_FILE)" \
-    --key="$(etcd_file ETCD_KEY_FILE)" "$@"
-}
+  copies=$(mktemp -d /dev/shm/etcd-flows-XXXXXXXXXX) || return
+  exec 4>"$copies/ca" 5>"$copies/pair"
+  rm -r -- "$copies"
+  read_etcd_files ETCD_TRUSTED_CA_FILE >&4 4>&- 5>&- || return
+  read_etcd_files ETCD_CERT_FILE ETCD_KEY_FILE >&5 4>&- 5>&- || return
+  run_trusted "$etcd_ctl" --cacert=/proc/self/fd/4 --cert=/proc/self/fd/5 --key=/proc/self/fd/5 "$@"
+)
 
 # Reads NAME=value lines in the syntax of systemd's environment files. Arguments: a unit's Environment, and its command
 # line. Prints the variables of etcd, then the words of that command, one a line. Only variables are expanded.

@@ -106,14 +106,15 @@ create_and_enter_dir() {
   enter_dir "$1"
 }
 
-# Arguments: a user (name or id, optionally with :GROUP), a command. The command gets neither our environment nor the
-# descriptors of the lock, since its user can inspect it.
+# Arguments: a user (name or id, optionally with :GROUP,GROUP...), a command. The command gets neither our environment
+# nor the descriptors of the lock, since its user can inspect it.
 as_user() (
   user=${1%:*} group=${1#"${1%:*}"} groups=--clear-groups
   shift
   if [ "$user" = 0 ] || [ "$user" = root ] || ! is_root; then run_trusted "$@"; exit; fi
   if [ -z "$group" ] && group=$(id -g -- "$user" 2>/dev/null); then groups=--init-groups; fi
   group=${group#:}
+  case $group in *,*) groups=--groups=$group group=${group%%,*} ;; esac
   cd / || exit
   exec env -i LC_ALL=C PATH="$PATH" setpriv --reuid="$user" --regid="${group:-65534}" "$groups" --no-new-privs -- "$@" \
     8<&- 9<&-

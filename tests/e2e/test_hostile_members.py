@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from deployments.cli.discover import discover_etcd
+from tasks.config.load import load_cluster
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import (
@@ -131,6 +133,7 @@ def test_no_user_becomes_root_through_the_unit_of_another_tool(
     host.exec("systemctl stop etcd")
     start_impostor(host, "-p User=nobody")
     product.run("check-cluster")
+    assert discover_etcd(load_cluster(product.file).cluster.hosts[0]) is None
     assert_impostor_ignored(host)
 
     host.exec("systemctl start etcd; mkdir /etc/target")

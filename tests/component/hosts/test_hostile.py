@@ -61,6 +61,10 @@ BAD = NAMES[1]
 #: Creates the file $P if a shell runs it: unquoted, or in quotes of either kind. Also moves a terminal's cursor.
 EVIL = "$(:>$P)`:>$P`';:>$P;'\";:>$P;\"\x1b[2J\u202e"
 TEXTS = (EVIL, "\n:>$P\n:", "", "-1", "9" * 5000, "nan", "\0", "../../x")
+#: What a person would paste: the text between backticks, or the rest of a line from the name of a program on.
+_COMMAND = re.compile(
+    r"(?<=`)[a-z][^`\n]*(?=`)|(?<!`)\b(?:etcd-flows|systemctl|journalctl|chown|chmod|rm|mv|mount|kill) -*[a-z/][^`\n]*"
+)
 OTHERS: tuple[Any, ...] = (-1, 1 << 70, 1.5, None, [], {}, [[]], [{}], True)
 
 
@@ -346,6 +350,7 @@ def test_no_flow_executes_or_prints_hostile_text(
     with suppress(FlowFailed):
         flow(str(file), options)
     assert published_plans or isinstance(options, clusters.CheckCluster)
+    commands = set[str]()
     for _ in wire.lies(9):
         printed = list[str]()
         published_plans.clear()
@@ -363,4 +368,6 @@ def test_no_flow_executes_or_prints_hostile_text(
             printed.append(str(error))
         assert not foreign, wire.lie
         assert all(replace_control_chars(text) == text for text in printed), wire.lie
+        commands.update(command for text in printed for command in _COMMAND.findall(text) if ":>$P" in command)
     assert executed(wire.suspects) == []
+    assert executed(PATH_IS_SET + command for command in commands) == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import os
 import shlex
@@ -22,12 +23,12 @@ from tasks.etcd import data_dirs
 from tasks.etcd.actions import chown_script, mkdir_script
 from tasks.etcd.members import get_status_via_etcdctl
 from tasks.etcd.removal import RemoveMemberFiles
-from tasks.hosts.gather import FactQuery, read_host_facts
+from tasks.hosts.gather import FactQuery, build_facts_script, read_host_facts
 from tasks.monitoring.flow_metrics import edit_remote_file
 from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, make_plan
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot
 from tasks.restore.verification import CompareRevision
-from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS
+from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS, shell_assignments
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.ssh.transfer import pull_file
 from tasks.timelines.record import StateFile
@@ -282,12 +283,12 @@ def test_root_runs_no_program_of_another_user(machine: Machine) -> None:
 
 
 @contextmanager
-def run_impostor(machine: Machine) -> Iterator[tuple[int, Path]]:
+def run_impostor(machine: Machine, **settings: str) -> Iterator[tuple[int, Path]]:
     """Run a program of the user that looks like etcd. Yields its process, and its file, which has no access time."""
     program = machine.data / "etcd"
     shutil.copy("/bin/cat", program)
     give_to_user(program)
-    environ = {"ETCD_LISTEN_CLIENT_URLS": f"https://127.0.0.1:{machine.host.client_port}"}
+    environ = {"ETCD_LISTEN_CLIENT_URLS": f"https://127.0.0.1:{machine.host.client_port}", **settings}
     with subprocess.Popen([program], env=environ, user=USER, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin
         assert process.stdout
@@ -296,6 +297,12 @@ def run_impostor(machine: Machine) -> Iterator[tuple[int, Path]]:
         process.stdout.readline()
         os.utime(program, (0, 1))
         yield process.pid, program
+
+
+def define_unit_with_main_process(pid: int) -> str:
+    """A shell function that answers for systemd, which this machine may not have."""
+    answer = f"case $* in *MainPID*--value*) echo {pid} ;; *MainPID*) echo ActiveState=active MainPID={pid} ;; esac"
+    return f"systemctl() {{ {answer}; }}\n"
 
 
 @pytest.mark.parametrize("existing", ["etcd-flows-test-none.service", "/nowhere/etcd.yaml"])
@@ -310,10 +317,44 @@ def test_a_member_that_has_become_another_program_is_not_run_by_root(machine: Ma
         script = data_dirs.stop_held_member_script(machine.existing, kill_after=0.1)
     put(machine.data / "etcdctl", f"#!/bin/sh\ntouch {machine.secrets}/ran\n", 0o755)
     with run_impostor(machine) as (pid, program):
-        answer = f"case $* in *MainPID*--value*) echo {pid} ;; *MainPID*) echo ActiveState=active MainPID={pid} ;; esac"
-        output = Shell(machine.existing).run(f"systemctl() {{ {answer}; }}\n{script}", check=False)
+        output = Shell(machine.existing).run(define_unit_with_main_process(pid) + script, check=False)
         assert program.stat().st_atime == 0, output
     assert not (machine.secrets / "ran").exists()
+
+
+@pytest.mark.parametrize("reader", ["facts", "settings", "etcdctl"])
+@pytest.mark.parametrize("name", ["file", "link"])
+def test_the_files_that_a_member_names_are_read_with_its_rights(machine: Machine, reader: str, name: str) -> None:
+    put(machine.secrets / "file", b"name: " + SECRET, 0o600)
+    put(Path(machine.host.paths.install_dir, "etcdctl"), '#!/bin/sh\ncat "${1#*=}" "${2#*=}"\n', 0o755)
+    machine.plant("link", machine.secrets)
+    path = str(machine.secrets / "file" if name == "file" else machine.data / "link/file")
+    settings = dict.fromkeys(("ETCD_TRUSTED_CA_FILE", "ETCD_CERT_FILE", "ETCD_KEY_FILE"), path)
+    query = FactQuery.for_host(machine.existing, user=USER, stat=(), contents=("/nowhere/ca.crt",))
+    script, marker = build_facts_script(query), base64.b64encode(b"name: " + SECRET)
+    if reader == "settings":
+        settings, marker = {"ETCD_CONFIG_FILE": path}, SECRET
+        script = 'etcd_pid=$pid; echo "ETCD_CONFIG_FILE=$path" | etcd_settings "/proc/$pid/root"'
+    if reader == "etcdctl":
+        script, marker = "member_etcdctl version", SECRET
+    with run_impostor(machine, **settings) as (pid, _):
+        script = define_unit_with_main_process(pid) + shell_assignments(pid=str(pid), path=path) + script
+        assert marker not in Shell(machine.existing).run(script, check=False).stdout
+        (machine.secrets / "file").chmod(0o644)
+        assert marker in Shell(machine.existing).run(script, check=False).stdout
+
+
+def test_a_held_member_that_runs_outside_its_unit_is_reported(machine: Machine) -> None:
+    program = Path(machine.host.paths.install_dir, "etcd-v3.6.17/etcd")
+    put(program, Path("/bin/sleep").read_bytes(), 0o755)
+    link = program.parent.with_name("etcd")
+    link.symlink_to(program)
+    with subprocess.Popen([link, "60"]) as process:
+        output = Shell(machine.host).run(
+            "systemctl() { :; }\n" + data_dirs.stop_held_member_script(machine.host), check=False
+        )
+        process.kill()
+    assert f"etcd is running outside its unit (/proc/{process.pid})" in output.stderr
 
 
 def test_the_environment_file_of_another_tool_is_parsed_as_systemd_does(machine: Machine) -> None:
