@@ -9,6 +9,7 @@ import contextvars
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -20,7 +21,7 @@ from tasks.cluster.locking import capture_lock
 from tasks.cluster.metrics import publish_metrics
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
-from tasks.errors import EtcdFlowsError, HostError, InputError, StoreError
+from tasks.errors import EtcdFlowsError, HostError, InputError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.watch import RevisionCompacted
 from tasks.keys.apply import MemberClients, connect_to_members
@@ -47,9 +48,11 @@ from tasks.snapshots.catalog.repository import (
     open_cluster_stores,
     open_repository,
     read_repository,
+    run_on_stores,
 )
 from tasks.snapshots.catalog.segments import (
     BACKLOG_UPLOAD_SECONDS,
+    STORE_PATIENCE_SECONDS,
     SegmentContents,
     SegmentWriter,
     fingerprint_record,
@@ -62,6 +65,7 @@ from tasks.snapshots.format.age_keys import load_decryption_keys, load_encryptio
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key, load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
+from tasks.threads import start_in_daemon_thread
 
 #: Seconds between two segments if the cluster file sets no interval.
 DEFAULT_SEGMENT_SECONDS = 10.0
@@ -181,6 +185,7 @@ class ChangeRecorder:
         self._base_snapshot_id = ""  # to continue from; empty to continue from the last stored changes
         self._published_at = -REPORT_INTERVAL_SECONDS  # artifact and metrics, by the monotonic clock
         self._reported_late_since = 0.0
+        self._metrics_update: Future[None] | None = None
 
     def add_snapshot(self, reason: str) -> Manifest:
         """Announce a snapshot, take it, and add it to the status."""
@@ -215,6 +220,8 @@ class ChangeRecorder:
             except EtcdFlowsError as error:
                 self._record_failure(_describe_with_remedy(error))
                 time.sleep(_RETRY_PAUSE_SECONDS)
+        if self._metrics_update:
+            self._metrics_update.result()
 
     def _reload_cluster_file(self) -> None:
         if self.cluster.source is None:
@@ -231,9 +238,9 @@ class ChangeRecorder:
         backlog_dir = prepare_segment_backlog_dir(cluster)
         with open_cluster_stores(cluster) as stores:
             signing_key = ensure_backup_signing_key(cluster, stores)
-            for store in stores.values():  # even while the cluster is down; the writer uploads the rest
-                with suppress(StoreError):
-                    upload_segment_backlog(store, backlog_dir, BACKLOG_UPLOAD_SECONDS)
+            # Even while the cluster is down. The writer uploads the rest, and reports the stores that fail.
+            upload = partial(upload_segment_backlog, backlog_dir=backlog_dir, time_limit=BACKLOG_UPLOAD_SECONDS)
+            run_on_stores(stores, upload, STORE_PATIENCE_SECONDS)
             with self._source.connect(cluster) as members:
                 point = self._find_resume_point(stores, members)
                 if point is None:
@@ -247,7 +254,7 @@ class ChangeRecorder:
         cluster = self.cluster
         # Before the stores are read, to miss none that a restore is just uploading.
         backlog = list_backlog_segments(prepare_segment_backlog_dir(cluster), stores)
-        repository = read_repository(cluster, stores, load_trusted_public_keys(cluster))
+        repository = read_repository(cluster, stores, load_trusted_public_keys(cluster), STORE_PATIENCE_SECONDS)
         point = find_resume_point(
             repository.catalogs,
             members.cluster_id,
@@ -322,7 +329,8 @@ class ChangeRecorder:
             self._published_at = time.monotonic()
             name = self.cluster.name
             publish_blocks("continuous-backup", name, status.render(), f"Stored changes of {name}")
-            publish_metrics(self.cluster)
+            if self._metrics_update is None or self._metrics_update.done():  # it reads all stores, and one may hang
+                self._metrics_update = start_in_daemon_thread(partial(publish_metrics, self.cluster), "metrics")
 
     def _start_from_new_snapshot(self, reason: str) -> None:
         """Take a snapshot to continue from, and store the changes made meanwhile."""

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -133,7 +134,9 @@ def test_no_user_becomes_root_through_the_unit_of_another_tool(
     host.exec("systemctl stop etcd")
     start_impostor(host, "-p User=nobody")
     product.run("check-cluster")
-    assert discover_etcd(load_cluster(product.file).cluster.hosts[0]) is None
+    (member,) = load_cluster(product.file).cluster.hosts
+    login = member.ssh.model_copy(update={"known_hosts": product.directory / ".ssh/known_hosts"})
+    assert discover_etcd(replace(member, ssh=login)) is None
     assert_impostor_ignored(host)
 
     host.exec("systemctl start etcd; mkdir /etc/target")

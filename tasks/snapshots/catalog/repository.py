@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import as_completed, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
@@ -22,10 +25,12 @@ from tasks.snapshots.format.signing import (
     load_trusted_public_keys,
 )
 from tasks.snapshots.stores.azure import AzureStore
-from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.base import SnapshotStore, unresponsive_store_error
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.stores.s3 import S3Store
-from tasks.threads import ContextThreadPool
+from tasks.threads import start_in_daemon_thread
+
+T = TypeVar("T")
 
 
 def create_store_clients(cluster: Cluster) -> dict[str, SnapshotStore]:
@@ -134,17 +139,46 @@ def open_repository(cluster: Cluster, only: str = "") -> Iterator[SnapshotReposi
         yield read_repository(cluster, stores, trusted)
 
 
-def read_repository(cluster: Cluster, stores: Mapping[str, SnapshotStore], trusted: str | None) -> SnapshotRepository:
-    """Read the catalogs of all stores in parallel. A store that fails is listed in ``failed`` of the result."""
-    with ContextThreadPool(max(1, len(stores)), thread_name_prefix="store") as readers:
-        futures = {name: readers.submit(read_catalog, store, cluster.name, trusted) for name, store in stores.items()}
-    catalogs, failed = [], {}
+def read_repository(
+    cluster: Cluster, stores: Mapping[str, SnapshotStore], trusted: str | None, patience: float | None = None
+) -> SnapshotRepository:
+    """Read the catalogs of all stores in parallel. A store that fails is listed in ``failed`` of the result.
+
+    Args:
+        patience: See :func:`run_on_stores`.
+    """
+
+    def read(store: SnapshotStore) -> Catalog:
+        return _check_directory_on_this_machine(cluster, read_catalog(store, cluster.name, trusted))
+
+    catalogs, failed = run_on_stores(stores, read, patience)
+    return SnapshotRepository(cluster, stores, tuple(catalogs.values()), failed)
+
+
+def run_on_stores(
+    stores: Mapping[str, SnapshotStore], work: Callable[[SnapshotStore], T], patience: float | None = None
+) -> tuple[dict[str, T], dict[str, StoreError]]:
+    """Do work in all stores in parallel; return the results and the errors, by store.
+
+    Args:
+        patience: Seconds to wait for the others once it has succeeded in one store; they then count as failed. None:
+            wait until each has responded or timed out.
+    """
+    futures = {name: start_in_daemon_thread(partial(work, store), f"store-{name}") for name, store in stores.items()}
+    for future in as_completed(futures.values()):
+        if future.exception() is None:
+            break
+    unfinished = wait(futures.values(), patience).not_done
+    results, errors = dict[str, T](), dict[str, StoreError]()
     for name, future in futures.items():
+        if future in unfinished:
+            errors[name] = unresponsive_store_error(name)
+            continue
         try:
-            catalogs.append(_check_directory_on_this_machine(cluster, future.result()))
+            results[name] = future.result()
         except StoreError as error:
-            failed[name] = error
-    return SnapshotRepository(cluster, stores, tuple(catalogs), failed)
+            errors[name] = error
+    return results, errors
 
 
 def _find_empty_directory(cluster: Cluster, catalog: Catalog) -> Path | None:

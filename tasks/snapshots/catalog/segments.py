@@ -43,7 +43,7 @@ from tasks.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
-from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore, collect_listing
+from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore, collect_listing, unresponsive_store_error
 from tasks.threads import start_in_daemon_thread
 
 SEGMENT_KEY_PREFIX = "changes/"
@@ -203,7 +203,7 @@ def upload_segment_backlog(store: SnapshotStore, backlog_dir: Path, time_limit: 
 
 
 #: Seconds for which other stores wait for one that does not respond; only once, however long it hangs.
-UPLOAD_PATIENCE_SECONDS = 10.0
+STORE_PATIENCE_SECONDS = 10.0
 #: After a failed upload, a store is skipped for this many times as long as the upload took, up to a maximum.
 _BACKOFF_FACTOR, _MAX_BACKOFF_SECONDS = 10.0, 900.0
 
@@ -263,11 +263,11 @@ class SegmentWriter:
         upload = self._unfinished_uploads.pop(store, None)
         if upload is None or upload.done():
             upload = start_in_daemon_thread(lambda: self._upload(store, None), f"changes-{store}")
-            wait([upload], UPLOAD_PATIENCE_SECONDS)
+            wait([upload], STORE_PATIENCE_SECONDS)
         if upload.done():
             return upload.result()
         self._unfinished_uploads[store] = upload
-        return StoreUnavailable(f"store {store} does not respond", remedy="check its server or mount, and the network")
+        return unresponsive_store_error(store)
 
     def _upload(self, store: str, new_segment: tuple[str, bytes] | None) -> StoreError | None:
         """Upload a store's backlog, then a new segment that is not in it; return an error if some are still missing.

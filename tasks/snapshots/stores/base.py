@@ -18,7 +18,7 @@ from time import monotonic
 from types import TracebackType
 from typing import Protocol, Self, TypeVar
 
-from tasks.errors import PkiError, StoreConflict, StoreCorrupt, StoreError, StoreMissing
+from tasks.errors import PkiError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 from tasks.pki.state_dir import inherit_owner, write_file_atomically
 from tasks.snapshots.format.manifest import is_snapshot_id
 
@@ -28,6 +28,11 @@ K = TypeVar("K", bound=Hashable)
 _MAX_KEY_PART_BYTES = 200  # file names have at most 255 bytes; a file being written has a suffix
 _MAX_KEY_BYTES = 700  # S3 allows 1024, including the bucket's prefix and the cluster's name
 _FORBIDDEN_KEY_CHARACTERS = re.compile(r"[\x00-\x1f\x7f\\\ud800-\udfff]")
+
+
+def unresponsive_store_error(store_name: str) -> StoreUnavailable:
+    """The error for a store that the others no longer wait for."""
+    return StoreUnavailable(f"store {store_name} does not respond", remedy="check its server or mount, and the network")
 
 
 def check_object_key(key: str) -> str:

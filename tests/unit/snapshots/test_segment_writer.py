@@ -90,7 +90,7 @@ def test_changes_reach_the_other_store_while_a_request_hangs(
         assert responds.wait(60)
         DirectoryStore.put(first, *arguments)
 
-    monkeypatch.setattr(segments, "UPLOAD_PATIENCE_SECONDS", 0.1)
+    monkeypatch.setattr(segments, "STORE_PATIENCE_SECONDS", 0.1)
     monkeypatch.setattr(first, "put", hang)
     segment_writer = writer(stores, tmp_path)
     errors = segment_writer.write(changes(10, 20, NOW))
