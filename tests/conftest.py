@@ -24,11 +24,13 @@ from tests.support.config import etcd_specs
 from tests.support.interruptions.report import write_report
 from tests.support.skips import NOT_RUN, not_run
 
-# A loaded machine takes its time, and no test is about that.
+# A loaded machine takes its time, and no test is about that. Only `make test-all` tries new examples in each run.
 hypothesis.settings.register_profile(
-    "patient", deadline=None, max_examples=50, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "patient", deadline=None, max_examples=50, derandomize=True, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
-hypothesis.settings.register_profile("thorough", hypothesis.settings.get_profile("patient"), max_examples=300)
+hypothesis.settings.register_profile(
+    "thorough", hypothesis.settings.get_profile("patient"), max_examples=300, derandomize=False
+)
 hypothesis.settings.load_profile("patient")
 
 _lab_key = pytest.StashKey[Lab]()

@@ -117,7 +117,8 @@ def start_impostor(host: LabHost, *properties: str) -> None:
     )
     run_as(host, "nobody", script)
     settings = f"-E ETCD_LISTEN_CLIENT_URLS=https://{host.address}:2379 -E ETCD_NAME={host.name}"
-    host.exec(f"systemd-run -q --unit=impostor -p Type=exec {' '.join(properties)} {settings} /tmp/x/etcd infinity")
+    service = "/bin/sh -c 'exec /tmp/x/etc? infinity'"  # root has not named that program
+    host.exec(f"systemd-run -q --unit=impostor -p Type=exec {' '.join(properties)} {settings} {service}")
     host.exec("sleep 0.5; touch -a -d @0 /tmp/x/etcd")
 
 

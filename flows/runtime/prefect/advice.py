@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
@@ -44,7 +45,8 @@ class DeployedCluster:
         commands.sort(key=lambda command: len(command.line), reverse=True)  # one may be the beginning of another
         for command in commands:
             if command.words and _get_file_name(command.words[0]) == self.name:
-                text = text.replace(command.line, self._format_advice(command.name, command.words[1:]))
+                whole_words = re.escape(command.line) + r"(?!\.?[\w-])"  # `status prod` is not in `status prod-b`
+                text = self._format_advice(command.name, command.words[1:]).join(re.split(whole_words, text))
         return text
 
     def _format_advice(self, command_name: str, words: Sequence[str]) -> str:

@@ -32,6 +32,8 @@ def test_a_command_that_is_no_flow_names_the_cluster_instead_of_a_path() -> None
     assert PROD.reword_commands(cluster(MINIMAL).command("snapshots list")) == "etcd-flows snapshots list prod-a"
 
 
-def test_a_command_for_another_cluster_is_unchanged() -> None:
-    command = format_cli_command("check-cluster", "/srv/clusters/prod-b.yaml")
+@pytest.mark.parametrize("other", ["/srv/clusters/prod-b.yaml", "prod-a-2"])
+def test_a_command_for_another_cluster_is_unchanged(other: str) -> None:
+    format_cli_command("check-cluster", "prod-a")
+    command = format_cli_command("check-cluster", other)
     assert PROD.reword_commands(command) == command
