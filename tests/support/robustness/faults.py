@@ -64,12 +64,14 @@ def partition(site: Site, hosts: list[LabHost]) -> None:
 def unplug(site: Site, hosts: list[LabHost]) -> None:
     """Cut the hosts off from everything."""
     on_each(hosts, LabHost.cut_off)
+    site.unplugged.update(host.name for host in hosts)
     site.repairs.append(Repair("plug the hosts in", UNREACHABLE, partial(_reconnect, site, hosts)))
 
 
 def _reconnect(site: Site, hosts: list[LabHost]) -> None:
     on_each(hosts, site.switch_on)
     on_each(hosts, LabHost.reconnect)
+    site.unplugged.difference_update(host.name for host in hosts)
 
 
 def change_addresses(site: Site, hosts: list[LabHost]) -> None:

@@ -116,7 +116,7 @@ class Operator:
         if hosts_are_lost and (commands := [words for words in advice.commands if "--dead" in words]):
             return commands
         if hosts_are_lost and "new machine" in advice.text:
-            self._replace_hosts_that_are_off()
+            self._replace_unreachable_hosts()
         self._apply(repairs)
         return None
 
@@ -129,9 +129,9 @@ class Operator:
             repair.apply()
             self._site.repairs.remove(repair)
 
-    def _replace_hosts_that_are_off(self) -> None:
+    def _replace_unreachable_hosts(self) -> None:
         for host in self._site.hosts:
-            if not host.running:
+            if not host.running or host.name in self._site.unplugged:
                 self._site.note(f"by hand: a new machine for {host.name}")
                 self._site.replace_machine(host)
                 self._judge.note_fault(is_traceless=False)
@@ -149,7 +149,7 @@ class Operator:
                 return False
             asked.append(self._chance.choice(answers))
             if "old-members-off" in asked[-1]:
-                self._replace_hosts_that_are_off()
+                self._replace_unreachable_hosts()
             result = self.run(asked[-1])
         if _is_error(result):
             self._apply(self._find_repairs(_join_errors(result)))

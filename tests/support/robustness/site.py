@@ -83,6 +83,7 @@ class Site:
     Attributes:
         addresses: The current one of each host, by its name.
         images: The newest one of each host, by its name.
+        unplugged: Names of the hosts that are cut off from everything.
         repairs: What is left to do about the faults of this history.
         started: When this history has started, by :func:`time.monotonic`.
         log: What has happened in this history, in short lines.
@@ -94,6 +95,7 @@ class Site:
         self.hosts = product.lab.fresh(HOST_COUNT)
         self.addresses: dict[str, str] = {}
         self.images: dict[str, DiskImage] = {}
+        self.unplugged: set[str] = set()
         self.repairs: list[Repair] = []
         self.log: list[str] = []
         self.outputs: list[str] = []
@@ -123,7 +125,7 @@ class Site:
         """Undo the previous history, and wait until the cluster serves."""
         self.addresses = {host.name: host.address for host in self.hosts}
         self.images = dict(self._first_images)
-        self.repairs, self.log, self.outputs = [], [], []
+        self.unplugged, self.repairs, self.log, self.outputs = set(), [], [], []
         self.started = time.monotonic()
         on_each(self.hosts, LabHost.reset_network)
         on_each(self.hosts, lambda host: host.load_image(self.images[host.name]))
@@ -167,10 +169,8 @@ class Site:
         self.images = self._save_images(f"history/{len(self.log)}")
 
     def replace_machine(self, host: LabHost) -> None:
-        """Put a new machine in a host's place, with an empty disk."""
+        """Put a new machine in a host's place, with an empty disk. It is not switched on yet."""
         host.load_image(self._empty_images[host.name])
-        host.boot()
-        host.reconnect()
 
     # --- the operator's machine ---------------------------------------------------------------------------------
 
