@@ -21,6 +21,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.etcd.install import with_installed_version
 from tasks.hosts.facts import HostFacts
+from tasks.kubernetes.api_server import find_failing_api_servers, plan_api_repair
 from tasks.members import bootstrap_checks as checks
 from tasks.members import bootstrap_phases as phases
 from tasks.members.bootstrap import ClusterIdentity
@@ -58,11 +59,13 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         checks.check_no_backups_ignored(state, options.accept)
 
     identity = ClusterIdentity.generate()
+    failing_api_servers = find_failing_api_servers(state.cluster, state.facts, state.serving_members)
 
     def compute_plan(facts: Mapping[str, HostFacts]) -> Plan:
         current_state = refresh_state(state, facts)  # another member may be the leader by now
         with checks.checking_live_state(current_state):
-            return plan_bootstrap(current_state, load_ca_without_key(cluster), identity, options.accept)
+            authority = load_ca_without_key(cluster)
+            return plan_bootstrap(current_state, authority, identity, options.accept, failing_api_servers)
 
     plan = TaskCall("compute-plan", "compute plan", lambda: compute_plan(state.facts)).run()
     findings = checks.run_preflight_for_plan(state, plan, waived_checks, plan_only=options.plan_only)
@@ -78,9 +81,16 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
 
 
 def plan_bootstrap(
-    state: ClusterState, authority: CertificateAuthority | None, identity: ClusterIdentity, accept: Collection[str] = ()
+    state: ClusterState,
+    authority: CertificateAuthority | None,
+    identity: ClusterIdentity,
+    accept: Collection[str] = (),
+    failing_api_servers: Collection[str] = (),
 ) -> Plan:
     """The phases of a bootstrap, in order. Those that have nothing to do are left out.
+
+    Args:
+        failing_api_servers: With kubeadm, the hosts whose API server does not work.
 
     Raises:
         Refused: A host has foreign data or a changed identity, or the cluster needs more than a bootstrap.
@@ -97,6 +107,7 @@ def plan_bootstrap(
         phases.remove_unused_data(state),
         *phases.reclaim_space_if_full(state, accept),
         plan_post_verification_hooks(state.cluster, pending_hook_names(state.facts, state.cluster)),  # of a restore
+        *plan_api_repair(state.cluster, state.facts, failing_api_servers),
     ]
     return make_plan(FLOW, state.cluster.name, parts, changes.notes, changes.certificates.authority)
 

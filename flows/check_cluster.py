@@ -17,6 +17,7 @@ from tasks.checks.certificates import certificate_findings
 from tasks.checks.data import data_findings
 from tasks.checks.drift import configuration_findings
 from tasks.checks.inspection import inspect_health
+from tasks.checks.kubernetes import check_api_servers
 from tasks.checks.members import member_findings
 from tasks.checks.monitoring import monitoring_findings
 from tasks.checks.publishing import publish_check_failure, publish_health, publish_member_metrics
@@ -29,8 +30,11 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
         inspection = inspect_health(cluster)
         backups = check_backups(inspection)  # not overdue; no copy has writes that the cluster lacks
         inspection = replace(inspection, advice=backups.advice)
+        kubernetes = check_api_servers(inspection)  # with kubeadm: /readyz, and one Secret
+        inspection = replace(inspection, advice=kubernetes.advice)
         findings = [
             *member_findings(inspection),  # services, disks, clocks, quorum, alarms, latency, hooks
+            *kubernetes.findings,
             *certificate_findings(inspection),  # expiry, addresses
             *data_findings(inspection, deep=options.deep),  # all members have the same data
             *backups.findings,

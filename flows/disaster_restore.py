@@ -29,7 +29,7 @@ from tasks.restore.events import publish_completion, publish_interruption, publi
 from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.notes import restore_notes
 from tasks.restore.prepare import fetch_restore_source, prepare_restore, refresh_restore
-from tasks.restore.recovery import finish_with_majority, restart_on_previous_data
+from tasks.restore.recovery import finish_with_majority, report_api_failure, restart_on_previous_data
 
 FLOW = DisasterRestore.flow.name
 
@@ -98,6 +98,7 @@ def plan_restore(restore: Restore) -> Plan:
             on_failure=finish_with_majority(restore),
             on_success=partial(publish_completion, restore),
         ),
+        Stage(phases.verify_kubernetes(restore), on_failure=report_api_failure()),
         Stage(
             phases.store_last_writes(restore),
             title="the restore is complete",

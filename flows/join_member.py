@@ -30,7 +30,7 @@ from tasks.members.checks import check_host_reachable, find_host
 from tasks.members.join import MemberJoin, check_member_network, list_join_notes, prepare_join, run_join_preflight
 from tasks.members.publish import update_targets_and_read_members
 from tasks.pki.authority import load_ca_without_key
-from tasks.plans.model import Plan, Stage, make_plan
+from tasks.plans.model import Phase, Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
 from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 
@@ -58,6 +58,7 @@ def join_member(
     def plan_from(state: ClusterState) -> Plan:
         if join := prepare_join(flow, state, host, load_ca_without_key(reachable), identity):
             return plan_join(join, accept)
+        phases.check_api_server_works(state, host)
         note = f"{host.name} is a healthy member with the same data as the others: there is nothing to do"
         return make_plan(flow, cluster.name, [], [note])
 
@@ -96,6 +97,7 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
         *([] if join.is_learner_running else start_as_learner),
         phases.move_leadership_from_corrupt_members(join),
         phases.wait_until_caught_up(join),
+        phases.restart_kubernetes(join),
         *phases.with_quorum_check(join, phases.promote_learner(join)),
         phases.compare_all_members(join),
         phases.clear_corrupt_alarm(join),
@@ -103,4 +105,5 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
         title="the other members keep serving",
         on_failure=phases.stop_with_resume_command(join),
     )
-    return make_plan(join.flow, join.state.cluster.name, [stage], list_join_notes(join), authority=join.authority)
+    parts: list[Stage | Phase] = [stage, phases.verify_kubernetes(join)]
+    return make_plan(join.flow, join.state.cluster.name, parts, list_join_notes(join), authority=join.authority)

@@ -8,7 +8,9 @@ from urllib.parse import urlsplit
 from tasks.config.cluster import Host
 from tasks.etcd.identity import KUBEADM_MANIFEST_PATH
 from tasks.hosts.facts import EtcdEnvironment
+from tasks.hosts.gather import read_static_pods
 from tasks.hosts.services import is_service_name
+from tasks.hosts.static_pods import find_pod_by_manifest
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import open_shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
@@ -109,8 +111,14 @@ def discover_etcd(host: Host) -> DiscoveredEtcd | None:
     """
     with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
         output = shell.run(_FIND_ETCD_SCRIPT + _DISCOVER_SCRIPT, what="looking for etcd").text
-    with translate_parse_errors(host.name):
-        return parse_discovered_etcd(output)
+        with translate_parse_errors(host.name):
+            etcd = parse_discovered_etcd(output)
+        if etcd is None or etcd.manager != KUBEADM_MANIFEST_PATH:
+            return etcd
+        pod = find_pod_by_manifest(read_static_pods(shell), etcd.manifest)
+    # The pod may see its data under another path, as after most manual restores.
+    data_dir = pod and pod.host_path(etcd.settings.get("ETCD_DATA_DIR", ""))
+    return replace(etcd, settings=etcd.settings | {"ETCD_DATA_DIR": data_dir}) if data_dir else etcd
 
 
 def fetch_existing_client_cert(host: Host) -> tuple[str, ...]:

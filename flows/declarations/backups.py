@@ -198,6 +198,7 @@ class DisasterRestore(FlowOptions):
         Override.OLDER_DATA,
         Override.BLOCKED_PEERS,
         Override.CORRUPT,
+        Override.OLD_ENCRYPTION_KEY,
         Override.NO_HOOKS,
         Override.NO_SAFETY_SNAPSHOT,
         Override.OLD_MEMBERS_OFF,

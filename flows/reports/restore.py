@@ -15,6 +15,7 @@ from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
+from tasks.kubernetes.api_server import API_SERVER_LOG, find_failing_api_servers
 from tasks.output.blocks import Block, Command, Headline, Notes, Text
 from tasks.output.progress import emit
 from tasks.output.report import RenderOnly, ReportPart, Seconds
@@ -83,14 +84,16 @@ class RestoreReport(PlannedReport):
     """The command that restores the previous data; empty if there is none."""
     hooks_failed: dict[str, str] = Field(default_factory=dict)
     """Why hooks that start the clients have failed, by name."""
+    api_servers_failed: dict[str, str] = Field(default_factory=dict)
+    """With kubeadm: why API servers do not work with the restored data, by the name of their host."""
     missing: list[str] = Field(default_factory=list)
     """Hosts that stopped responding, and lack the data."""
     apply_command: RenderOnly[str] = ""
 
     @property
     def exit_code(self) -> int:
-        """1 if a hook failed or a host is missing, though the cluster was verified; other failures raise an error."""
-        return 1 if self.hooks_failed or self.missing else 0
+        """1 if a hook, an API server or a host has failed, though etcd was verified; other failures raise an error."""
+        return 1 if self.hooks_failed or self.api_servers_failed or self.missing else 0
 
     @property
     def artifact_name(self) -> str:
@@ -111,6 +114,7 @@ class RestoreReport(PlannedReport):
             )
             yield Text("to restore it again, losing what clients have written since, add --again")
             yield render_members(self.members)
+            yield from self._render_failed_api_servers()
 
     def render_details(self) -> Iterator[Block]:
         """Yield who has requested the restore, and why."""
@@ -125,12 +129,15 @@ class RestoreReport(PlannedReport):
             headline += f"; the first revision that clients see is {restored.first_revision}"
         if restored.clone:
             headline += f"; a separate cluster ({restored.uuid})"
+        if self.api_servers_failed:
+            headline += f"; but Kubernetes does not work on {', '.join(self.api_servers_failed)}"
         yield Headline(headline, "warning" if self.exit_code else "ok")
         yield render_members(self.members)
         yield render_timings(self.phases)
         if self.lost:
             yield Text(self.lost)
         yield from render_failed_hooks(self.hooks_failed)
+        yield from self._render_failed_api_servers()
         if self.missing:
             yield Text(f"{', '.join(self.missing)} stopped responding, and lacks the restored data", "error")
             yield Command(format_command("check-cluster"), "when it is back, this says how to add it")
@@ -144,6 +151,12 @@ class RestoreReport(PlannedReport):
         for name, snapshot_id in self.other_snapshots.items():
             yield Text(f"{name} had writes of its own, which are stored as snapshot {snapshot_id}")
         yield Command(self.undo, "to undo this")
+
+    def _render_failed_api_servers(self) -> Iterator[Block]:
+        if self.api_servers_failed:
+            yield Notes([f"{name}: {reason}" for name, reason in self.api_servers_failed.items()], tone="error")
+            purpose = f"correct what the API server's log reports ({API_SERVER_LOG}), then restart it with"
+            yield Command(format_command("bootstrap-cluster"), purpose)
 
 
 def render_failed_hooks(failed_hooks: Mapping[str, str]) -> Iterator[Block]:
@@ -162,11 +175,14 @@ def report_restore_plan(cluster: Cluster, plan: Plan, options: DisasterRestore) 
 
 def report_completed_restore(state: ClusterState, timeline: Timeline) -> RestoreReport:
     """The report if the cluster already runs on the requested data."""
+    reasons = find_failing_api_servers(state.cluster, state.facts, state.serving_members)
+    failures = {name: f"the API server does not work: {reason}" for name, reason in reasons.items()}
     return RestoreReport(
         plan=PlanModel.from_plan(make_plan(_FLOW, state.cluster.name, ())),
         applied=False,
         restored=RestoredTimeline.from_timeline(timeline),
         members=MemberModel.from_statuses(state.cluster, state.statuses.values(), state.facts),
+        api_servers_failed=failures,
     )
 
 
@@ -190,6 +206,7 @@ def report_restore(restore: Restore, outcome: Outcome | None) -> RestoreReport:
         lost="; ".join(lost) if replaces_data else "",
         undo=_format_undo_command(restore, outcome.safety_snapshot),
         hooks_failed=outcome.failed_hooks,
+        api_servers_failed=outcome.failed_api_servers,
         missing=list(outcome.lost_hosts),
     )
 

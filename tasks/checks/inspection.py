@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tasks.checks.hooks import restart_hook_findings
-from tasks.checks.renewal import advise_renewal, read_next_rotation_stage
+from tasks.checks.renewal import advise_renewal, describe_external_renewal, read_next_rotation_stage
 from tasks.cluster.advice import advise_from_endpoints
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.facts import gather_facts
@@ -152,5 +152,11 @@ def _advise_on_invalid_certificates(cluster: Cluster, facts: Mapping[str, HostFa
         return None
     why = " or ".join(dict.fromkeys(reasons.values()))
     headline = f"QUORUM LOST: the certificates on {', '.join(reasons)} {why}, so the members refuse each other."
+    if cluster.is_externally_managed:
+        return Advice(
+            "fix",
+            f"{headline} {describe_external_renewal(cluster, is_ca_expired=is_ca_expired)}",
+            members=tuple(reasons),
+        )
     renewal = advise_renewal(cluster, "ca" if is_ca_expired else "peer", read_next_rotation_stage(cluster))
     return Advice("fix", headline, renewal.command, tuple(reasons))

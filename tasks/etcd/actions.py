@@ -28,6 +28,7 @@ from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, ScriptOutput, Shell
+from tasks.ssh.validation import defuse_foreign_text
 
 #: To stop a member and change the owner of its files (some dozens, even with much data).
 CHOWN_TIMEOUT_SECONDS = 300.0
@@ -145,6 +146,23 @@ class WaitUntilReady(PlainAction):
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :func:`wait_until_ready`."""
         wait_until_ready(shell, seconds=self.seconds, allow_nospace=self.allow_nospace, running=self.running_host)
+        check_runs_given_data(shell)
+
+
+def check_runs_given_data(shell: Shell) -> None:
+    """Verify that a member in another tool's setup, which decides what it opens, runs the data of its state file.
+
+    Raises:
+        Refused: It has opened another database.
+    """
+    host = shell.host
+    if host.existing and not (output := shell.run("etcd_check_data\n", check=False)).ok:
+        raise Refused(
+            f"etcd does not run the data that it was given: {defuse_foreign_text(last_error_line(output.stderr))}",
+            host=host.name,
+            state="both data directories are kept",
+            remedy=f"make {host.existing} give etcd {host.paths.data_dir} as its data directory, and stop that etcd",
+        )
 
 
 def shell_for_running_member(shell: Shell) -> Shell:

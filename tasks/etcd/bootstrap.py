@@ -19,6 +19,7 @@ from tasks.etcd.identity import KUBEADM_MANIFEST_PATH, same_machine_errors
 from tasks.etcd.install import exec_permission_errors, with_member_version
 from tasks.etcd.members import with_running_settings
 from tasks.etcd.previous_setup import previous_setup_path
+from tasks.etcd.static_pod_checks import static_pod_errors
 from tasks.etcd.unit import effective_unit_lines, render_etcd_unit
 from tasks.etcd.unmanaged import (
     is_setting_true,
@@ -96,6 +97,8 @@ def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     """Refuse to change a member whose data is outside the cluster file's data directory; empty if it is inside."""
     state = get_state_file(facts)
     if state is None or _is_below(state.data_dir, host.paths.data_dir):
+        return ()
+    if static_pod_errors(host, facts):  # the manifest decides where the data is, and these errors say so
         return ()
     actual_dir = state.data_dir if state.data_dir == facts.data_dir.path else posixpath.dirname(state.data_dir)
     return (

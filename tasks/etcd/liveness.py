@@ -8,7 +8,13 @@ from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import HealthCheckFailed
-from tasks.etcd.actions import EXIT_MEMBER_FAILS, member_wait_script, not_ready_reason, run_member_wait_script
+from tasks.etcd.actions import (
+    EXIT_MEMBER_FAILS,
+    check_runs_given_data,
+    member_wait_script,
+    not_ready_reason,
+    run_member_wait_script,
+)
 from tasks.etcd.health import list_members_via_peer_port
 from tasks.hosts.services import describe_log_location
 from tasks.plans.model import PlainAction, RunContext, Step
@@ -34,6 +40,7 @@ class WaitUntilLive(PlainAction):
             output = run_member_wait_script(shell, liveness_script(host, self.seconds), self.seconds)
             # Another tool may not have enabled metrics.
             if output.code == 0 and (not host.existing or list_members_via_peer_port([host])):
+                check_runs_given_data(shell)
                 return
             if output.code != 0 or time.monotonic() > deadline:
                 raise _not_live_error(host, output, self.seconds)

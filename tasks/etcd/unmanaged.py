@@ -18,6 +18,7 @@ from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.identity import KUBEADM_MANIFEST_PATH, has_managed_etcd, member_identity_error
 from tasks.etcd.members import MemberStatus
 from tasks.etcd.previous_setup import has_managed_config, read_previous_setup
+from tasks.etcd.static_pod_checks import static_pod_errors
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDirProcess, HostFacts
 from tasks.hosts.services import SYSTEMD_UNIT, format_disable_command, is_service_name
@@ -117,6 +118,7 @@ def member_conflict_errors(cluster: Cluster, host: Host, facts: HostFacts) -> tu
     conflict = member_identity_error(cluster, host, facts)
     return (
         adoption_state_errors(cluster, host, facts)
+        or static_pod_errors(host, facts)
         or data_dir_in_use_errors(host, facts)
         or ((conflict,) if conflict else ())
     )

@@ -15,6 +15,7 @@ from pydantic import AfterValidator, Field
 
 from tasks.errors import replace_control_chars
 from tasks.findings import Finding
+from tasks.hosts.static_pods import StaticPod
 from tasks.ssh.validation import AbsolutePathOrEmpty, ForeignText, UInt64, VersionString, validate_member_url
 
 FileKind = Literal["absent", "file", "dir", "link", "other"]
@@ -186,6 +187,8 @@ class HostFacts:
     # Identifies the running system: the kernel's boot id and the process namespace (containers can share the first).
     # Equal on two hosts only if they are one machine; empty if unknown.
     boot: ForeignText = ""
+    # The manifests of etcd and Kubernetes, and copies of them; only if etcd runs as a static pod.
+    static_pods: tuple[StaticPod, ...] = ()
 
     def file(self, path: str) -> FileFact:
         """The fact about one path.

@@ -23,11 +23,13 @@ from tasks.errors import AccessDenied, replace_control_chars
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact, record_copy_name
 from tasks.hosts.service_logs import UNIT_REPORT_SCRIPT, explain_service_failure
 from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, supervisorctl_command
+from tasks.hosts.static_pods import StaticPod, parse_static_pod
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.ssh.validation import build_validated, translate_parse_errors
 
 _FUNCTIONS = load_script(__file__, "observe.sh")
+_MAX_MANIFESTS, _MAX_MANIFEST_BYTES = 64, 65536  # kubeadm writes four, of up to 4 KB
 #: Programs that etcd-flows calls on a host.
 _REQUIRED_PROGRAMS = (
     "base64 cat chmod chown date dd df dirname env find flock gzip head id install ln mkdir mktemp mv nproc "
@@ -121,7 +123,7 @@ def build_facts_script(query: FactQuery) -> str:
     if query.service == "systemd":
         calls.append(f"{UNIT_REPORT_SCRIPT}report_systemd {query.unit}")
     elif query.service == "static-pod":
-        calls.append("report_pod")
+        calls += ["report_pod", "report_manifests"]
     else:
         calls.append(f"report_supervisor etcd {shlex.join(query.supervisor)}")
     return "\n".join([_FUNCTIONS, *calls, "clock end", ""])
@@ -150,6 +152,15 @@ def read_host_facts(shell: Shell, query: FactQuery) -> HostFacts:
     """
     output = shell.run(build_facts_script(query), what="checking the host")
     return parse_host_facts(query, output.stdout, began=output.began, ended=output.ended)
+
+
+def read_static_pods(shell: Shell) -> tuple[StaticPod, ...]:
+    """Read the manifests of etcd and Kubernetes; none unless etcd runs as a static pod. See :func:`read_host_facts`."""
+    if shell.host.service != "static-pod":
+        return ()
+    output = shell.run(f"{_FUNCTIONS}\nreport_manifests\n", what="reading the manifests of static pods")
+    with translate_parse_errors(shell.host.name):
+        return _parse_manifests(FactLines(output.stdout))
 
 
 class FactLines:
@@ -249,6 +260,7 @@ def _parse_facts(query: FactQuery, lines: FactLines, began: float, ended: float)
         files=_parse_files(query, lines),
         state=lines.first_text("state"),
         boot=lines.first("boot") or "",
+        static_pods=_parse_manifests(lines),
     )
 
 
@@ -404,6 +416,16 @@ def _parse_static_pod(lines: FactLines) -> ServiceFact:
     log = lines.first_text("service_failure")
     failure = explain_service_failure(log) if active == "activating" and log else ""
     return ServiceFact(known=True, active=active, enabled=active != "inactive", main_pid=int(pid), failure=failure)
+
+
+def _parse_manifests(lines: FactLines) -> tuple[StaticPod, ...]:
+    pods = (
+        parse_static_pod(
+            lines.decode_text(path), lines.decode_bytes(content)[:_MAX_MANIFEST_BYTES], stopped=bool(aside)
+        )
+        for aside, path, content in lines.rows("manifest", 3)[:_MAX_MANIFESTS]
+    )
+    return tuple(pod for pod in pods if pod)
 
 
 def _parse_supervisor_service(lines: FactLines) -> ServiceFact:

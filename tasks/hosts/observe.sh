@@ -183,7 +183,8 @@ report_settings() {
   if [ -z "${etcd_base-}" ]; then tr '\000' '\n' <"/proc/$1/environ"; return 0; fi
   # shellcheck disable=SC2154 # set in existing.sh
   printf '%s\n' "$etcd_used"
-  [ "$(etcd_setting ETCD_DATA_DIR)" != "$etcd_base" ] || echo "ETCD_DATA_DIR=$(etcd_directory)"
+  dir=$(etcd_setting ETCD_DATA_DIR)  # a pod may see it under another path
+  if [ "$dir" = "$etcd_base" ] || [ "/proc/$1/root$dir" -ef "$etcd_base" ]; then echo "ETCD_DATA_DIR=$(etcd_directory)"; fi
 }
 
 # A process of the service manager: the settings it was started with, even if the files have changed.
@@ -255,6 +256,19 @@ report_pod() {
     active*) report_process "${etcd_pid?}" ;;
     activating*) blob service_failure "$(echo; echo; pod_log 40)" ;;
   esac
+}
+
+# The files that the kubelet reads, and those that were put aside, if they may be about etcd or Kubernetes.
+report_manifests() {
+  # shellcheck disable=SC2154 # set in existing.sh
+  for manifest in "${etcd_runs%/*}"/* "$etcd_aside"/*; do
+    [ -f "$manifest" ] || continue
+    content=$(read_file "$manifest" count=65536 2>/dev/null | tr -d '\000')
+    case $content in *etcd* | *kube-apiserver* | *kube-controller-manager* | *kube-scheduler*) ;; *) continue ;; esac
+    aside=
+    [ "${manifest%/*}" != "$etcd_aside" ] || aside=yes
+    printf 'manifest\t%s\t%s\t%s\n' "$aside" "$(printf %s "$manifest" | base64 -w0)" "$(printf %s "$content" | base64 -w0)"
+  done
 }
 
 # Arguments: the program's name, supervisor's configuration, the command line of supervisorctl.

@@ -12,12 +12,14 @@ from functools import partial
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.inspect import inspect_members
 from tasks.cluster.quorum import Quorum
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
-from tasks.errors import HealthCheckFailed
+from tasks.errors import HealthCheckFailed, Refused
 from tasks.etcd.actions import StartMember
 from tasks.etcd.bootstrap import plan_readiness_check
 from tasks.etcd.data_dirs import CreateEmptyDataDir, SwitchToEmptyDataDir, build_state_file, data_dirs_to_replace
 from tasks.etcd.removal import StopMember
+from tasks.kubernetes.api_server import find_failing_api_servers, plan_api_check, plan_control_plane_restart
 from tasks.members.join import MemberJoin
 from tasks.members.learner import WaitForLearner
 from tasks.members.membership import (
@@ -144,6 +146,14 @@ def wait_until_caught_up(join: MemberJoin) -> Phase:
     return host_phase("catch-up-member", f"copy the data to {name}", steps)
 
 
+def restart_kubernetes(join: MemberJoin) -> Phase:
+    """With kubeadm, plan to restart the host's control plane, whose caches may be those of an empty etcd.
+
+    A learner serves no clients, so they never mix that with the real data; and an interrupted run repeats this phase.
+    """
+    return plan_control_plane_restart(join.host.name, join.facts)
+
+
 def promote_learner(join: MemberJoin) -> Phase:
     """Plan ``etcdctl member promote``."""
     name = join.host.name
@@ -168,6 +178,26 @@ def verify_member_serves(join: MemberJoin) -> Phase:
     """Plan the readiness check of the new member. No member can pass it while another one has a CORRUPT alarm."""
     steps = [] if join.corrupt_peers else [plan_readiness_check(join.state.cluster, join.host)]
     return host_phase("check-member", "verify that it serves clients", steps)
+
+
+def verify_kubernetes(join: MemberJoin) -> Phase:
+    """With kubeadm, plan to wait until the host's API server works. It can't while a member has a CORRUPT alarm."""
+    return plan_api_check(join.state.cluster, {} if join.corrupt_peers else {join.host.name: join.facts})
+
+
+def check_api_server_works(state: ClusterState, host: Host) -> None:
+    """For a member that needs nothing: with kubeadm, check that its API server needs nothing either.
+
+    Raises:
+        Refused: It does not work.
+    """
+    cluster = state.cluster
+    if failures := find_failing_api_servers(cluster, {host.name: state.facts[host.name]}, state.serving_members):
+        raise Refused(
+            f"the member is healthy, but its API server does not work: {failures[host.name]}",
+            host=host.name,
+            remedy=f"restart it: {cluster.command('bootstrap-cluster')}",
+        )
 
 
 def with_quorum_check(join: MemberJoin, change: Phase) -> list[Phase]:

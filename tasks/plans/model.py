@@ -296,6 +296,7 @@ class Outcome:
         safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
         other_snapshots: Ids of the snapshots of single members' data directories, by the member's name.
         failed_hooks: Why hooks failed that did not end the run, by name.
+        failed_api_servers: Why API servers do not work after a restore, by the name of their host.
         lost_hosts: Hosts that have stopped responding; the run has continued without them.
     """
 
@@ -304,6 +305,7 @@ class Outcome:
     safety_snapshot: str = ""
     other_snapshots: dict[str, str] = field(default_factory=dict)
     failed_hooks: dict[str, str] = field(default_factory=dict)
+    failed_api_servers: dict[str, str] = field(default_factory=dict)
     lost_hosts: tuple[str, ...] = ()
 
     @property

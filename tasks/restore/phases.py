@@ -16,6 +16,7 @@ from tasks.etcd.bootstrap import plan_readiness_check, plan_system_user, plan_wr
 from tasks.etcd.data_dirs import WriteStateFile, build_state_file, plan_stop_and_hold
 from tasks.etcd.install import plan_install_etcd
 from tasks.etcd.liveness import plan_liveness_check
+from tasks.kubernetes.api_server import plan_api_check
 from tasks.output.units import format_size, plural
 from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Step
@@ -151,6 +152,11 @@ def verify_restored_data(restore: Restore, hosts: Iterable[Host]) -> Phase:
 def run_hooks_after_verification(restore: Restore) -> Phase:
     """Run the cluster file's hooks that start clients. If one fails, the others still run."""
     return plan_post_verification_hooks(restore.cluster)
+
+
+def verify_kubernetes(restore: Restore) -> Phase:
+    """With kubeadm, wait until each API server is ready and can read a Secret."""
+    return plan_api_check(restore.cluster, restore.state.facts)
 
 
 def store_last_writes(restore: Restore) -> Phase:

@@ -22,9 +22,11 @@ from tasks.etcd.install import resolve_etcd_version
 from tasks.etcd.versions import version_features
 from tasks.etcd.worker_tools import release_for_snapshot
 from tasks.hosts.facts import HostFacts
+from tasks.overrides import Override
 from tasks.pki.authority import load_ca_without_key
 from tasks.restore.checks import check_source_allowed
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, restored_quota_notes, snapshot_contents_notes
+from tasks.restore.encryption import check_api_servers_can_decrypt
 from tasks.restore.estimates import LastKnownState, compute_revision_bump
 from tasks.restore.fetch_source import (
     FetchedSource,
@@ -88,7 +90,8 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
     """Check the data, write the file that all members get, and define the new timeline. No host is changed.
 
     Raises:
-        Refused: The data does not belong to this cluster, or is incompatible with its etcd version.
+        Refused: The data does not belong to this cluster, is incompatible with its etcd version, or is encrypted with a
+            key that its API servers lack.
         SnapshotError: There is not enough disk space on the worker.
     """
     source = fetched.source
@@ -100,6 +103,8 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
     file = prepare_snapshot_file(cluster, fetched, request.leases, scratch, names=names)
+    if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
+        check_api_servers_can_decrypt(state, source, file.path)
 
     members_revision = max(
         (status.revision for status in get_member_statuses(cluster, state.facts).values()), default=0

@@ -10,7 +10,7 @@ from tasks.cluster.facts import gather_all_facts, gather_reachable_facts
 from tasks.cluster.inspect import inspect_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, LockLost
+from tasks.errors import EtcdFlowsError, LockLost, MultipleErrors
 from tasks.etcd.actions import StartMember
 from tasks.etcd.bootstrap import plan_readiness_check
 from tasks.etcd.data_dirs import WriteStateFile
@@ -133,6 +133,16 @@ def _finish_without_lost_hosts(restore: Restore, context: RunContext, error: Etc
         phases.run_hooks_after_verification(restore),
     ]
     run_phases(remaining_phases, context)
+
+
+def report_api_failure() -> Recovery:
+    """After the restore: the run fails with its report, which has the command that undoes the restore."""
+
+    def note(context: RunContext, failure: PhaseFailure) -> None:
+        errors = failure.error.errors if isinstance(failure.error, MultipleErrors) else (failure.error,)
+        context.outcome.failed_api_servers = {error.host or "": error.message for error in errors}
+
+    return Recovery("the run fails; the restored data stays in use", note, changes_nothing=True)
 
 
 _inspect_hosts = task("inspect-hosts")(gather_reachable_facts)

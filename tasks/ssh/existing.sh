@@ -263,6 +263,21 @@ etcd_place() {
   etcd_in_data_dir link_data
 }
 
+# After a start: fails if the member has opened another database than the one that the state file names.
+etcd_check_data() (
+  [ -e "$etcd_state" ] || exit 0
+  # shellcheck source=/dev/null
+  . "$etcd_state"
+  [ -e "$ETCD_DATA_DIR/member/snap/db" ] || exit 0  # another tool has rebuilt the member since
+  etcd_find
+  for file in "/proc/$etcd_pid/fd"/*; do
+    [ ! "$file" -ef "$ETCD_DATA_DIR/member/snap/db" ] || exit 0
+  done
+  other=$(readlink "/proc/$etcd_pid/fd"/* 2>/dev/null | grep -m 1 '/snap/db$') || exit 0
+  echo "it has opened $other (as it sees that file), not the data in $ETCD_DATA_DIR" >&2
+  exit 1
+)
+
 # Runs a function of existing_data.sh as the data's owner.
 etcd_in_data_dir() {
   as_owner "$etcd_base" env etcd_base="$etcd_base" ETCD_DATA_DIR="$ETCD_DATA_DIR" sh -euc "$etcd_data_functions$1"
@@ -341,6 +356,15 @@ stop_control_plane() {
   pod_aside kube-apiserver.yaml kube-controller-manager.yaml kube-scheduler.yaml
   pod_end 1 control_plane_processes
 }
+
+# The kubelet starts them again, and they fill their caches from scratch. Only processes from before are waited for.
+restart_control_plane() {
+  etcd_previous=$(control_plane_processes)
+  pod_end 1 previous_control_plane_processes
+  kubelet_restart
+}
+
+previous_control_plane_processes() { control_plane_processes | grep -xF "$etcd_previous" || :; }
 
 # Only in static pods, and by the whole name: Calico's kube-controllers often runs on these hosts, too.
 control_plane_processes() {

@@ -12,8 +12,7 @@ import yaml
 
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab import kubernetes
-from tests.lab.hosts import LabHost
-from tests.lab.kubernetes import KUBECTL, Release
+from tests.lab.kubernetes import Release, run_kubectl
 from tests.lab.lab import Lab
 from tests.lab.releases import ReleaseUnavailable
 from tests.lab.system import outside, wait_until
@@ -46,12 +45,6 @@ def nodes(lab: Lab, make_product: MakeProduct, first_release: Release) -> Extern
     hosts = lab.fresh(3, [kubernetes.NODE])
     kubernetes.control_plane(hosts, first_release)
     return ExternalCluster.discover(make_product(), hosts, "", "/etc/kubernetes")
-
-
-def run_kubectl(host: LabHost, command: str) -> str:
-    """kubectl with the host's own API server, as soon as that is ready."""
-    kubectl = f"{KUBECTL} --server https://{host.address}:6443"
-    return host.exec(f"until {kubectl} get --raw /readyz >&2; do sleep 1; done; {kubectl} {command}", timeout=400)
 
 
 def assert_works(nodes: ExternalCluster) -> None:

@@ -102,7 +102,7 @@ def release(version: str, etcd: str) -> Release:
     return Release(version, etcd, {path.name: path for path in programs})
 
 
-def control_plane(hosts: list[LabHost], release: Release) -> None:
+def control_plane(hosts: list[LabHost], release: Release, api_server_flags: Mapping[str, str] | None = None) -> None:
     """``kubeadm init`` on the first host, and ``kubeadm join --control-plane`` on the others."""
     first, *others = hosts
     for host in hosts:
@@ -113,6 +113,9 @@ def control_plane(hosts: list[LabHost], release: Release) -> None:
         "controlPlaneEndpoint": first.address,
         "imageRepository": _REPOSITORY,
         "etcd": {"local": {"imageTag": f"{release.etcd}-0"}},
+        "apiServer": {
+            "extraArgs": [{"name": name, "value": value} for name, value in (api_server_flags or {}).items()]
+        },
         "dns": {"disabled": True},
         "proxy": {"disabled": True},
     }
@@ -138,6 +141,12 @@ def control_plane(hosts: list[LabHost], release: Release) -> None:
     for host in others:
         host.exec(f"{join[0]} {unchecked}", timeout=600)
     first.exec(f"{KUBECTL} taint nodes --all node-role.kubernetes.io/control-plane-")
+
+
+def run_kubectl(host: LabHost, command: str) -> str:
+    """kubectl with the host's own API server, as soon as that is ready."""
+    kubectl = f"{KUBECTL} --server https://{host.address}:6443"
+    return host.exec(f"until {kubectl} get --raw /readyz >&2; do sleep 1; done; {kubectl} {command}", timeout=400)
 
 
 def upgrade(host: LabHost, release: Release) -> None:

@@ -1,0 +1,72 @@
+"""Refusing hosts whose kubelet would run something else than the cluster file says. Pure."""
+
+from __future__ import annotations
+
+import posixpath
+import shlex
+from collections.abc import Iterator
+
+from tasks.config.cluster import Host
+from tasks.config.yaml_reader import format_yaml_value
+from tasks.errors import Refused
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.static_pods import CONTROL_PLANE_PODS, StaticPod, find_pod_by_manifest
+from tasks.timelines.host_timelines import get_state_file
+
+
+def static_pod_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+    """Why etcd-flows could not stop the host's pods, or give its member other data; empty if it can."""
+    etcd_pod = find_pod_by_manifest(facts.static_pods, host.existing)
+    if etcd_pod is None:
+        return ()
+    return (*_other_manifest_errors(host, facts, etcd_pod), *_data_dir_errors(host, facts, etcd_pod))
+
+
+def _other_manifest_errors(host: Host, facts: HostFacts, etcd_pod: StaticPod) -> Iterator[Refused]:
+    """Pods are stopped by moving their manifests away. The kubelet would then run a copy, with the previous data."""
+    directory = posixpath.dirname(host.existing)
+    usual_paths = {etcd_pod.name: host.existing, **{name: f"{directory}/{name}.yaml" for name in CONTROL_PLANE_PODS}}
+    file_names = {posixpath.basename(pod.path) for pod in facts.static_pods}
+    copies = []
+    for pod in facts.static_pods:
+        usual_path = usual_paths.get(pod.name, pod.path)
+        if pod.stopped or pod.path == usual_path:
+            continue
+        if posixpath.basename(usual_path) in file_names:
+            copies.append(pod.path)
+        else:
+            message = f"the manifest of {pod.name} is {pod.path}, so etcd-flows could not stop that pod"
+            yield Refused(
+                message, host=host.name, remedy=f"run on the host: {shlex.join(['mv', pod.path, usual_path])}"
+            )
+    if copies:
+        move = shlex.join(["mv", "--backup=numbered", *copies, f"{posixpath.dirname(directory)}/"])
+        yield Refused(
+            f"the kubelet also runs copies of manifests, so their pods could not be stopped: {', '.join(copies)}",
+            host=host.name,
+            remedy=f"run on the host: {move}",
+        )
+
+
+def _data_dir_errors(host: Host, facts: HostFacts, pod: StaticPod) -> Iterator[Refused]:
+    if not (path_in_pod := pod.flags.get("data-dir")):  # it is in a configuration file, or a variable
+        return
+    data_dir, state_file = pod.host_path(path_in_pod), get_state_file(facts)
+    if not data_dir:
+        yield Refused(
+            f"{pod.path} has no hostPath volume for --data-dir={path_in_pod}: the data ends with the container",
+            host=host.name,
+            remedy="take a backup, then correct the manifest",
+        )
+    elif data_dir != posixpath.normpath(host.paths.data_dir):
+        yield Refused(
+            f"{pod.path} gives etcd the data in {data_dir}, but the cluster file has {host.paths.data_dir}",
+            host=host.name,
+            remedy=f"set data_dir: {format_yaml_value(data_dir)} for this host, or etcd.data_dir for all",
+        )
+    elif state_file and not f"{state_file.data_dir}/".startswith(f"{data_dir}/"):
+        yield Refused(
+            f"etcd was moved to {data_dir} since etcd-flows has last started it on {state_file.data_dir}",
+            host=host.name,
+            remedy=f"delete that record on the host: {shlex.join(['rm', host.paths.state_file])}",
+        )

@@ -1,0 +1,188 @@
+"""Whether the API servers next to kubeadm's members work, and the phases that make them work again.
+
+A healthy etcd is not enough. An API server may lack the key of the data. One that has seen an empty etcd keeps its
+empty caches, and answers ``Forbidden`` until it is restarted. Each is asked on its own host, with the kubectl and the
+``admin.conf`` that are there, so no credentials leave the host.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import time
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Literal
+
+from tasks.config.cluster import Cluster, Host
+from tasks.errors import CommandFailed, EtcdFlowsError
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.static_pods import API_SERVER_POD, CONTROL_PLANE_PODS, StaticPod, find_static_pod
+from tasks.hosts.tasks import make_host_task
+from tasks.output.progress import emit
+from tasks.plans.model import Phase, PlainAction, RunContext, Step
+from tasks.plans.phases import ClusterPhase, host_phase
+from tasks.ssh.parallel import collect_task_results, run_task_on_hosts
+from tasks.ssh.scripts import load_script, shell_assignments
+from tasks.ssh.shell import Shell
+from tasks.ssh.validation import defuse_foreign_text, to_printable_text
+
+_PROBE_SCRIPT = load_script(__file__, "probe_api_server.sh")
+_REQUEST_SECONDS = 10
+_EXIT_UNKNOWN, _EXIT_FAILING = 70, 71
+
+#: Where the log of an API server is, for messages.
+API_SERVER_LOG = "/var/log/pods/kube-system_kube-apiserver-*"
+
+
+@dataclass(frozen=True)
+class ApiServerStatus:
+    """The result of asking an API server; ``reason`` says why it is failing, or why that is unknown."""
+
+    state: Literal["working", "failing", "unknown"]
+    reason: str = ""
+
+
+def find_api_servers(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, StaticPod]:
+    """Return the API servers that have a manifest, also the stopped ones, by the name of their host."""
+    hosts = cluster.with_only_hosts(facts).hosts
+    pods = {host.name: find_static_pod(facts[host.name].static_pods, API_SERVER_POD) for host in hosts}
+    return {name: pod for name, pod in pods.items() if pod}
+
+
+def format_api_server_url(host: Host, pod: StaticPod) -> str:
+    """Return the URL at which kubeadm has the kubelet probe an API server; its certificate is valid for that."""
+    address = pod.flags.get("advertise-address") or host.address
+    return f"https://{f'[{address}]' if ':' in address else address}:{pod.flags.get('secure-port', '6443')}"
+
+
+def probe_api_server(shell: Shell, pod: StaticPod) -> ApiServerStatus:
+    """Ask the host's API server for one Secret and for ``/readyz``.
+
+    Raises:
+        HostError: The host has failed.
+    """
+    host = shell.host
+    kubeconfig = posixpath.normpath(f"{host.existing}/../../admin.conf")
+    values = shell_assignments(
+        server=format_api_server_url(host, pod), kubeconfig=kubeconfig, seconds=str(_REQUEST_SECONDS)
+    )
+    output = shell.run(values + _PROBE_SCRIPT, check=False, what="asking the API server")
+    reason = defuse_foreign_text(to_printable_text(output.stderr))
+    if output.ok:
+        return ApiServerStatus("working")
+    if output.code in (_EXIT_UNKNOWN, _EXIT_FAILING):
+        return ApiServerStatus("unknown" if output.code == _EXIT_UNKNOWN else "failing", reason)
+    raise CommandFailed(f"the API server could not be asked: {reason}", host=host.name, remedy="run it again")
+
+
+_probe = make_host_task("probe-apiserver", probe_api_server)
+
+
+def probe_api_servers(
+    cluster: Cluster, facts: Mapping[str, HostFacts], serving: Collection[str]
+) -> dict[str, ApiServerStatus]:
+    """Return the status of each API server, by the name of its host.
+
+    Args:
+        serving: The members that serve clients. kubeadm's API server uses only that of its host, so the others are
+            not waited for.
+    """
+    statuses, pending = {}, {}
+    for name, pod in find_api_servers(cluster, facts).items():
+        if pod.stopped:
+            statuses[name] = ApiServerStatus("failing", f"it is stopped, and its manifest is in {pod.path}")
+        elif name not in serving:
+            statuses[name] = ApiServerStatus("failing", "its member of etcd does not serve clients")
+        else:
+            pending[name] = _probe.submit(cluster.host(name), pod)
+    results, errors = collect_task_results(pending)
+    results |= {name: ApiServerStatus("unknown", error.message) for name, error in errors.items()}
+    return dict(sorted((statuses | results).items()))
+
+
+def select_failures(statuses: Mapping[str, ApiServerStatus]) -> dict[str, str]:
+    """Return why API servers do not work, by the name of their host."""
+    return {name: status.reason for name, status in statuses.items() if status.state == "failing"}
+
+
+def find_failing_api_servers(
+    cluster: Cluster, facts: Mapping[str, HostFacts], serving: Collection[str]
+) -> dict[str, str]:
+    """Like :func:`probe_api_servers`, but return only why API servers do not work."""
+    return select_failures(probe_api_servers(cluster, facts, serving))
+
+
+def wait_for_api_server(shell: Shell, pod: StaticPod, seconds: float) -> None:
+    """Wait until the host's API server works; only warn if it can't be asked.
+
+    Raises:
+        CommandFailed: It does not work in time. After a HealthCheckFailed, the advice would be to rebuild the member.
+    """
+    deadline, name = time.monotonic() + seconds, shell.host.name
+    while (status := probe_api_server(shell, pod)).state == "failing" and time.monotonic() < deadline:
+        time.sleep(1)
+    if status.state == "unknown":
+        emit("warning", f"it is unknown whether the API server works: {status.reason}", host=name)
+    elif status.state == "failing":
+        raise CommandFailed(
+            f"the API server does not work after {seconds:.0f} s: {status.reason}",
+            host=name,
+            state="etcd is healthy",
+            remedy=f"correct what its log reports ({API_SERVER_LOG} on the host)",
+        )
+
+
+_wait = make_host_task("wait-for-apiserver", wait_for_api_server)
+
+
+def plan_api_check(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Phase:
+    """Plan to wait until the API servers on the hosts with these facts work; without steps if they have none."""
+    pods = find_api_servers(cluster, facts)
+    steps = tuple(Step(name, "api", "wait until its API server is ready, and can read a Secret") for name in pods)
+    return ClusterPhase("verify-api", "verify that Kubernetes works", steps, partial(_wait_for_api_servers, pods))
+
+
+def _wait_for_api_servers(pods: Mapping[str, StaticPod], context: RunContext) -> None:
+    cluster = context.cluster
+    hosts = cluster.with_only_hosts(pods.keys() - {*context.outcome.lost_hosts}).hosts
+    seconds = cluster.etcd.start_timeout
+    try:
+        run_task_on_hosts(hosts, lambda host: _wait.submit(host, pods[host.name], seconds), "the check of Kubernetes")
+    except EtcdFlowsError as error:
+        error.command = cluster.command("bootstrap-cluster")
+        raise
+
+
+@dataclass(frozen=True)
+class StartControlPlane(PlainAction):
+    """Start API server, controller manager and scheduler; with ``restart``, first end those that are running."""
+
+    restart: bool
+
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
+        """A restart leaves the manifests in place, so nothing stays stopped if it is interrupted."""
+        restart = "restart_control_plane\n" if self.restart else ""
+        put_back = "".join(f"pod_back {name}.yaml\n" for name in CONTROL_PLANE_PODS)
+        shell.run(restart + put_back, timeout=120, what="starting Kubernetes")
+
+
+def plan_control_plane_restart(host_name: str, facts: HostFacts) -> Phase:
+    """Plan to restart Kubernetes on a host, or to start it if it is stopped; without steps if it has no API server.
+
+    The controllers are restarted, too: they may have cached what the API server has told them.
+    """
+    pod = find_static_pod(facts.static_pods, API_SERVER_POD)
+    restart = pod is not None and not pod.stopped
+    verb = "restart" if restart else "start"
+    summary = f"{verb} its API server, controller manager and scheduler"
+    step = Step(host_name, "kubernetes", summary, StartControlPlane(restart))
+    return host_phase("start-kubernetes", f"{verb} Kubernetes on {host_name}", [step] if pod else [])
+
+
+def plan_api_repair(cluster: Cluster, facts: Mapping[str, HostFacts], names: Iterable[str]) -> list[Phase]:
+    """Plan to restart Kubernetes on these hosts and to verify it: one at a time, in case that it still serves some."""
+    phases = []
+    for name in names:
+        phases += [plan_control_plane_restart(name, facts[name]), plan_api_check(cluster, {name: facts[name]})]
+    return phases

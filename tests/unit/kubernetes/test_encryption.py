@@ -1,0 +1,60 @@
+"""Which values an API server can read. That these are its real formats is tested in ``test_kubeadm_api.py``."""
+
+from __future__ import annotations
+
+import base64
+
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from tasks.kubernetes.encryption import StoredValue, find_unreadable_values, parse_encryption_config
+
+SECRET, OTHER_SECRET = b"1" * 32, b"2" * 32
+KEY = b"/registry/secrets/default/a"
+NONCE = b"n" * 12
+ENCRYPTED = StoredValue(
+    "secrets", "aesgcm one", KEY, b"k8s:enc:aesgcm:v1:one:" + NONCE + AESGCM(SECRET).encrypt(NONCE, b"k8s\0", KEY)
+)
+PLAIN = StoredValue("secrets", "identity", KEY, b"k8s\0")
+IN_KMS = StoredValue("secrets", "kms vault", KEY, b"k8s:enc:kms:v2:vault:data")
+IDENTITY = "{identity: {}}"
+
+
+def provider(name: str = "one", secret: bytes = SECRET, kind: str = "aesgcm") -> str:
+    return f"{{{kind}: {{keys: [{{name: {name}, secret: {base64.b64encode(secret).decode()}}}]}}}}"
+
+
+@pytest.mark.parametrize(
+    ("resource", "providers", "readable"),
+    [
+        ("secrets", [provider(), IDENTITY], [ENCRYPTED, PLAIN]),
+        ("'*.*'", [provider("two", OTHER_SECRET), provider()], [ENCRYPTED]),
+        ("secrets", [provider(secret=OTHER_SECRET), provider()], [ENCRYPTED]),
+        ("secrets", [provider(secret=OTHER_SECRET)], []),
+        ("secrets", [provider("two")], []),
+        ("secrets", [provider(kind="aescbc")], []),
+        ("secrets", [provider(secret=b"short")], []),
+        ("secrets", ["{kms: {name: vault}}"], [IN_KMS]),
+        ("configmaps", [provider()], [PLAIN]),
+    ],
+)
+def test_a_value_is_readable_only_with_its_own_key(
+    resource: str, providers: list[str], readable: list[StoredValue]
+) -> None:
+    content = f"resources: [{{resources: [{resource}], providers: [{', '.join(providers)}]}}]"
+    values = [ENCRYPTED, PLAIN, IN_KMS]
+    unreadable = find_unreadable_values(parse_encryption_config(content.encode(), "/a"), values)
+    assert [value for value in values if value not in unreadable] == readable
+
+
+def test_without_a_configuration_only_plain_values_are_readable() -> None:
+    assert find_unreadable_values(None, [ENCRYPTED, PLAIN]) == [ENCRYPTED]
+
+
+@pytest.mark.parametrize(
+    "content", ["", "secret: [canary", "resources: [canary]", "a: &a canary\nb: [" + "*a," * 99 + "]"], ids=len
+)
+def test_an_invalid_configuration_is_not_quoted(content: str) -> None:
+    with pytest.raises(ValueError, match=r"^/a is not a valid EncryptionConfiguration$") as raised:
+        parse_encryption_config(content.encode(), "/a")
+    assert raised.value.__suppress_context__
