@@ -1,4 +1,4 @@
-# make demo       three members on this machine, no root, two minutes
+# make demo       three members on this machine, no root       make demo-ui     the same in Prefect's UI
 # make test       the tests; real hosts too when root         make test-fast   without hosts
 # make test-all   those and costly variants of them: before a release
 # make lint       style, types, imports, shell scripts        make bench       measurements
@@ -26,7 +26,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo test test-all test-fast interruptions robustness lint bench audit audit-here docs pictures dashboards test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
+.PHONY: help venv dev demo demo-ui test test-all test-fast interruptions robustness lint bench audit audit-here docs pictures dashboards test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -49,6 +49,9 @@ dev: $(VENV)/.dev
 
 demo: $(VENV)/.run
 	@$(BIN)/etcd-flows demo
+
+demo-ui: $(VENV)/.run
+	@$(BIN)/etcd-flows demo --ui
 
 # The parts of docs/ that are made from the code (a test compares); then the site, in build/site.
 docs: $(VENV)/.dev $(BIN)/zensical

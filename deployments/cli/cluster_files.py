@@ -121,8 +121,8 @@ def duplicate_cluster_errors(clusters: Iterable[Cluster], file_names: Collection
                 message = f"both {owner.source} and {cluster.source} have `{setting}`, so they share their CA and keys"
                 remedy = (
                     "delete the file that is only a copy, or change this setting in the file of a cluster that is not "
-                    "built yet. To separate existing clusters, see 'Two clusters with the same name' in "
-                    "docs/operations.md"
+                    "built yet. To separate existing clusters, give one a copy of pki.state_dir, its own stores, and "
+                    "another machine"
                 )
                 errors.append(InputError(message, remedy=remedy))
                 break

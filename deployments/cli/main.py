@@ -355,6 +355,7 @@ def trigger() -> None:
 
 
 @click.command(cls=CommandWithExamples)
+@click.option("--ui", is_flag=True, help="Show the runs in Prefect's UI, and keep it running until Ctrl-C.")
 @click.option("--keep", is_flag=True, help="Leave the demo's cluster running at the end.")
 @click.option(
     "--dir", "directory", type=click.Path(path_type=Path), help="Directory of the demo; by default a new one."
@@ -363,7 +364,7 @@ def trigger() -> None:
 def demo() -> None:
     """Build, break and restore a cluster on this machine.
 
-    Starts three members with TLS. Takes two minutes and needs no root.
+    Starts three members with TLS. Takes a minute or two and needs no root.
     """
 
 

@@ -92,7 +92,7 @@ def advise_on_missing_heads(cluster: Cluster, heads: Sequence[DataCopy], advice:
     confirmation = format_confirmation_command(cluster)
     restore = "To restore the missing data (the cluster's is stored first)"
     if not cluster.hosts:
-        restore = "To fetch the missing data, and restore it as in docs/existing-clusters.md"
+        restore = "To fetch the missing data, which you then restore on all members with etcdutl"
     headline = (
         f"DATA MISSING: {describe_missing_heads(heads)}. {restore}: {'; or '.join(restore_commands)}. "
         f"If the cluster's data is right, confirm that: {confirmation}"

@@ -312,12 +312,12 @@ class Cluster:
             raise InputError(
                 f"{command} works only with `hosts`, and {self.source or self.name} has `endpoints`",
                 remedy="replace `endpoints` by `hosts: [{name: MEMBER, address: ADDRESS}, ...]`, and set etcd.existing "
-                "if another tool has set up etcd. For k3s and rke2, see docs/existing-clusters.md",
+                "if another tool has set up etcd. k3s and rke2 restore a fetched snapshot with their own command",
             )
         raise InputError(
             f"{command} changes programs, settings or certificates of etcd, which another tool manages here "
             f"(etcd.existing: {self.etcd.existing})",
-            remedy="use that tool; docs/existing-clusters.md lists what etcd-flows can do"
+            remedy="use that tool; etcd-flows backs up, checks, repairs and restores such a cluster"
             if self.hosts[0].service == "static-pod"
             else "use that tool. To take full control instead, remove `existing` from the cluster file, and run: "
             + self.command("adopt-cluster", "--plan"),

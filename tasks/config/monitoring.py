@@ -337,7 +337,7 @@ class MonitoringSettings(ConfigSection):
     runbooks: RunbookLocation | None = config_field(
         None,
         "Path or URL of the runbook that alerts link to. Default: a page that Prometheus on the monitoring host "
-        "serves; for your own Prometheus, `docs/alerts.md`, the page's path in the etcd-flows repository.",
+        "serves; for your own Prometheus, `runbook/alerts.html`, the page's path among the exported files.",
         "https://wiki.example.com/etcd-alerts",
     )
     host: MonitoringHostSection | None = config_field(

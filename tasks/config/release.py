@@ -5,11 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
-from pydantic import AfterValidator
+from pydantic import AfterValidator, ValidationInfo, model_validator
 
-from tasks.config.values import ConfigSection, ReleaseLocation, WorkerPath, config_field, pattern_validator
+from tasks.config.values import (
+    ConfigSection,
+    InvalidConfigValue,
+    PathContext,
+    ReleaseLocation,
+    WorkerPath,
+    config_field,
+    pattern_validator,
+    validate_release_source,
+)
 
 #: The newest release of each supported minor version. Change this line to use a new release: the default for new
 #: clusters, messages and the releases that tests run follow from it.
@@ -17,6 +26,9 @@ NEWEST_ETCD_VERSIONS = {"3.5": "3.5.36", "3.6": "3.6.17", "3.7": "3.7.4"}
 
 #: For a new cluster whose file sets no version: 3.6 is stable and needs half the memory of 3.5.
 DEFAULT_ETCD_VERSION = NEWEST_ETCD_VERSIONS["3.6"]
+
+#: Environment variable with the default source of all releases, for sites without internet access.
+RELEASES_VARIABLE = "ETCD_FLOWS_RELEASES"
 
 #: Architecture in the names of releases, by the kernel's machine name.
 RELEASE_ARCH_BY_MACHINE = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i386": "386", "i686": "386"}
@@ -41,6 +53,12 @@ class ReleaseSpec:
         return pins.get(f"{self.version}/{arch}") or pins.get(self.version, "")
 
 
+def default_release_source(environ: Mapping[str, str]) -> str:
+    """Return the source of releases for which the cluster file sets none; a path is made absolute."""
+    source = environ.get(RELEASES_VARIABLE) or "official"
+    return source if source == "official" or "://" in source else str(PathContext(environ=environ).resolve_path(source))
+
+
 Sha256 = Annotated[
     str,
     AfterValidator(str.lower),
@@ -61,7 +79,7 @@ class ReleaseSource(ConfigSection):
     source: ReleaseLocation = config_field(
         "official",
         "`official` (the project's release page), an http(s) mirror with the same layout, a directory or a tarball on "
-        "the worker. Default: official, which needs no preparation.",
+        f"the worker. Default: `${RELEASES_VARIABLE}`, or official if that is not set.",
         "https://mirror.example.com/etcd",
     )
     sha256: dict[PinnedVersion, Sha256] = config_field(
@@ -76,6 +94,17 @@ class ReleaseSource(ConfigSection):
         "Directory on the worker for verified tarballs, so that each is downloaded once.",
         "/var/cache/etcd-flows",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_the_source_of_the_site(cls, data: Any, info: ValidationInfo) -> Any:
+        if not isinstance(data, dict) or data.get("source") is not None or not isinstance(info.context, PathContext):
+            return data
+        source = default_release_source(info.context.environ)
+        try:
+            return {**data, "source": validate_release_source(source, info)}
+        except InvalidConfigValue as error:
+            raise InvalidConfigValue(f"${RELEASES_VARIABLE}: {error}", error.hint) from error
 
     def for_version(self, version: str | None) -> ReleaseSpec:
         """Return the release of that version from this source; None means etcd's :data:`DEFAULT_ETCD_VERSION`."""

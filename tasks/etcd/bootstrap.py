@@ -107,7 +107,7 @@ def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
             host=host.name,
             state="nothing was changed; the data is where it was",
             remedy=f"set data_dir: {format_yaml_value(actual_dir)} again for this host, or etcd.data_dir for all. "
-            "To use another disk, mount it there (see EtcdSyncSlow in docs/alerts.md)",
+            "To use another disk, mount it there (the runbook of the alert EtcdSyncSlow has the steps)",
         ),
     )
 

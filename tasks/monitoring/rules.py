@@ -45,7 +45,7 @@ def alert_runbook_url(cluster: Cluster) -> str:
         return cluster.monitoring.runbooks
     if cluster.monitoring_host:
         return f"{program_external_url(cluster.monitoring_host, PROMETHEUS)}/user/{ALERT_RUNBOOK_FILE}"
-    return "docs/alerts.md"
+    return f"runbook/{ALERT_RUNBOOK_FILE}"  # among the files that the command `monitoring` exports
 
 
 def render_alert_rules(cluster: Cluster) -> str:

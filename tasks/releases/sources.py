@@ -16,6 +16,7 @@ from typing import IO
 from urllib.parse import urlsplit
 
 from tasks.bounded_http import MAX_RESPONSE_BYTES, discard_redirect_body
+from tasks.config.release import RELEASES_VARIABLE
 from tasks.errors import ReleaseError
 from tasks.output.progress import ProgressMeter
 
@@ -75,8 +76,8 @@ def list_release_sources(product: ReleaseProduct, source: str, version: str, arc
     if is_local and not Path(base).exists():
         raise ReleaseError(
             f"the release source {base} does not exist",
-            remedy=f"correct {product.key}.release.source in the cluster file: official, a URL, a directory or a "
-            "tarball",
+            remedy=f"correct {product.key}.release.source in the cluster file, or {RELEASES_VARIABLE}: official, "
+            "a URL, a directory or a tarball",
         )
     if base.endswith((".tar.gz", ".tgz")):
         directory, _, file_name = base.rpartition("/")
@@ -178,7 +179,7 @@ def download_release_file(
                 raise ReleaseError(
                     f"{_redact_query(location)} can't be downloaded: {error} ({attempt} attempts)",
                     remedy="check this machine's network and proxy (HTTPS_PROXY, NO_PROXY), or set "
-                    f"{product_key}.release.source to a mirror, a directory or a tarball",
+                    f"{RELEASES_VARIABLE} or {product_key}.release.source to a mirror or a directory",
                 ) from error
             # Jitter, so that workers that were interrupted together do not retry together.
             time.sleep(_FIRST_WAIT * 2 ** (attempt - 1) * random.uniform(0.5, 1.5))  # noqa: S311

@@ -34,7 +34,7 @@ _NEAR_QUOTA_RATIO = 0.9
 _MAX_LISTED_PREFIXES = 8  # prefixes
 
 _KUBERNETES_NOTES = (
-    "Kubernetes, BEFORE the restore (see docs/kubernetes.md): take away Karpenter's permission to delete machines, or "
+    "Kubernetes, BEFORE the restore: take away Karpenter's permission to delete machines, or "
     "it deletes the nodes that joined since the snapshot; stop kube-controller-manager (otherwise CronJobs that have "
     "run since the snapshot will run again)",
     "Kubernetes, afterwards: set status.lastScheduleTime of all CronJobs to the current time, then start "
@@ -112,7 +112,8 @@ def snapshot_contents_notes(
         short = "keys with a lease of up to 2 h will not be restored, unless you add --leases keep"
         return (
             *([short] if data.revoked_ttl == SHORT_LEASE_TTL_SECONDS else []),
-            "if Kubernetes or Patroni uses this cluster, read docs/kubernetes.md or docs/patroni.md BEFORE the restore",
+            "if Kubernetes or Patroni uses this cluster, BEFORE the restore: stop kube-controller-manager, and take "
+            "away Karpenter's permission to delete machines; pause and stop Patroni",
             "the snapshot's leases, alarms and users are checked once it is stored, before any member is stopped",
         )
     names = [name for name in data.member_names if name not in data.lost_hosts]

@@ -122,6 +122,15 @@ def test_messages_name_only_commands_and_options_that_exist() -> None:
     assert problems == []
 
 
+def test_messages_refer_to_no_page_of_the_repository() -> None:
+    """An installed program has none of them."""
+    page = re.compile(r"(?<![\w/])docs/|\w\.md\b")
+    shipped = [*ROOT.glob("tasks/monitoring/*.html"), *ROOT.glob("tasks/monitoring/dashboards/*.json")]
+    messages = [text for path in SOURCES for text in texts(path.read_text())]
+    messages += [line for path in shipped for line in path.read_text().splitlines()]
+    assert [message for message in messages if page.search(message)] == []
+
+
 def test_messages_contain_no_handwritten_commands() -> None:
     """A command in a text is neither quoted nor complete: :mod:`tasks.config.commands` builds them."""
     names = "|".join(main.commands)

@@ -74,7 +74,7 @@ def _now() -> Sequence[Panel]:
         ),
         number(
             "Alerts",
-            "How many alerts about the cluster fire; docs/alerts.md explains each of them.",
+            "How many alerts about the cluster fire; each links to its runbook.",
             "none",
             Query(f"count({_FIRING})", "alerts"),
             steps=((None, ORANGE), (3, RED)),

@@ -302,8 +302,7 @@ def _wait_for_server(
                 raise PrefectApiError(
                     "a newer version of Prefect has migrated the server's database; the installed version can't use it",
                     state="no schedule runs, so there are no scheduled backups; flows still run from the command line",
-                    remedy="start the newer version again, or restore the copy of the database from before the upgrade "
-                    "(see 'Upgrading' in docs/operations.md)",
+                    remedy="start the newer version again, or restore the copy of the database from before the upgrade",
                 )
             raise PrefectApiError(f"Prefect's server did not start: {reason}", remedy=f"see {log}")
         stop.wait(0.2)

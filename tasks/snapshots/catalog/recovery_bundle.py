@@ -209,7 +209,7 @@ def _recovery_steps_for_external_cluster(snapshot_id: str) -> str:
     return f"""\
  1. Install etcd-flows on a machine that can reach the store, and put cluster.yaml there.
  2. Download this snapshot, or `latest`: {fetch}
- 3. Restore that file with the tool that manages the cluster; docs/existing-clusters.md shows how."""
+ 3. Restore that file with the tool that manages the cluster, or with `etcdutl snapshot restore` on each member."""
 
 
 def _render_readme(facts: dict[str, Any], steps: str) -> str:

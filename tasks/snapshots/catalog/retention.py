@@ -2,8 +2,8 @@
 
 There are three kinds of rules, the strongest first:
 
-1. **Never removed, whatever the settings are**: the newest snapshot, the newest ``min_verified`` verified ones
-   (product.md, "Never the only copy"), pinned ones, and those without which the inventory would have other heads.
+1. **Never removed, whatever the settings are**: the newest snapshot, the newest ``min_verified`` verified ones,
+   pinned ones, and those without which the inventory would have other heads.
 2. **Removed only by id, never automatically**: invalid snapshots (a damaged manifest, missing data, an untrusted
    signature, a failed verification) and imported ones. If invalid snapshots counted as backups, a forger or a bad disk
    could push out valid ones; if they were removed, that could destroy the last trace of an intrusion, or the last data

@@ -1,0 +1,96 @@
+"""``etcd-flows serve`` for ``demo --ui``: a server and a worker with their files in the demo's directory."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from deployments.cli.commands.serve import CHILD_STOP_SECONDS, RUN_SHUTDOWN_SECONDS, SERVE_READY_MESSAGE
+from deployments.server.api import LocalPrefectServer
+from deployments.server.process import terminate_process
+from tasks.errors import EtcdFlowsError
+
+_USUAL_PORT = 4200
+
+
+@dataclass(frozen=True)
+class DemoServer:
+    """A running ``serve``.
+
+    Args:
+        url: Of the UI.
+        log: File with all that ``serve`` prints.
+    """
+
+    process: subprocess.Popen[bytes]
+    url: str
+    directory: Path
+    log: Path
+
+    @property
+    def auth_file(self) -> Path:
+        """File with the login of the UI."""
+        return LocalPrefectServer(self.directory).auth_file
+
+    def client_settings(self) -> dict[str, str]:
+        """Return the environment variables with which commands report their runs to this server."""
+        return {
+            "PREFECT_API_URL": f"{self.url}/api",
+            "PREFECT_API_AUTH_STRING": self.auth_file.read_text().strip(),
+            "PREFECT_HOME": str(self.directory / "client"),
+        }
+
+    def wait(self, message: str | None = None) -> None:
+        """Wait until the server has printed a message; without one, until Ctrl-C.
+
+        Raises:
+            EtcdFlowsError: The server has exited.
+        """
+        while message is None or message not in self.log.read_text():
+            if self.process.poll() is not None:
+                raise EtcdFlowsError("the demo's Prefect server has exited", remedy=f"see {self.log}")
+            time.sleep(0.2)
+
+
+@contextmanager
+def serve_demo(program: Sequence[str], root: Path, environ: Mapping[str, str]) -> Iterator[DemoServer]:
+    """Serve the cluster files in ``root`` while the block runs.
+
+    Args:
+        program: The words that start etcd-flows.
+
+    Raises:
+        EtcdFlowsError: The server did not start.
+    """
+    port, directory, log = _choose_port(), root / "server", root / "serve.log"
+    with log.open("wb") as output:
+        process = subprocess.Popen(  # noqa: S603 - our own Python
+            [*program, "serve", "--port", str(port), "--state", str(directory)],
+            cwd=root,
+            env={**environ, "ETCD_FLOWS_CLUSTERS": str(root)},
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+    try:
+        server = DemoServer(process, f"http://127.0.0.1:{port}", directory, log)
+        server.wait(SERVE_READY_MESSAGE)
+        yield server
+    finally:
+        terminate_process(process, RUN_SHUTDOWN_SECONDS + 2 * CHILD_STOP_SECONDS)
+
+
+def _choose_port() -> int:
+    """Prefect's usual port, or a free one if that is in use."""
+    try:
+        listener = socket.create_server(("127.0.0.1", _USUAL_PORT))
+    except OSError:
+        listener = socket.create_server(("127.0.0.1", 0))
+    with listener:
+        return int(listener.getsockname()[1])
