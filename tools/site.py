@@ -14,8 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
+BUILD_DIR = ROOT / "build"
 #: ``docs_dir`` in mkdocs.yml.
-SOURCE_DIR = ROOT / "build" / "site-source"
+SOURCE_DIR = BUILD_DIR / "site-source"
 _LINK = re.compile(r"\]\((?!https?:)([^)#\s]+)[^)]*\)")
 
 
@@ -42,7 +43,8 @@ def copy_sources() -> None:
 def build_site() -> int:
     """Build the site; returns the builder's exit code, which is not 0 if it warned of anything."""
     copy_sources()
-    return subprocess.call([sys.executable, "-m", "zensical", "build", "--clean", "--strict"], cwd=ROOT)
+    shutil.copy(ROOT / "tools" / "mkdocs.yml", BUILD_DIR)
+    return subprocess.call([sys.executable, "-m", "zensical", "build", "--clean", "--strict"], cwd=BUILD_DIR)
 
 
 if __name__ == "__main__":

@@ -33,7 +33,7 @@ def _warn_once(file: Path, problem: str) -> None:
 
 
 def list_cluster_files(directories: Iterable[Path], on_foreign: Callable[[Path, str], None] = _warn_once) -> list[Path]:
-    """The cluster files in these directories, without the shipped examples.
+    """The cluster files in these directories, without the shipped examples and hidden files, such as those of CI.
 
     A file that also has links there is listed once, by its own name.
 
@@ -41,6 +41,7 @@ def list_cluster_files(directories: Iterable[Path], on_foreign: Callable[[Path, 
         on_foreign: Called with each file that is left out because another user controls it, and with the reason.
     """
     files = [file for directory in directories for file in (*directory.glob("*.yaml"), *directory.glob("*.yml"))]
+    files = [file for file in files if not file.name.startswith(".")]
     files = [file for file in files if file.parent != _EXAMPLES_DIRECTORY or file.stem not in _EXAMPLE_NAMES]
     trusted_files = list[Path]()
     for file in files:

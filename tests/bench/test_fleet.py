@@ -1,7 +1,7 @@
 """A fleet in real time: default schedules, one server on PostgreSQL, plain workers, and some broken clusters.
 
 ``BENCH_CLUSTERS=500 BENCH_WORKERS=10 BENCH_MINUTES=16 pytest -s tests/bench/test_fleet.py`` gives the figures of
-docs/operations.md. All cluster files have the `endpoints` of the same three members, and their own names and stores.
+docs/sizes.md. All cluster files have the `endpoints` of the same three members, and their own names and stores.
 With ``-k deploy``, only the time of ``deploy`` is measured.
 """
 

@@ -167,7 +167,7 @@ def test_the_demo_with_the_ui_shows_its_runs_until_it_is_stopped(etcd_release_di
 def test_an_interrupted_demo_leaves_nothing_behind(number: signal.Signals, etcd_release_dir: Path) -> None:
     with _start_demo(etcd_release_dir) as demo:
         output = _read_until(demo, "$ etcd-flows bootstrap-cluster")
-        wait_until("the first member is started", lambda: find_processes_under(_root(output)), 120)
+        wait_until("the first member is started", lambda: bool(find_processes_under(_root(output))), 120)
         demo.send_signal(number)
         output += demo.communicate(timeout=60)[0]
     assert demo.returncode == 1, output

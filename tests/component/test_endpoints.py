@@ -77,7 +77,7 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -
 
 
 def test_the_readme_backs_up_drills_and_undoes_a_deletion(newcomer: EndpointsReader) -> None:
-    output = newcomer.readme.follow("Back up the etcd that you have")
+    output = newcomer.readme.follow("Already have an etcd")
     assert "etcd 3.5" in output
     assert "was restored successfully" in output
     assert newcomer.readme.skipped_commands() == []

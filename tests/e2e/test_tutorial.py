@@ -13,15 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from tasks.config.release import RELEASES_VARIABLE
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import ClusterCli, etcdctl
 from tests.support.cli.docs_runner import DocsRunner, install_cli_wrapper
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.s3.fixtures import running_s3
-from tests.support.s3.server import S3Server
-
-__all__ = ["running_s3"]
+from tests.support.monitoring.grafana import stand_in_grafana_release
+from tests.support.monitoring.monitored_cluster import release_settings
 
 KEY = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"
 TESTER = "tests/e2e/test_tutorial.py"
@@ -44,9 +43,7 @@ class TutorialReader:
 
 
 @pytest.fixture(scope="module")
-def newcomer(
-    lab: Lab, make_product: MakeProduct, running_s3: S3Server, etcd_release_dir: Path
-) -> Iterator[TutorialReader]:
+def newcomer(lab: Lab, make_product: MakeProduct, etcd_release_dir: Path) -> Iterator[TutorialReader]:
     missing = [tool for tool in ("age-keygen", "jq", "curl") if shutil.which(tool) is None]
     if missing:
         pytest.skip(f"NOT RUN: {' '.join(missing)} is not installed; as root, `make test-tools` installs it")
@@ -57,19 +54,15 @@ def newcomer(
     (home / ".ssh").mkdir(mode=0o700)
     (home / "backups").mkdir()
     shutil.copy(lab.client_key, home / ".ssh/id_ed25519")
-    user = running_s3.owner
-    keys = {"AWS_ACCESS_KEY_ID": user.access_key, "AWS_SECRET_ACCESS_KEY": user.secret_key}
-    environ = product.environment(PATH=f"{install_cli_wrapper(home).parent}:/usr/local/bin:/usr/bin:/bin", **keys)
+    path = f"{install_cli_wrapper(home).parent}:/usr/local/bin:/usr/bin:/bin"
+    # The hosts' network is shut, and nothing is downloaded.
+    environ = product.environment(PATH=path, **{RELEASES_VARIABLE: str(etcd_release_dir)})
     readers = [DocsRunner(page, TESTER, home, environ) for page in PAGES]
-    login = "ssh: {user: ubuntu}\n"
-    bucket = f"bucket: {running_s3.make_bucket(lock=True)}, endpoint: {running_s3.tls_endpoint}, ca: {running_s3.ca}"
     for reader in readers:
         for host in hosts:
             reader.replace(f"10.0.0.1{host.number}", host.address)
-        # The hosts' network is shut, and nothing is downloaded.
-        reader.replace(login, f"{login}etcd: {{release: {{source: {etcd_release_dir}, cache: {product.cache}}}}}\n")
         reader.replace("/srv/backups", str(home / "backups"))
-        reader.replace("bucket: etcd-backups, endpoint: https://s3.example.com", bucket)
+        reader.replace("etcd-flows init", "yes | etcd-flows init")
         reader.learn(KEY, r"ublic key: (\S+)")
     tutorial_reader = TutorialReader(product, hosts, *readers)
     yield tutorial_reader
@@ -77,19 +70,33 @@ def newcomer(
         reader.leave()
 
 
-def test_the_readme_builds_a_cluster_and_backs_it_up_to_a_bucket(newcomer: TutorialReader) -> None:
-    """The README's."""
-    output = newcomer.readme.follow("Your first cluster")
-    assert "prod-a: cluster is healthy (3 members" in output
-    newcomer.readme.type("age-keygen -o age.key")
-    output = newcomer.readme.follow("Your first backup", then={"snapshots.yaml": "cat snapshots.yaml >>prod-a.yaml"})
-    assert [line.split()[1] for line in output.splitlines() if line.startswith(("local ", "offsite "))][:2] == [
-        "stored"
-    ] * 2
-    newcomer.tutorial.type("rm age.key")
+def _commands_of_the_four_flows(newcomer: TutorialReader) -> list[list[str]]:
+    """The commands of ``init``, and those of each flow."""
+    return [block.commands for block in newcomer.readme.chapter("The four flows")]
 
 
-@pytest.mark.extended  # the test before follows the README, which is the shorter way to the same commands
+def test_the_readme_builds_backs_up_and_restores_a_cluster(newcomer: TutorialReader) -> None:
+    reader, hosts = newcomer.readme, newcomer.hosts
+    init, bootstrap, _, backup, restore = _commands_of_the_four_flows(newcomer)
+    assert "prod-a: cluster is healthy (3 members" in "".join(map(reader.type, [*init, *bootstrap]))
+    etcdctl(hosts[0], "put greeting hello")
+    assert "was restored successfully" in "".join(map(reader.type, backup))
+    etcdctl(hosts[0], "put greeting changed")
+    assert "clients could write" in "".join(map(reader.type, restore))
+    assert etcdctl(hosts[2], "get greeting --print-value-only").strip() == "hello"
+
+
+@pytest.mark.extended  # test_monitoring.py runs the same flow
+def test_the_readme_enables_monitoring(newcomer: TutorialReader) -> None:
+    reader = newcomer.readme
+    # The programs here have other versions than the default ones, and Grafana is a stand-in.
+    programs = release_settings() | {"grafana": {"release": stand_in_grafana_release()}}
+    reader.replace("{machine: etcd-01}}", f"{{machine: etcd-01}}, {json.dumps(programs)[1:]}")
+    _, _, monitoring, _, _ = _commands_of_the_four_flows(newcomer)
+    assert "Grafana: http://127.0.0.1:3000" in "".join(map(reader.type, monitoring))
+
+
+@pytest.mark.extended  # the first test follows the README, which is the shorter way to the same commands
 def test_the_tutorial_builds_backs_up_and_restores_a_cluster(newcomer: TutorialReader) -> None:
     reader, hosts = newcomer.tutorial, newcomer.hosts
     newcomer.readme.type("etcd-flows destroy-cluster prod-a.yaml --confirm prod-a --delete-data")

@@ -71,6 +71,15 @@ def test_the_generated_cluster_file_describes_the_running_etcd(discovery_output:
         assert line in text
 
 
+@pytest.mark.parametrize(
+    ("host", "member"),
+    [("10.0.0.11", "etcd-01"), ("ubuntu@10.0.0.11:2222", "etcd-01"), ("ubuntu@db1.example.com", "db1")],
+)
+def test_members_are_named_without_the_user_and_port_of_the_login(host: str, member: str) -> None:
+    text = render_cluster_file("prod-a", {host: SshConfigEntry("10.0.0.11", "ubuntu")}, "/srv/backups")
+    assert [host.name for host in parse(text).cluster.hosts] == [member]
+
+
 def test_without_an_etcd_there_is_nothing_to_describe() -> None:
     assert parse_discovered_etcd("") is None
 

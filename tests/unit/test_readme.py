@@ -11,8 +11,12 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.main import main
-from tasks.config.load import parse_cluster
+from tasks.config.release import RELEASES_VARIABLE
+from tasks.etcd.worker_tools import ETCD_PRODUCT
+from tasks.monitoring.programs import MONITORING_PROGRAMS, program_release
+from tasks.releases.sources import list_release_sources
 from tests.support.cli.docs_runner import blocks, install_cli_wrapper
+from tests.support.config.cluster_files import MINIMAL, cluster
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -24,20 +28,34 @@ TESTED = re.compile(r"<!-- tested -->\n```console\n(.*?)```", re.DOTALL)
 FENCED = re.compile(r"^```.*?^```$", re.DOTALL | re.MULTILINE)
 
 
-def test_the_first_cluster_file_is_valid(tmp_path: Path) -> None:
-    text = re.search(r"```yaml\n(name: prod-a\n.*?)```", README, re.DOTALL)
-    assert text
-    loaded = parse_cluster(text[1].encode(), tmp_path / "prod-a.yaml", {"HOME": str(tmp_path)})
-    assert [host.address for host in loaded.cluster.hosts] == ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
+def test_the_readme_is_short() -> None:
+    assert len(README.splitlines()) <= 170
 
 
-def test_kubernetes_controllers_are_started_even_if_other_hooks_fail(tmp_path: Path) -> None:
+def test_every_page_is_in_the_navigation_of_the_site() -> None:
+    assert set(re.findall(r"\S+\.md$", (ROOT / "tools/mkdocs.yml").read_text(), re.MULTILINE)) == set(PAGES)
+
+
+def test_one_directory_filled_as_the_guide_says_is_the_source_of_all_releases(tmp_path: Path) -> None:
+    for directory, *names in re.findall(r"^get (\S+) \S+ (\S+) (\S+)$", PAGES["docs/offline.md"], re.MULTILINE):
+        (tmp_path / directory).mkdir(exist_ok=True)
+        for name in names:
+            (tmp_path / directory / name).touch()
+    site = cluster(MINIMAL + "monitoring: {host: {machine: etcd-01}}", {RELEASES_VARIABLE: str(tmp_path)})
+    assert site.monitoring_host
+    releases = [(program.product, program_release(site.monitoring_host, program)) for program in MONITORING_PROGRAMS]
+    for product, release in [(ETCD_PRODUCT, site.release), *releases]:
+        source = list_release_sources(product, release.source, release.version, "amd64")[0]
+        assert Path(source.tarball).is_file(), source
+        assert Path(source.sums).is_file(), source
+        official = list_release_sources(product, "official", release.version, "amd64")[0]
+        assert f"{official.tarball.rpartition('/')[0]} {official.name}" in PAGES["docs/offline.md"]
+
+
+def test_kubernetes_controllers_are_started_even_if_other_hooks_fail() -> None:
     """A hook ends at its first command that fails; those after it run nevertheless."""
-    cluster = re.search(r"```yaml\n(name: prod-a\n.*?)```", README, re.DOTALL)
     hooks = next(block.text for block in blocks(PAGES["docs/kubernetes.md"]) if "start-controllers" in block.text)
-    assert cluster
-    loaded = parse_cluster(f"{cluster[1]}{hooks}".encode(), tmp_path / "prod-a.yaml", {"HOME": str(tmp_path)})
-    restore = loaded.cluster.restore
+    restore = cluster(MINIMAL + hooks).restore
     assert [hook.command for hook in restore.before_stop] == ["systemctl stop kube-controller-manager"]
     assert restore.after_verification[-1].command == "systemctl restart kube-controller-manager kube-scheduler"
 

@@ -100,6 +100,7 @@ class Demo:
             EtcdFlowsError: The command had another exit code; all of its output was printed.
         """
         words = [verb, self.file.name, *options]
+        click.echo()
         print_blocks([Command(f"$ {format_cli_command(*words)}")])
         # A separate process group: Ctrl-C in the terminal reaches the command only once, from here.
         with subprocess.Popen(  # noqa: S603 - our own Python

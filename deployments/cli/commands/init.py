@@ -32,6 +32,13 @@ def _run_openssh(*words: str, stdin: str = "") -> subprocess.CompletedProcess[st
     return subprocess.run(words, input=stdin, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed program
 
 
+def _split_destination(host: str) -> tuple[str, str, str]:
+    """Split ``[USER@]HOST[:PORT]``; parts that are missing are empty."""
+    user, _, destination = host.rpartition("@")
+    name, _, port = destination.partition(":") if destination.count(":") == 1 else (destination, "", "")
+    return user, name, port
+
+
 @dataclass(frozen=True)
 class SshConfigEntry:
     """How ssh reaches a host, according to its configuration, which etcd-flows itself does not read."""
@@ -52,8 +59,7 @@ class SshConfigEntry:
         Raises:
             InputError: ssh does not accept this name, or its configuration.
         """
-        user, _, destination = host.rpartition("@")
-        name, _, port = destination.partition(":") if destination.count(":") == 1 else (destination, "", "")
+        user, name, port = _split_destination(host)
         result = _run_openssh("ssh", "-G", *(("-l", user) if user else ()), *(("-p", port) if port else ()), "--", name)
         lines = [line.split(maxsplit=1) for line in result.stdout.splitlines() if " " in line]
         settings, keys = dict(lines), [value for key, value in lines if key == "identityfile"]
@@ -216,10 +222,11 @@ def _render_host_sections(
 
 def _choose_member_name(host: str, number: int) -> str:
     """The host's short name, or a number if it was given by its address."""
+    _, name, _ = _split_destination(host)
     try:
-        ipaddress.ip_address(host)
+        ipaddress.ip_address(name)
     except ValueError:
-        return host.partition(".")[0]
+        return name.partition(".")[0]
     return f"etcd-{number:02}"
 
 

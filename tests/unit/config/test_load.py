@@ -102,6 +102,27 @@ def test_paths_are_absolute_and_secrets_stay_references() -> None:
     assert resolved.release.source == "/srv/clusters/mirror"
 
 
+@pytest.mark.parametrize(
+    ("section", "variable", "source"),
+    [
+        ("", "", "official"),
+        ("", "https://mirror/", "https://mirror"),
+        ("etcd: {release: {cache: /c}}", "~/releases", "/home/ops/releases"),
+        ("etcd: {release: {source: official}}", "/releases", "official"),
+    ],
+)
+def test_releases_come_from_the_source_of_the_site_unless_the_file_sets_one(
+    section: str, variable: str, source: str
+) -> None:
+    assert cluster(MINIMAL + section, {"ETCD_FLOWS_RELEASES": variable}).release.source == source
+
+
+def test_an_invalid_source_of_the_site_is_reported_with_its_variable_and_without_its_password() -> None:
+    (problem,) = problems(MINIMAL, {"ETCD_FLOWS_RELEASES": "https://user:hunter2@mirror"})
+    assert "ETCD_FLOWS_RELEASES" in str(problem)
+    assert "hunter2" not in str(problem)
+
+
 def test_xdg_state_home_counts_if_absolute() -> None:
     assert cluster(MINIMAL, {"XDG_STATE_HOME": "/s"}).pki.state_dir == Path("/s/etcd-flows/prod-a")
     assert cluster(MINIMAL, {"XDG_STATE_HOME": "s"}).pki.state_dir == Path("/home/ops/.local/state/etcd-flows/prod-a")

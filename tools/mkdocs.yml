@@ -1,8 +1,8 @@
 # The documentation as a site. `make docs` builds it with Zensical, the successor of MkDocs Material.
 site_name: etcd-flows
 site_description: Prefect flows that bootstrap, monitor, back up and restore etcd
-docs_dir: build/site-source  # filled by tools/site.py
-site_dir: build/site
+docs_dir: site-source  # in build/, where site.py copies the pages and this file
+site_dir: site
 
 theme:
   font: false  # no requests to Google
@@ -38,6 +38,7 @@ nav:
       - UI, schedules and API: docs/automation.md
       - Run it as a service: docs/operations.md
       - Containers: docs/containers.md
+      - Without internet access: docs/offline.md
       - Your own flows: docs/prefect.md
       - prefect deploy: deployments/README.md
   - Reference:
@@ -69,6 +70,8 @@ nav:
       - Events: docs/events.md
       - JSON output: docs/json.md
       - Screenshots of the UI: docs/ui.md
+      - Sizes and limits: docs/sizes.md
+      - Changelog: CHANGELOG.md
   - Explanation:
       - Design rules: docs/design.md
       - Security: SECURITY.md
