@@ -138,9 +138,8 @@ def _advise_on_invalid_certificates(cluster: Cluster, facts: Mapping[str, HostFa
     now = datetime.now(UTC)
     reasons = dict[str, str]()
     is_ca_expired = False
-    for name, host_facts in facts.items():
-        if not host_facts.service.running:
-            continue
+    running = {name: host_facts for name, host_facts in facts.items() if host_facts.service.running}
+    for name, host_facts in running.items():
         expiries = host_cert_expiries(cluster.host(name), host_facts)
         expired_certs = [cert for cert in ("ca", "server", "peer") if (expiry := expiries.get(cert)) and expiry <= now]
         if expired_certs:
@@ -148,7 +147,9 @@ def _advise_on_invalid_certificates(cluster: Cluster, facts: Mapping[str, HostFa
             reasons[name] = "have expired"
         elif missing_sans_by_cert(cluster.host(name), host_facts):
             reasons[name] = "are for other hosts"
-    if len(cluster.hosts) - len(reasons) >= cluster.quorum:
+    # If those that run would be a quorum, they need no other member for it, which may be permanently lost.
+    candidate_count = len(running) if len(running) >= cluster.quorum else len(cluster.hosts)
+    if candidate_count - len(reasons) >= cluster.quorum:
         return None
     why = " or ".join(dict.fromkeys(reasons.values()))
     headline = f"QUORUM LOST: the certificates on {', '.join(reasons)} {why}, so the members refuse each other."

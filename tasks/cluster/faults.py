@@ -14,7 +14,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
 from tasks.etcd import bootstrap, unmanaged
-from tasks.etcd.install import plan_install_etcd, with_member_version
+from tasks.etcd.install import plan_install_etcd, with_installed_version, with_member_version
 from tasks.etcd.members import match_hosts_to_members
 from tasks.hosts.facts import HostFacts
 from tasks.pki.plan import plan_certificates
@@ -24,15 +24,19 @@ from tasks.timelines import rules
 _WAL_SEGMENT_BYTES = 64_000_000
 
 
-def find_hosts_with_drift(cluster: Cluster, facts: Mapping[str, HostFacts], now: datetime) -> frozenset[str]:
+def find_hosts_with_drift(
+    cluster: Cluster, facts: Mapping[str, HostFacts], names: Collection[str], now: datetime
+) -> frozenset[str]:
     """Return the hosts on which bootstrap-cluster would repair something that etcd needs.
 
     That is its user, programs, settings, certificates, or the owner of its data.
 
     Args:
-        facts: Of the hosts to consider.
+        facts: Of all hosts that respond.
+        names: Of the hosts to consider.
     """
-    hosts = cluster.with_only_hosts(facts).hosts
+    cluster = with_installed_version(cluster, facts)  # only upgrade-cluster installs the cluster file's
+    hosts = cluster.with_only_hosts(names).hosts
     return frozenset(host.name for host in hosts if not host.existing and _has_drift(cluster, host, facts, now))
 
 

@@ -88,12 +88,8 @@ def inspect_members(
     views = get_cluster_views(cluster, facts) if views is None else views
     member_list = () if views else get_member_list(cluster, facts)
     state = build_cluster_state(cluster, facts, errors, views, member_list, lost_hosts)
-    started_in_vain = {
-        name: host_facts
-        for name, host_facts in facts.items()
-        if name not in views and host_facts.service.active != "inactive"
-    }
-    hosts_with_drift = find_hosts_with_drift(cluster, started_in_vain, datetime.now(UTC))
+    started_in_vain = [name for name in facts.keys() - views.keys() if facts[name].service.active != "inactive"]
+    hosts_with_drift = find_hosts_with_drift(cluster, facts, started_in_vain, datetime.now(UTC))
     return replace(state, hosts_with_drift=hosts_with_drift, failed_runs=read_failed_runs(cluster))
 
 

@@ -64,6 +64,7 @@ class Operator:
         self._judge = judge
         self._chance = random.Random(seed)
         self._typed_count = 0
+        self._failed_commands: list[Words] = []  # since the last one that has succeeded, or the last repair
 
     def follow_advice(self) -> None:
         """Do what check-cluster says until it finds the cluster healthy.
@@ -128,6 +129,7 @@ class Operator:
             self._site.note(f"by hand: {repair.description}")
             repair.apply()
             self._site.repairs.remove(repair)
+            self._failed_commands = []
 
     def _replace_unreachable_hosts(self) -> None:
         for host in self._site.hosts:
@@ -141,6 +143,8 @@ class Operator:
         self._typed_count += 1
         if self._typed_count > MAX_COMMANDS:
             raise Violation(Rule.ADVICE_ENDS, f"the next would be {shlex.join(command)}")
+        if self._failed_commands[-2:] == [command, command]:  # the remaining rounds would only take time
+            raise Violation(Rule.ADVICE_ENDS, f"{shlex.join(command)} has just failed twice")
         asked = [command]
         result = self.run(command)
         while result.code in REFUSED:
@@ -151,6 +155,7 @@ class Operator:
             if "old-members-off" in asked[-1]:
                 self._replace_unreachable_hosts()
             result = self.run(asked[-1])
+        self._failed_commands = [*self._failed_commands, command] if result.code else []
         if _is_error(result):
             self._apply(self._find_repairs(_join_errors(result)))
         return True

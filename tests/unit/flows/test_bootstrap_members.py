@@ -17,6 +17,7 @@ import pytest
 from tasks.checks.hooks import drained_member_findings
 from tasks.cluster import inspect
 from tasks.cluster.facts import member_fact_query
+from tasks.cluster.faults import find_hosts_with_drift
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
@@ -348,3 +349,13 @@ def test_without_a_quorum_members_are_changed_until_there_is_one(new_hosts: Call
         WaitUntilLive,
         WaitUntilReady,
     ]
+
+
+def test_another_version_in_the_cluster_file_is_nothing_that_a_bootstrap_would_repair(
+    new_hosts: Callable[..., SimulatedHosts],
+) -> None:
+    hosts = new_hosts()
+    finish(hosts)
+    hosts.stop(hosts.cluster.hosts[2])
+    cluster = replace(hosts.cluster, release=replace(hosts.cluster.release, version="3.7.4", version_set=True))
+    assert not find_hosts_with_drift(cluster, hosts.facts, ["etcd-03"], NOW)
