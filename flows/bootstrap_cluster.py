@@ -53,7 +53,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         if not is_created_from_snapshot(state, snapshot_request.request):
             return bootstrap_from_snapshot(state, snapshot_request, waived_checks)
     elif checks.can_only_start_members(state):
-        return start_stopped_members_then_refuse(state, plan_only=options.plan_only)
+        return only_start_stopped_members(state, plan_only=options.plan_only)
     else:
         checks.check_all_hosts_reachable(state, waived_checks)
         checks.check_no_backups_ignored(state, options.accept)
@@ -112,11 +112,11 @@ def plan_bootstrap(
     return make_plan(FLOW, state.cluster.name, parts, changes.notes, changes.certificates.authority)
 
 
-def start_stopped_members_then_refuse(state: ClusterState, *, plan_only: bool) -> BootstrapReport:
+def only_start_stopped_members(state: ClusterState, *, plan_only: bool) -> BootstrapReport:
     """Start the members that have current data, although other hosts need more: this may restore the quorum.
 
     Raises:
-        Refused: The members were started; the error says what the other hosts need.
+        Refused: The members were started, and the other hosts still need more; the error says what.
     """
     plan = phases.plan_start_stopped_members(state)
     publish_plan(plan)
@@ -125,5 +125,8 @@ def start_stopped_members_then_refuse(state: ClusterState, *, plan_only: bool) -
     reachable = state.cluster.with_only_hosts(state.facts)
     lock = cluster_lock(reachable, FLOW)
     with checks.advising_if_members_fail(state):
-        apply_plan(reachable, plan, lock, lambda facts: phases.plan_start_stopped_members(refresh_state(state, facts)))
-    raise checks.remaining_work_error(state, plan)
+        outcome = apply_plan(
+            reachable, plan, lock, lambda facts: phases.plan_start_stopped_members(refresh_state(state, facts))
+        )
+    checks.check_no_work_remains(state, plan)
+    return report_bootstrap(state, plan, (), outcome)

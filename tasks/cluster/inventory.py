@@ -151,6 +151,8 @@ def describe_data_dirs(
                     yield replace(copy, kind="prepared", timeline=source.timeline, revision=source.revision)
             else:
                 cluster_id = record.etcd_id if record else ""
+                if is_in_use and facts.data_dir.ids:  # someone may have put other data next to the record
+                    cluster_id = facts.data_dir.ids.cluster
                 yield replace(copy, cluster_id=cluster_id, known_since=math.inf if is_in_use else created)
 
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from statistics import multimode
 
 from tasks.cluster.failed_runs import FailedRun
+from tasks.cluster.member_ids import find_members_with_other_ids
 from tasks.cluster.quorum import Quorum, find_quorum
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, EtcdFlowsError, Refused
@@ -118,6 +119,7 @@ def build_cluster_state(
         if error := _find_blocking_error(cluster, host, facts.get(host.name)):
             blocking_errors[host.name] = error
     damaged = {name: reason for name, reason in _find_corrupt_members(quorum).items() if name in facts}
+    damaged = find_members_with_other_ids(cluster, facts, views, quorum) | damaged
     unmanaged = unmanaged_timeline_number(facts.values())
     votes = _voters_by_timeline(cluster, facts, views, member_list, unmanaged)
     hosts = [

@@ -126,6 +126,14 @@ class DataDir:
 
 
 @dataclass(frozen=True)
+class EtcdIds:
+    """etcd's ids of a member and of its cluster, in hex."""
+
+    member: str
+    cluster: str
+
+
+@dataclass(frozen=True)
 class DataDirFact:
     """The data directory that the member uses, or would use."""
 
@@ -145,6 +153,8 @@ class DataDirFact:
     base_owner: ForeignText = ""  # owner of the cluster file's data directory
     read_only: bool = False  # whether the cluster file's data directory exists, and can't be written
     all: tuple[DataDir, ...] = ()  # every data directory, also those that are not in use
+    ids: EtcdIds | None = None  # in the log of the directory in use; None if there is none, or if it is damaged
+    database_bytes: UInt64 = 0  # size of the database in the directory in use; 0 if there is none
 
     @property
     def in_use(self) -> DataDir | None:

@@ -21,6 +21,7 @@ from tasks.config.cluster import Host
 from tasks.config.release import RELEASE_ARCH_BY_MACHINE
 from tasks.errors import AccessDenied, replace_control_chars
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact, record_copy_name
+from tasks.hosts.log_header import parse_log_header
 from tasks.hosts.service_logs import UNIT_REPORT_SCRIPT, explain_service_failure
 from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, supervisorctl_command
 from tasks.hosts.static_pods import StaticPod, parse_static_pod
@@ -327,6 +328,8 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         read_only=lines.first("data_read_only") == "yes",
         base_owner=lines.first("data_base_owner") or "",
         all=[_parse_data_dir(lines, row) for row in lines.rows("data", 3)],
+        ids=parse_log_header(lines.decode_bytes(lines.first("data_log_header") or "")),
+        database_bytes=int(lines.first_number("data_database_bytes") or 0),
     )
 
 

@@ -111,6 +111,10 @@ report_data_dir() {
     [ -d "$dir/member" ] || [ -e "$dir/timeline.json" ] || [ -e "$dir/prepared.json" ] || continue
     flags=
     for log in "$dir"/member/wal/*.wal; do [ ! -e "$log" ] || flags=log; break; done
+    if [ "$dir" = "$current" ]; then
+      [ -z "$flags" ] || plain data_log_header "$(read_file "$log" count=96 2>/dev/null | base64 -w0)"
+      size=$(stat -c %s -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_bytes "$size"
+    fi
     [ ! -s "$dir/member/snap/db" ] || flags="$flags database"
     record=$dir/timeline.json
     if [ ! -e "$record" ] && [ -e "$dir/prepared.json" ]; then record=$dir/prepared.json flags="$flags prepared"; fi

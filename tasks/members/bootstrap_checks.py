@@ -55,10 +55,12 @@ def can_only_start_members(state: ClusterState) -> bool:
 
 
 @task("inspect-cluster")
-def remaining_work_error(state: ClusterState, start_plan: Plan) -> EtcdFlowsError:
-    """After a plan that has only started members: the error that says what the other hosts need."""
+def check_no_work_remains(state: ClusterState, start_plan: Plan) -> None:
+    """After a plan that has only started members: refuse with what the other hosts need, unless they have recovered."""
     facts = gather_all_facts(state.cluster.with_only_hosts(state.facts))
-    return advise_from_live_state(refresh_state(state, facts)).to_error(f"started: {', '.join(start_plan.hosts)}")
+    advice = advise_from_live_state(refresh_state(state, facts))
+    if advice.action != "none":
+        raise advice.to_error(f"started: {', '.join(start_plan.hosts)}")
 
 
 @contextmanager

@@ -1,0 +1,54 @@
+"""Members whose data has other ids than their cluster, so that starting them can't help. Pure.
+
+One that was restored by hand would serve clients as a cluster of its own. One that was removed and added again is
+refused by its peers. Our own files show neither, but the ids in etcd's log do.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from tasks.cluster.quorum import Quorum
+from tasks.config.cluster import Cluster
+from tasks.hosts.facts import HostFacts
+from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
+
+
+def find_members_with_other_ids(
+    cluster: Cluster, facts: Mapping[str, HostFacts], serving: Collection[str], quorum: Quorum | None
+) -> dict[str, str]:
+    """Return the reason, by the name of each member that does not serve, and can't join the others with its data.
+
+    Args:
+        serving: Names of the members through which a linearizable read has succeeded.
+    """
+    reasons = {}
+    for name, host_facts in facts.items():
+        ids = host_facts.data_dir.ids
+        if ids is None or name in serving:
+            continue
+        if quorum and ids.cluster == quorum.cluster_id:
+            entry = quorum.membership_by_host.get(name)
+            if entry and not entry.learner and entry.member_id != ids.member:
+                reasons[name] = "the data is from before the member was removed and added again"
+        elif _find_expected_cluster_id(cluster, facts, host_facts) not in ("", ids.cluster):
+            reasons[name] = "the data is of another etcd cluster, as after a restore by hand"
+    return reasons
+
+
+def _find_expected_cluster_id(cluster: Cluster, facts: Mapping[str, HostFacts], host_facts: HostFacts) -> str:
+    """The id that a majority of all hosts has for this host's timeline, else the recorded one; empty if unknown."""
+    number = _state_file_timeline(host_facts)
+    peers = [peer for peer in facts.values() if _state_file_timeline(peer) == number]
+    votes = Counter(peer.data_dir.ids.cluster for peer in peers if peer.data_dir.ids)
+    cluster_id, count = votes.most_common(1)[0]
+    if count >= cluster.quorum:
+        return cluster_id
+    timeline = get_timeline_in_use(host_facts)
+    return timeline.etcd_id if timeline else ""
+
+
+def _state_file_timeline(facts: HostFacts) -> int:
+    state_file = get_state_file(facts)
+    return state_file.timeline if state_file else 0
