@@ -33,6 +33,7 @@ from tasks.preflight.checks import validate_waiver_names
 from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.restore.checks import is_created_from_snapshot
 from tasks.restore.hooks import pending_hook_names, plan_post_verification_hooks
+from tasks.restore.previous_data import plan_rest_of_interrupted_restore
 from tasks.run import TaskCall
 
 FLOW = BootstrapCluster.flow.name
@@ -108,6 +109,7 @@ def plan_bootstrap(
         *phases.reclaim_space_if_full(state, accept),
         plan_post_verification_hooks(state.cluster, pending_hook_names(state.facts, state.cluster)),  # of a restore
         *plan_api_repair(state.cluster, state.facts, failing_api_servers),
+        *plan_rest_of_interrupted_restore(state, accept),  # store the previous data, back up
     ]
     return make_plan(FLOW, state.cluster.name, parts, changes.notes, changes.certificates.authority)
 

@@ -82,7 +82,7 @@ class BootstrapCluster(FlowOptions):
         Override.CORRUPT,
         Override.OLDER_DATA,
         Override.OLD_MEMBERS_OFF,
-        Override.NO_SAFETY_SNAPSHOT,  # before a full database is compacted
+        Override.NO_SAFETY_SNAPSHOT,  # before a full database is compacted; after an interrupted restore
         Override.EMPTY_CLUSTER,  # without a snapshot
     )
 

@@ -20,6 +20,7 @@ from tasks.output.report import RenderOnly
 from tasks.output.units import plural
 from tasks.plans.model import Outcome, Plan
 from tasks.preflight.run import add_waiver_notes
+from tasks.restore.previous_data import PREVIOUS_DATA_TASK
 from tasks.run import task
 
 
@@ -31,6 +32,8 @@ class BootstrapReport(PlannedReport):
     preflight: list[Finding] = Field(default_factory=list)
     hooks_failed: dict[str, str] = Field(default_factory=dict)
     """Why hooks failed that an earlier restore has left to run, by name."""
+    previous_data: list[str] = Field(default_factory=list)
+    """Ids of the snapshots with the data from before an interrupted restore, which this run has finished."""
     first_steps: RenderOnly[tuple[Command, ...]] = ()
 
     @property
@@ -53,6 +56,8 @@ class BootstrapReport(PlannedReport):
             yield render_members(self.members)
             yield self.plan.render_notes()
             yield from render_failed_hooks(self.hooks_failed)
+            if self.previous_data:
+                yield Text(f"the members' data from before the restore is stored as {', '.join(self.previous_data)}")
             yield Text("")
             yield from self.first_steps
 
@@ -93,8 +98,15 @@ def report_bootstrap(
         members=MemberModel.from_statuses(cluster, require_healthy_members(cluster), facts),
         preflight=list(findings),
         hooks_failed=outcome.failed_hooks if outcome else {},
+        previous_data=_list_previous_data(outcome) if outcome else [],
         first_steps=tuple(_first_steps(cluster)) if is_new else (),
     )
+
+
+def _list_previous_data(outcome: Outcome) -> list[str]:
+    if not any(record.phase.task == PREVIOUS_DATA_TASK for record in outcome.records):
+        return []
+    return [*filter(None, [outcome.safety_snapshot]), *outcome.other_snapshots.values()]
 
 
 def _first_steps(cluster: Cluster) -> Iterator[Command]:

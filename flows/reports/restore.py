@@ -77,7 +77,7 @@ class RestoreReport(PlannedReport):
     safety_snapshot: str = ""
     """Id of the snapshot of the members' previous data; empty if none was taken."""
     other_snapshots: dict[str, str] = Field(default_factory=dict)
-    """Ids of the snapshots of members that had writes which the safety snapshot lacks, by the member's name."""
+    """Ids of the snapshots of directories that had writes which the safety snapshot lacks, by HOST:PATH."""
     lost: str = ""
     """What clients have lost; empty if nothing was restored."""
     undo: str = ""

@@ -25,6 +25,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
 from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
 from tasks.restore.hooks import pending_hook_names
+from tasks.restore.previous_data import advise_on_unstored_data
 from tasks.run import task
 from tasks.ssh.parallel import collect_task_results
 
@@ -118,6 +119,8 @@ def _advise(
     if advice.action == "none" and pending_hook_names(state.facts, cluster):
         headline = "The members are healthy, but their clients may still be stopped after a restore. Start them."
         return with_last_failure(state, Advice("start", headline, cluster.command("bootstrap-cluster")))
+    if advice.action == "none" and (unfinished := advise_on_unstored_data(state)):
+        return unfinished
     return advice
 
 

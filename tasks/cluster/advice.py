@@ -16,6 +16,8 @@ from tasks.cluster.fault_advice import (
     describe_reasons,
     with_last_failure,
     with_quorum_prefix,
+    with_required_disk_space,
+    with_unreadable_store,
 )
 from tasks.cluster.faults import find_failing_members, find_stalled_members, has_never_served, usable_timelines
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, dead_host_args, from_data_dir_args
@@ -42,6 +44,7 @@ class NewestBackup:
         problem: Why no backup is known: the stores do not respond, or have none.
         stores_empty: Whether all stores were read, and never had a snapshot.
         unreadable_reason: Why a store, which may have newer data, can't be read; empty if all were.
+        db_bytes: Size of its database.
     """
 
     name: str = ""
@@ -51,6 +54,7 @@ class NewestBackup:
     problem: str = ""
     stores_empty: bool = False
     unreadable_reason: str = ""
+    db_bytes: int = 0
 
     @property
     def text(self) -> str:
@@ -69,6 +73,8 @@ def advise_next_step(state: ClusterState, backup: NewestBackup | None = None) ->
     advice = _advise_manual_fix(state) or advise_on_faults(state) or _advise_by_rules(state, backup)
     if advice.action in ("fix", "mount", "disk"):  # it names what to correct first
         return advice
+    advice = with_unreadable_store(state.cluster, advice, backup.unreadable_reason if backup else "")
+    advice = with_required_disk_space(state, advice, backup.db_bytes if backup else 0)
     return with_last_failure(state, advice)
 
 

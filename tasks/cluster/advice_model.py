@@ -15,6 +15,7 @@ AdvisedAction = Literal[
     "disk",  # a data disk is read-only or full
     "connect",  # connections between members are blocked
     "start",
+    "finish",  # a restore, whose members already serve
     "repair",  # etcd runs, but does not serve
     "respond",  # hosts have to be brought back
     "replace",

@@ -136,16 +136,34 @@ class DataDirReader:
             )
             with self._open_upload_target() as target:
                 return import_database(request, target, database, inspection).manifest.id
-        auth_database = self.scratch / "locked.db" if is_database_auth_enabled(copy.copy / MEMBER_DB_PATH) else None
-        with (
-            self._open_upload_target() as target,
-            self.serve(copy) as client,
-        ):
+        with self._open_upload_target() as target, self._capture(copy, is_given_up=is_given_up) as capture:
             start_time = datetime.now(UTC)
-            capture = DataDirSnapshotCapture(
-                client, self.cluster, copy.host, copy.data, auth_database, is_given_up=is_given_up
-            )
             return store_snapshot(request, target, capture, new_snapshot_id(start_time), start_time).manifest.id
+
+    def save_as_file(self, copy: DataDirCopy) -> Path:
+        """Return a file in the scratch directory that a copy can be restored from.
+
+        Raises:
+            SnapshotError: There is not enough disk space.
+        """
+        if not copy.etcd_starts:
+            return copy.database
+        path = self.scratch / f"{copy.copy.name}.db"
+        with self._capture(copy) as capture:
+            capture.save(path)
+        return path
+
+    @contextmanager
+    def _capture(self, copy: DataDirCopy, *, is_given_up: bool = False) -> Iterator[DataDirSnapshotCapture]:
+        auth_database = self.scratch / "locked.db" if is_database_auth_enabled(copy.copy / MEMBER_DB_PATH) else None
+        try:
+            with self.serve(copy) as client:
+                yield DataDirSnapshotCapture(
+                    client, self.cluster, copy.host, copy.data, auth_database, is_given_up=is_given_up
+                )
+        finally:
+            if auth_database:  # the next capture creates it again
+                auth_database.unlink(missing_ok=True)
 
     def serve(self, copy: DataDirCopy) -> AbstractContextManager[EtcdClient]:
         """Run etcd on a copy on which it starts, until the block ends."""

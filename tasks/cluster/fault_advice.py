@@ -9,9 +9,12 @@ from statistics import mode
 
 from tasks.cluster import faults
 from tasks.cluster.advice_model import Advice
+from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
 from tasks.cluster.state import ClusterState, dead_host_args, from_data_dir_args
+from tasks.config.cluster import Cluster
 from tasks.findings import Finding
-from tasks.output.units import format_age
+from tasks.output.units import format_age, format_size
+from tasks.overrides import Override
 
 
 def with_quorum_prefix(state: ClusterState, headline: str) -> str:
@@ -139,6 +142,47 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
         f"{state.cluster.command('check-cluster')}"
     )
     return Advice("connect", with_quorum_prefix(state, headline), members=names)
+
+
+def with_required_disk_space(state: ClusterState, advice: Advice, backup_bytes: int) -> Advice:
+    """Return the advice; if one of its commands would be refused for lack of disk space, with how much is needed.
+
+    Args:
+        backup_bytes: Size of the database in the newest backup; 0 if unknown.
+    """
+    flows = [command.split()[1] for command in (advice.command, *advice.alternatives) if command]
+    if "disaster-restore" in flows[:1]:
+        db_bytes = max([backup_bytes, *(facts.data_dir.database_bytes for facts in state.facts.values())])
+        names, required_bytes = tuple(state.facts), required_bytes_to_restore(db_bytes)
+    elif advice.flow in ("add-member", "replace-member") and state.quorum:
+        names, required_bytes = advice.members[:1], required_bytes_to_join(state.quorum.db_bytes)
+    else:
+        return advice
+    shortages = {
+        name: f"{state.cluster.host(name).paths.data_dir} has {format_size(free_bytes)} free"
+        for name in names
+        if (free_bytes := state.facts[name].data_dir.free_bytes) is not None and free_bytes < required_bytes
+    }
+    if not shortages:
+        return advice
+    warning = f"Before {flows[0]}, free up disk space: it needs {format_size(required_bytes)}"
+    return replace(advice, headline=f"{advice.headline} {warning} ({describe_reasons(shortages)}).")
+
+
+def with_unreadable_store(cluster: Cluster, advice: Advice, reason: str) -> Advice:
+    """Return the advice; if it is to restore the newest data, which a store may hide, with both ways out.
+
+    Args:
+        reason: Why newer data can't be used; empty if all stores were read.
+    """
+    if not reason or advice.command != cluster.command("disaster-restore", "--plan"):
+        return advice
+    without_store = cluster.command("disaster-restore", "--accept", Override.OLDER_DATA, "--plan")
+    warning = (
+        f"First bring the store back, since it may have newer data: {reason.rstrip('.')}. "
+        f"Only if that is impossible, run: {without_store}."
+    )
+    return replace(advice, headline=f"{advice.headline} {warning}", alternatives=(without_store,))
 
 
 def with_last_failure(state: ClusterState, advice: Advice) -> Advice:

@@ -179,7 +179,11 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
         check_nothing_newer_deleted(catalogs, entry)
     except EtcdFlowsError as error:
         is_empty = not repository.failed and all(catalog.state == "empty" for catalog in catalogs)
-        return NewestBackup(problem=error.message, stores_empty=True) if is_empty else _describe_unusable_backups(error)
+        if is_empty:
+            return NewestBackup(problem=error.message, stores_empty=True)
+        is_incomplete = bool(repository.failed) or any(catalog.state in ("deleted", "missing") for catalog in catalogs)
+        backup = _describe_unusable_backups(error)
+        return replace(backup, unreadable_reason=backup.problem) if is_incomplete else backup
     unreadable_error = repository.unavailable_store_error or stale_backup_error(catalogs, entry)
     return NewestBackup(
         entry.name,
@@ -187,6 +191,7 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
         entry.verified,
         (head.timeline, head.revision),
         unreadable_reason=unreadable_error.message if unreadable_error else "",
+        db_bytes=entry.manifest.db_bytes,
     )
 
 

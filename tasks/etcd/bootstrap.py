@@ -42,6 +42,7 @@ def config_fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
         *member_config_paths(host),
         drained_marker_path(host),
         pending_hooks_path(host),
+        unstored_data_path(host),
         previous_setup_path(host),
     }
     pod_manifests = {KUBEADM_MANIFEST_PATH} if host.service == "systemd" else set()
@@ -56,6 +57,11 @@ def drained_marker_path(host: Host) -> str:
 def pending_hooks_path(host: Host) -> str:
     """A file with the names of the hooks that still have to run after a restore."""
     return f"{host.paths.record_dir}/hooks"
+
+
+def unstored_data_path(host: Host) -> str:
+    """A file with the paths of the data directories that still have to be stored after a restore."""
+    return f"{host.paths.record_dir}/unstored"
 
 
 def bootstrap_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[EtcdFlowsError, ...]:

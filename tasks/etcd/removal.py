@@ -11,7 +11,7 @@ import shlex
 from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster, Host
-from tasks.etcd.bootstrap import drained_marker_path, pending_hooks_path
+from tasks.etcd.bootstrap import drained_marker_path, pending_hooks_path, unstored_data_path
 from tasks.etcd.config import member_config_paths
 from tasks.etcd.data_dirs import mark_data_dir_replaced_script
 from tasks.etcd.install import install_receipt_path
@@ -93,7 +93,7 @@ def plan_uninstall_member(
     receipt = install_receipt_path(host)
     if facts.file(receipt).present:
         managed_paths += [*(f"{host.paths.install_dir}/{name}" for name in ETCD_BINARIES), host.paths.checksums_file]
-    managed_paths += [receipt, drained_marker_path(host), pending_hooks_path(host)]
+    managed_paths += [receipt, drained_marker_path(host), pending_hooks_path(host), unstored_data_path(host)]
     managed_paths += certificates
     files = tuple(path for path in managed_paths if facts.file(path).present)
     if facts.state:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from tasks.cluster.disk_space import required_bytes_to_join
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -16,9 +17,6 @@ from tasks.etcd.members import MemberListEntry
 from tasks.etcd.unmanaged import member_conflict_errors, unmanageable_data_errors, unmanaged_etcd_errors
 from tasks.hosts.facts import HostFacts
 from tasks.output.units import format_host_names, format_size, plural
-
-#: Bytes for etcd's log, in addition to the data: etcd immediately creates two segments of 64 MB; plus a reserve.
-WAL_RESERVE_BYTES = 256 << 20
 
 
 def find_host(cluster: Cluster, member: str) -> Host:
@@ -115,7 +113,7 @@ def _other_learner_error(cluster: Cluster, quorum: Quorum, learner: MemberListEn
 
 def joining_host_errors(cluster: Cluster, host: Host, facts: HostFacts, quorum: Quorum) -> tuple[EtcdFlowsError, ...]:
     """Return the reasons on the host not to add or replace its member: foreign data, permissions, disk space."""
-    needed_bytes = int(quorum.db_bytes * 1.2) + WAL_RESERVE_BYTES
+    needed_bytes = required_bytes_to_join(quorum.db_bytes)
     return (
         *host_ownership_errors(cluster, host, facts),
         *exec_permission_errors(host, facts),

@@ -294,7 +294,7 @@ class Outcome:
         plan: The plan as it was computed under the lock.
         records: Of all phases that have run, those of recoveries included, in order.
         safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
-        other_snapshots: Ids of the snapshots of single members' data directories, by the member's name.
+        other_snapshots: Ids of the snapshots of single members' data directories, by the member's name or HOST:PATH.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
         lost_hosts: Hosts that have stopped responding; the run has continued without them.

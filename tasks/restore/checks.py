@@ -25,6 +25,7 @@ from tasks.restore.contents import corrupt_snapshot_errors
 from tasks.restore.fetch_source import FetchedSource, check_store_configured
 from tasks.restore.hooks import check_hook_secrets
 from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
+from tasks.restore.previous_data import advise_on_unstored_data
 from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.timelines import rules
@@ -60,8 +61,11 @@ def find_completed_restore(state: ClusterState, choice: SnapshotChoice) -> Timel
     is_id_prefix = bool(choice.snapshot) and timeline.source.name.startswith(name)
     if timeline.source.name != name and not is_id_prefix:
         return None
+    interrupted = "this data was being restored when the run was interrupted"
     if rules.next_start_step(usable_timelines(state)):
-        raise advise_from_live_state(state).to_error("this data was being restored when the run was interrupted")
+        raise advise_from_live_state(state).to_error(interrupted)
+    if state.quorum and (advice := advise_on_unstored_data(state)):
+        raise advice.to_error(interrupted)
     return timeline if state.quorum else None
 
 

@@ -245,6 +245,26 @@ def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:
     )
 
 
+def read_unstored_source(cluster: Cluster, path: Path, origin: RestoreSource) -> FetchedSource:
+    """Verify a member's data that is only in a file on this machine, since no store has accepted it.
+
+    Args:
+        origin: What is known about the data without the file: its name, time, version and timeline are used.
+
+    Raises:
+        SnapshotError: It is damaged.
+    """
+    source = replace(
+        _read_source_file(cluster, path),
+        name=origin.name,
+        taken_at=origin.taken_at,
+        version=origin.version,
+        cluster=cluster.name,
+        timeline=origin.timeline,
+    )
+    return _compare_file_with_stores(cluster, source)
+
+
 def _compare_file_with_stores(cluster: Cluster, source: RestoreSource) -> FetchedSource:
     """Add what the stores show about newer data to a file. They are optional, but their newest revision counts."""
     if not cluster.snapshots.stores:

@@ -9,6 +9,7 @@ from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
 
+from tasks.cluster.disk_space import required_bytes_to_restore
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import Refused
@@ -17,13 +18,11 @@ from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.restore.estimates import LastKnownState
 from tasks.restore.source import RestoreSource
+from tasks.snapshots.format.manifest import is_snapshot_id
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import get_state_file, known_timeline_numbers
 from tasks.timelines.inventory import DataCopy
 from tasks.timelines.record import StateFile, Timeline, timeline_data_dir
-
-#: Bytes for etcd's log, in addition to the data: etcd immediately creates two segments of 64 MB; plus a reserve.
-RESTORE_RESERVE_BYTES = 256 << 20
 
 
 @dataclass(frozen=True)
@@ -86,7 +85,7 @@ class RestoredData:
     @property
     def required_disk_bytes(self) -> int:
         """Free bytes that a host's filesystem needs: for the file, the restored data and etcd's log."""
-        return 2 * self.bytes + RESTORE_RESERVE_BYTES
+        return required_bytes_to_restore(self.bytes)
 
     def data_dir(self, host: Host) -> str:
         """The new data directory on a host."""
@@ -147,7 +146,7 @@ class RestoreRequest:
     @property
     def source_to_fetch(self) -> SnapshotChoice:
         """The snapshot that was approved, even if there is a newer backup by now; otherwise the operator's choice."""
-        if self.approved_snapshot and not self.choice.file:
+        if is_snapshot_id(self.approved_snapshot.partition("@")[0]):  # not a file, or data that could not be stored
             return SnapshotChoice(self.approved_snapshot, store=self.choice.store)
         return self.choice
 

@@ -18,12 +18,11 @@ from tasks.etcd.install import plan_install_etcd
 from tasks.etcd.liveness import plan_liveness_check
 from tasks.kubernetes.api_server import plan_api_check
 from tasks.output.units import format_size, plural
-from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Step
 from tasks.plans.phases import ClusterPhase, HostPhase, host_phase
 from tasks.restore.hooks import plan_before_stop_hooks, plan_post_verification_hooks
 from tasks.restore.model import Milestone, Restore
-from tasks.restore.previous_data import list_previous_data_dirs, store_previous_data
+from tasks.restore.previous_data import list_data_dirs_to_store, plan_note, plan_previous_data_storage
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
 from tasks.restore.verification import CompareRevision, VerifyRestoredMember, run_trial_start, verify_restored_cluster
 from tasks.snapshots.backup.run import take_snapshot
@@ -70,6 +69,8 @@ def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
         summary += f", revisions raised by {data.revision_bump}"
         why = "clients must never see the same revision with different data"
     yield Step(host.name, "unpack", summary, UnpackSnapshot(data), why=why)
+    if note := plan_note(restore.state, host, list_data_dirs_to_store(restore)):
+        yield note
 
 
 def trial_start(restore: Restore) -> Phase:
@@ -161,15 +162,7 @@ def verify_kubernetes(restore: Restore) -> Phase:
 
 def store_last_writes(restore: Restore) -> Phase:
     """If named data was restored, store what the previous members have that is in no snapshot yet."""
-    request = restore.request
-    is_wanted = request.choice.is_explicit and Override.NO_SAFETY_SNAPSHOT not in request.accept
-    is_possible = bool(restore.cluster.snapshots.stores and list_previous_data_dirs(restore))
-    step = Step(
-        "", "store-previous-data", "store the previous data directories that have writes which are in no snapshot"
-    )
-    steps = (step,) if is_wanted and is_possible else ()
-    work = partial(store_previous_data, restore)
-    return ClusterPhase("store-previous-data", "store the last writes from before the restore", steps, work)
+    return plan_previous_data_storage(restore.state, list_data_dirs_to_store(restore), restore.data.timeline_number)
 
 
 def back_up_restored_data(restore: Restore) -> Phase:

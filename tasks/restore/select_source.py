@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -16,22 +16,23 @@ from tasks.cluster.state import (
     ClusterState,
 )
 from tasks.config.cluster import Cluster
-from tasks.errors import InputError, Refused, SnapshotError
+from tasks.errors import Refused, SnapshotError, StoreError
 from tasks.etcd.identity import find_cluster_uuid, timeline_to_sign
 from tasks.etcd.members import MemberStatus
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.restore.estimates import LastKnownState
-from tasks.restore.fetch_source import FetchedSource, fetch_source
+from tasks.restore.fetch_source import FetchedSource, fetch_source, read_unstored_source
 from tasks.restore.model import SnapshotChoice
 from tasks.restore.source import RestoreSource
 from tasks.restore.survey import DataSurvey, copy_named_data_dir
-from tasks.snapshots.backup.run import take_snapshot
+from tasks.snapshots.backup.run import save_snapshot, take_snapshot
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.database.contents import read_database_contents
+from tasks.snapshots.format.manifest import SnapshotKind
 from tasks.timelines import rules
 from tasks.timelines.inventory import DataCopy, Inventory
 
@@ -44,7 +45,7 @@ def select_restore_source(
 ) -> FetchedSource:
     """Find and fetch the data to restore: what the operator has named, else the newest data.
 
-    Data of members is stored as a snapshot first, except for a plan.
+    Data of members is stored as a snapshot first if a store accepts it, except for a plan.
 
     Raises:
         InputError: There is no such data, or no store for it.
@@ -104,11 +105,7 @@ def _read_catalogs(cluster: Cluster, store: str, uuid: str, accept: Collection[s
         return ()
     with open_repository(cluster, store) as all_snapshots:
         repository = all_snapshots.filter_by_cluster_uuid(uuid)
-    backup = summarize_backups(repository)
-    is_incomplete = bool(repository.failed) or any(
-        catalog.state in ("deleted", "missing") for catalog in repository.catalogs
-    )
-    reason = backup.unreadable_reason or (backup.problem if is_incomplete else "")
+    reason = summarize_backups(repository).unreadable_reason
     if reason and Override.OLDER_DATA not in accept:
         raise Refused(
             f"the stores may have newer data that can't be used: {reason}",
@@ -211,23 +208,28 @@ def _fetch_from_member(
 ) -> FetchedSource:
     """Store a snapshot of a running member, and fetch it."""
     cluster, timeline_number = state.cluster, state.member(member.name).etcd
+    source = RestoreSource(
+        name=f"{member.name}:{state.facts[member.name].data_dir.path}",
+        path=None,
+        bytes=member.db_bytes,
+        sha256="",
+        has_checksum=True,
+        revision=member.revision,
+        keys=None,
+        taken_at=time.time(),
+        timeline=timeline_number,
+    )
     if plan_only:
-        source = RestoreSource(
-            name=f"data of {member.name}",
-            path=None,
-            bytes=member.db_bytes,
-            sha256="",
-            has_checksum=True,
-            revision=member.revision,
-            keys=None,
-            taken_at=time.time(),
-            timeline=timeline_number,
-        )
-        return FetchedSource(source)
-    _check_has_store(cluster)
+        return FetchedSource(replace(source, name=f"data of {member.name}"))
     timeline = timeline_to_sign(cluster, state.facts, state.find_timeline(timeline_number))
-    backup = take_snapshot(cluster.with_only_hosts([member.name]), timeline, "safety", "before a restore")
-    return fetch_source(cluster, replace(choice, snapshot=backup.manifest.id, data_dir=""), accept, scratch)
+    only_member = cluster.with_only_hosts([member.name])
+    if snapshot_id := _try_to_store(
+        cluster, lambda: take_snapshot(only_member, timeline, "safety", "before a restore").manifest.id
+    ):
+        return fetch_source(cluster, replace(choice, snapshot=snapshot_id, data_dir=""), accept, scratch)
+    path = scratch / f"member-{member.name}.db"
+    save_snapshot(only_member, path)
+    return read_unstored_source(cluster, path, replace(source, version=member.version))
 
 
 def _fetch_from_copy(
@@ -246,19 +248,29 @@ def _fetch_from_copy(
         accept = {*accept, Override.NO_CHECKSUM}
     if plan_only:
         return FetchedSource(_planned_source(copy, state.cluster), notes=(note,))
-    _check_has_store(state.cluster)
-    snapshot_id = reader.store_as_snapshot(copy, "safety" if copy.etcd_starts else "imported")
-    fetched = fetch_source(state.cluster, replace(choice, snapshot=snapshot_id, data_dir=""), accept, reader.scratch)
+    kind: SnapshotKind = "safety" if copy.etcd_starts else "imported"
+    if snapshot_id := _try_to_store(state.cluster, lambda: reader.store_as_snapshot(copy, kind)):
+        fetched = fetch_source(
+            state.cluster, replace(choice, snapshot=snapshot_id, data_dir=""), accept, reader.scratch
+        )
+    else:
+        fetched = read_unstored_source(state.cluster, reader.save_as_file(copy), _planned_source(copy, state.cluster))
     timeline_number = copy.timeline.number if copy.timeline else fetched.source.timeline
     return replace(fetched, notes=(note, *fetched.notes), source=replace(fetched.source, timeline=timeline_number))
 
 
-def _check_has_store(cluster: Cluster) -> None:
+def _try_to_store(cluster: Cluster, store: Callable[[], str]) -> str:
+    """Store the data to restore, and return the snapshot's id; empty if there is no store that accepts it.
+
+    The restore does not depend on that: it changes no existing directory, and gives the data to every host.
+    """
     if not cluster.snapshots.stores:
-        raise InputError(
-            "members' data is stored as a snapshot before it is restored, but the cluster file has no store",
-            remedy="add snapshots.stores; a directory on this machine is enough",
-        )
+        return ""
+    try:
+        return store()
+    except StoreError as error:
+        emit("warning", f"the data is restored without being stored as a snapshot first: {error.message}")
+        return ""
 
 
 def _planned_source(copy: DataDirCopy, cluster: Cluster) -> RestoreSource:

@@ -125,19 +125,19 @@ class DataSurvey:
             return {name for name, data_hash in expected.items() if self.members.contradicts(head.host, data_hash)}
         read_dir = self.read_dirs.get(head.name)
         if read_dir and read_dir.etcd_starts:
-            return _compare_hashes(self.reader.serve(read_dir), expected)
+            return compare_hashes(self.reader.serve(read_dir), expected)
         if source and source.path and source.bytes <= MAX_HASHED_BYTES:
             tools = fetch_worker_tools(self.state.cluster)
             with local_scratch_directory(self.reader.scratch) as scratch:
                 member = serve_snapshot_temporarily(
                     source.path, tools, scratch, skip_hash_check=not source.has_checksum
                 )
-                return _compare_hashes(member, expected)
+                return compare_hashes(member, expected)
         return set()
 
 
-def _compare_hashes(member: AbstractContextManager[EtcdClient], expected: Mapping[str, DataHash]) -> set[str]:
-    """The names of the copies whose hashes a temporary member contradicts; none if it does not start."""
+def compare_hashes(member: AbstractContextManager[EtcdClient], expected: Mapping[str, DataHash]) -> set[str]:
+    """Return the names of the copies whose hashes a temporary member contradicts; none if it does not start."""
     names = set[str]()
     with suppress(SnapshotError), member as client:
         for name, data_hash in expected.items():

@@ -5,6 +5,7 @@ The tests share one cluster, and run in order. Each leaves it healthy.
 
 from __future__ import annotations
 
+import shutil
 from typing import Any
 
 import pytest
@@ -123,8 +124,7 @@ def test_a_member_that_was_added_again_with_its_old_data_is_replaced(trio: Runni
     host = trio.hosts[1]
     host.exec("systemctl stop etcd")
     remove_and_add_by_hand(trio, host)
-    host.exec("systemctl start etcd || :")
-    wait_until("etcd ends", lambda: not host.exec("pidof etcd", check=False), 60)
+    assert "before the member was removed and added again" in check(trio)["headline"]
     assert follow_advice(trio) == ["replace-member"]
 
 
@@ -175,7 +175,9 @@ def test_a_command_that_was_refused_is_advised_again_only_with_what_to_correct(t
     host = trio.hosts[2]
     lose_data(host)
     host.exec("cd /var/lib/etcd; fallocate -l $(($(df -B1 --output=avail . | tail -n 1) - 200000000)) 0-filler")
-    assert trio.product.type(check(trio)["command"]).code == 3
+    report = check(trio)
+    assert "Before replace-member, free up disk space" in report["headline"]
+    assert trio.product.type(report["command"]).code == 3
     assert "this is corrected (free up disk space there" in check(trio)["headline"]
     host.exec("rm /var/lib/etcd/0-filler")
     assert follow_advice(trio) == ["replace-member"]
@@ -192,15 +194,31 @@ def test_force_new_cluster_in_a_drop_in_has_to_be_deleted_before_any_restart(tri
     assert follow_advice(trio) == []
 
 
-def test_two_clusters_that_both_serve_get_one_command_and_one_alternative(trio: RunningCluster) -> None:
-    host = trio.hosts[1]
+def restore_by_hand(host: LabHost) -> None:
+    """Stop a member, and replace its data with that of a cluster of its own."""
     directory, peer_url = data_dir(host), f"https://{host.address}:2380"
     options = f"--name {host.name} --initial-cluster {host.name}={peer_url} --initial-advertise-peer-urls {peer_url}"
     host.exec(
         f"etcdctl snapshot save /root/db; systemctl stop etcd; cd {directory}; rm -r member;"
         f" /opt/bin/etcdutl snapshot restore /root/db --data-dir /root/alone {options};"
-        " mv /root/alone/member .; chown -R etcd: .; systemctl start etcd"
+        " mv /root/alone/member .; chown -R etcd: ."
     )
+
+
+def test_a_stopped_member_that_was_restored_by_hand_is_not_started(trio: RunningCluster) -> None:
+    host = trio.hosts[1]
+    restore_by_hand(host)
+    assert "the data is of another etcd cluster" in check(trio)["headline"]
+    assert trio.product.run("bootstrap-cluster").code == 3
+    assert not host.exec("pidof etcd", check=False)
+    assert follow_advice(trio) == ["replace-member"]
+
+
+def test_two_clusters_that_both_serve_get_one_command_and_one_alternative(trio: RunningCluster) -> None:
+    host = trio.hosts[1]
+    directory = data_dir(host)
+    restore_by_hand(host)
+    host.exec("systemctl start etcd")
     report = check(trio)
     assert report["headline"].startswith("TWO CLUSTERS serve clients: etcd-01, etcd-03 (revision")
     assert [f"--from-data-dir {host.name}:{directory}" in command for command in report["alternatives"]] == [True]
@@ -239,6 +257,28 @@ def test_emptied_hosts_are_not_said_to_have_writes(trio: RunningCluster) -> None
     notes = trio.product.must("disaster-restore", "--plan").json["plan"]["notes"]
     assert not [note for note in notes if "may have writes" in note]
     assert follow_advice(trio) == ["disaster-restore"]
+
+
+@pytest.mark.parametrize("survivor", ["running", "stopped"])
+def test_the_survivor_is_restored_while_the_store_is_not_mounted(trio: RunningCluster, survivor: str) -> None:
+    product, host = trio.product, trio.hosts[2]
+    product.must("snapshot-backup")
+    etcdctl(host, f"put kept {survivor}")
+    for other in trio.others(host):
+        lose_data(other)
+    if survivor == "stopped":  # and held, as by an interrupted restore: otherwise it is started first
+        host.exec(f"systemctl stop etcd; sed -i s/^HELD=.*/HELD=yes/ {STATE_FILE}")
+    unmounted = product.backups.rename(product.directory / "unmounted")
+    try:
+        report = check(trio)
+        assert "First bring the store back" in report["headline"]
+        result = product.type(report["alternatives"][0])
+        assert result.code == 0, result.output
+    finally:
+        shutil.rmtree(product.backups, ignore_errors=True)
+        unmounted.rename(product.backups)
+    assert etcdctl(trio.hosts[0], "get kept --print-value-only") == f"{survivor}\n"
+    assert follow_advice(trio) == []
 
 
 def test_members_that_all_have_new_addresses_are_restored_from_their_own_data(trio: RunningCluster) -> None:

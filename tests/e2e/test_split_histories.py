@@ -203,18 +203,41 @@ def test_a_restore_asks_if_the_last_member_was_reset_unnoticed(cluster: RunningC
     assert key in product.must("etcdctl", previous, "--", "get", key, program=SNAPSHOTS, as_json=False).stdout
 
 
-def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster) -> None:
-    product, host = cluster.product, cluster.hosts[0]
-    host.exec(  # until a write fails, or is the first one on the restored data
-        "(n=0; while n=$((n + 1)); old=$(etcdctl put last $n --prev-kv) &&"
+def start_writing(host: LabHost) -> None:
+    """Count up the key ``last``, until a write fails, or is the first one on restored data."""
+    host.exec(
+        "rm -f /root/stopped; (n=0; while n=$((n + 1)); old=$(etcdctl put last $n --prev-kv) &&"
         ' [ $n = 1 -o "${old##*[!0-9]}" = $((n - 1)) ];'
         " do echo $n >/root/acknowledged; sleep 0.1; done; touch /root/stopped)"
         " </dev/null >/dev/null 2>&1 &"
     )
-    stopped = "until [ -e /root/stopped ]; do sleep 0.1; done; cat /root/acknowledged"
-    stored = product.must("disaster-restore", "--snapshot", "latest", *CONFIRM).json["safety_snapshot"]
-    last = product.must("etcdctl", stored, "--", "get", "last", program=SNAPSHOTS, as_json=False).stdout.split()[1]
-    assert int(last) >= int(host.exec(stopped))
+
+
+def assert_has_last_write(cluster: RunningCluster, snapshot_id: str) -> None:
+    acknowledged = cluster.hosts[0].exec("until [ -e /root/stopped ]; do sleep 0.1; done; cat /root/acknowledged")
+    stored = cluster.product.must("etcdctl", snapshot_id, "--", "get", "last", program=SNAPSHOTS, as_json=False)
+    assert int(stored.stdout.split()[1]) >= int(acknowledged)
+
+
+def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster) -> None:
+    start_writing(cluster.hosts[0])
+    report = cluster.product.must("disaster-restore", "--snapshot", "latest", *CONFIRM).json
+    assert_has_last_write(cluster, report["safety_snapshot"])
+    check(cluster, "none")
+
+
+@pytest.mark.parametrize(("point", "action"), [("done/etcd-01/switch", "start"), ("done/etcd-03/gate", "finish")])
+def test_the_last_writes_are_stored_although_the_restore_was_killed_after_its_commit(
+    cluster: RunningCluster, point: str, action: str
+) -> None:
+    product = cluster.product
+    restore = ("disaster-restore", "--snapshot", product.must("snapshot-backup").json["snapshot"], *CONFIRM)
+    start_writing(cluster.hosts[0])
+    assert product.run(*restore, program=(*KILLED, point)).code < 0
+    command = check(cluster, action)["command"]
+    assert product.run(*restore).errors[0]["remedy"] == command
+    (stored,) = type_command(cluster, command).json["previous_data"]
+    assert_has_last_write(cluster, stored)
     check(cluster, "none")
 
 

@@ -16,6 +16,7 @@ import contextlib
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
@@ -79,6 +80,19 @@ class SnapshotCapture:
 
     def __iter__(self) -> Iterator[bytes]:
         return self.pieces
+
+    def save(self, path: Path) -> None:
+        """Write it to a file in a private directory.
+
+        Raises:
+            SnapshotError: The member has failed, or the file could not be written.
+        """
+        try:
+            with path.open("wb") as file:
+                file.writelines(self.pieces)
+        except OSError as error:
+            remedy = f"free up disk space in {path.parent.parent}"
+            raise SnapshotError(f"could not write {path}: {error.strerror}", remedy=remedy) from error
 
 
 def build_source_facts(

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
 
 from tasks.config.cluster import Cluster
 from tasks.errors import StoreError
@@ -36,7 +37,7 @@ from tasks.snapshots.backup.take_snapshot import (
 )
 from tasks.snapshots.catalog.listing import find_vanished_snapshot
 from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.format.manifest import SnapshotKind
+from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.timelines.record import Timeline
@@ -92,6 +93,20 @@ def take_snapshot(
                 cluster, {name: stores[name] for name in backup.manifests}, backup.manifest, read_hash
             )
         return backup
+
+
+@task("take-snapshot")
+def save_snapshot(cluster: Cluster, path: Path) -> None:
+    """Write a snapshot of the best member to a file in a private directory, instead of the stores.
+
+    Raises:
+        SnapshotError: The member could not be read completely, or the file could not be written.
+    """
+    client_files = get_operator_client_files(cluster)
+    sources = find_snapshot_sources(cluster, client_files)
+    snapshot_id = new_snapshot_id(datetime.now(UTC))
+    with open_snapshot_capture(cluster, client_files, sources, sources.choices[0].name, snapshot_id) as capture:
+        capture.save(path)
 
 
 @task("rank-members")
