@@ -17,6 +17,7 @@ from tasks.config.cluster import Cluster
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
 from tasks.output.progress import emit
 from tasks.run import TaskCall
+from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores
 from tasks.snapshots.format.age_keys import load_decryption_keys
@@ -33,7 +34,10 @@ def restore_drill(cluster: Cluster, options: RestoreDrill) -> DrillReport:
         recorded = record_drill(repository, entry, outcome)
     earlier_drills = list_recorded_drills(repository.catalogs)
     metrics_error = publish_drill_result(cluster, entry, outcome, earlier_drills)
-    return DrillReport.from_outcome(cluster, outcome, earlier_drills, recorded=recorded, metrics_error=metrics_error)
+    lost_keys = list_reported_lost_keys(repository.catalogs)
+    return DrillReport.from_outcome(
+        cluster, outcome, earlier_drills, recorded=recorded, metrics_error=metrics_error, lost_keys=lost_keys
+    )
 
 
 def drill_selected_state(

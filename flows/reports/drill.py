@@ -9,6 +9,7 @@ from tasks.config.cluster import Cluster
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.output.units import format_duration, plural
+from tasks.snapshots.catalog.lost_keys import LostKeys
 from tasks.snapshots.verify.drill import DrillOutcome, DrillRecord, build_drills_table
 
 #: Maximum number of earlier drills in the report; the artifact ``drills`` has more.
@@ -37,6 +38,8 @@ class DrillReport(Report):
     """Maximum from the cluster file (drill.rto)."""
     metrics_error: str
     """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
+    warnings: list[str]
+    """About backups that can be restored, but lack most of the keys of an earlier one."""
     earlier_drills: RenderOnly[Sequence[DrillRecord]]
 
     @classmethod
@@ -48,6 +51,7 @@ class DrillReport(Report):
         *,
         recorded: bool,
         metrics_error: str,
+        lost_keys: Sequence[LostKeys] = (),
     ) -> DrillReport:
         """Describe a drill; ``earlier_drills`` are newest first."""
         contents = outcome.contents
@@ -67,6 +71,7 @@ class DrillReport(Report):
             recorded=recorded,
             rto_seconds=cluster.drill.rto_seconds,
             metrics_error=metrics_error,
+            warnings=[f"{loss.text}; {loss.remedy(cluster)}" for loss in lost_keys],
             earlier_drills=earlier_drills,
         )
 
@@ -82,7 +87,9 @@ class DrillReport(Report):
             yield Headline(f"{subject} FAILED VERIFICATION: {self.why_failed}", "error")
             yield Text(f"what to do: {self.remedy}", indent=2)
             return
-        yield Headline(f"{subject} was restored successfully in {format_duration(self.seconds)}", "ok")
+        headline = f"{subject} was restored successfully in {format_duration(self.seconds)}"
+        yield Headline(headline, "warning" if self.warnings else "ok")
+        yield Notes(self.warnings, label="warning", tone="warning")
         yield Table.of(("phase", "took"), [(timing.phase, format_duration(timing.seconds)) for timing in self.phases])
         keys = f"{plural(self.key_count or 0, 'key')}, {self.keys_read} of them read with their values"
         yield Text(f"revision {self.revision}, hash {self.hash}; {keys}", indent=2)

@@ -179,7 +179,7 @@ def plan_restarts_with_new_version(change: VersionChange) -> list[Phase]:
     """Restart one member after the other, the leader last. One that stays unhealthy gets its previous version again.
 
     Except the last one of a new minor version: as soon as it has joined, all members convert their data, and the
-    previous version can't start any more. :mod:`tasks.upgrades.recovery` asks the others whether that has happened.
+    previous version can't start any more. :mod:`tasks.upgrades.recovery` finds out whether that has happened.
     """
     cluster = change.cluster
     facts = {  # after plan_prepared_restart_cleanup
@@ -203,7 +203,7 @@ def plan_restarts_with_new_version(change: VersionChange) -> list[Phase]:
             bootstrap.plan_readiness_check(cluster, host, host_facts),
         ]
     phases = plan_rolling_restart(cluster, facts, change.quorum, change.leader, steps, undo_steps)
-    if steps and _is_new_minor_version(change) and change.quorum.tolerates_failures(1):
+    if steps and _is_new_minor_version(change):
         phases[-1] = replace(phases[-1], undo=())
     return phases
 

@@ -3,23 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from tasks.cluster.advice import advise_next_step
 from tasks.cluster.facts import gather_all_facts
 from tasks.cluster.inspect import refresh_state
+from tasks.cluster.member_status import get_member_statuses
 from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster, Host
 from tasks.errors import (
     EtcdFlowsError,
+    HealthCheckFailed,
     LockLost,
     TransientHostError,
 )
 from tasks.etcd import bootstrap
 from tasks.etcd.actions import WriteConfig
+from tasks.etcd.members import MemberStatus
 from tasks.etcd.versions import (
     minor_version_of,
     parse_version,
 )
+from tasks.hosts.facts import HostFacts
+from tasks.members.rolling import plan_pending_restart_hooks
 from tasks.output.progress import emit
 from tasks.plans.executor import run_phases
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
@@ -46,10 +53,14 @@ def roll_back_all_members(state: ClusterState, change: VersionChange, plan_chang
         if failure.phase.task != "restart-member" or isinstance(error, TransientHostError):
             raise error
         error.remedy = f"correct the cause, which is in etcd's log on {error.host}"
+        error.command = state.cluster.command("upgrade-cluster")
         current_state = _inspect_for_rollback(state, change.previous_version)
-        if failure.phase.undo or _has_previous_format(current_state):
-            error.command = state.cluster.command("upgrade-cluster")
+        host = state.cluster.host(failure.phase.hosts[0])
+        if failure.phase.undo or _can_roll_back_last_member(current_state):
             error.state = _roll_back(current_state, plan_change, context) or error.state
+        elif current_state.quorum is None and _try_previous_version(current_state, host, change, context):
+            current_state = _inspect_for_rollback(state, change.previous_version)
+            error.state = _roll_back(current_state, plan_change, context) or _describe_rollback(change.previous_version)
         else:
             error.command = state.cluster.command("check-cluster")
             error.state = (
@@ -63,9 +74,44 @@ def roll_back_all_members(state: ClusterState, change: VersionChange, plan_chang
     )
 
 
+def _can_roll_back_last_member(state: ClusterState) -> bool:
+    """Whether the members that serve show that the last one has not joined with the new version."""
+    return state.cluster.release.version in get_running_versions(state).values() or _has_previous_format(state)
+
+
+def _try_previous_version(state: ClusterState, host: Host, change: VersionChange, context: RunContext) -> bool:
+    """Start the last member with the previous version, if the cluster is down without it; returns whether it serves.
+
+    With one or two members, no quorum can say whether it had joined. If it had, it gets the new version again: it must
+    not be left with programs that can't open its data.
+    """
+    formats = {_data_format(status) for status in get_member_statuses(state.cluster, state.facts).values()}
+    if not formats <= {"", minor_version_of(change.previous_version)}:
+        return False
+    emit("phase", f"return {host.name} to etcd {change.previous_version}")
+    try:
+        run_phases([_plan_member_version(state.cluster, host, state.facts[host.name])], context)
+    except HealthCheckFailed as error:
+        emit("warning", f"etcd {change.previous_version} does not serve either: {error.message}", host=host.name)
+        with suppress(HealthCheckFailed):  # as before, which the first error explains
+            run_phases([_plan_member_version(change.cluster, host, state.facts[host.name])], context)
+        return False
+    run_phases([plan_pending_restart_hooks(state.cluster, state.facts)], context)
+    return True
+
+
+def _data_format(status: MemberStatus) -> str:
+    """The minor version whose format a member's data has; empty if it reports none, as etcd 3.5 does."""
+    return status.storage_version.rpartition(".")[0]
+
+
+def _describe_rollback(version: str) -> str:
+    return f"all members run etcd {version} again, and are healthy"
+
+
 def _has_previous_format(state: ClusterState) -> bool:
     """Whether a member is down, and the data of the others still has the format of the version of ``state.cluster``."""
-    formats = {status.storage_version.rpartition(".")[0] for status in state.statuses.values()}
+    formats = {_data_format(status) for status in state.statuses.values()}
     is_member_down = len(state.statuses) < len(state.cluster.hosts)
     return is_member_down and formats == {minor_version_of(state.cluster.release.version)}
 
@@ -98,7 +144,7 @@ def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunCont
         raise
     except EtcdFlowsError as error:
         return f"members run etcd {', '.join(sorted(running_versions))}; going back failed as well: {error.message}"
-    return f"all members run etcd {version} again, and are healthy"
+    return _describe_rollback(version)
 
 
 def plan_upgrade_repair(state: ClusterState, version: str = "") -> list[Phase]:
@@ -122,14 +168,20 @@ def plan_upgrade_repair(state: ClusterState, version: str = "") -> list[Phase]:
         raise advise_next_step(state).to_error()
     cluster = state.cluster.with_version(version)
     installations = plan_missing_releases(version, unhealthy_hosts, facts)
-    phases: list[Phase] = [host_phase("install-etcd", f"install etcd {version}", installations)]
-    for host in unhealthy_hosts:
-        write_config = WriteConfig((), bootstrap.desired_config_files(cluster, host, facts[host.name]))
-        steps = [
-            plan_activate_release(host, version),
-            Step(host.name, "config", f"write the settings for etcd {version}", write_config),
-            bootstrap.plan_restart_member(cluster, host, facts[host.name], ("it is not healthy",)),
-            bootstrap.plan_readiness_check(cluster, host),
-        ]
-        phases.append(host_phase("roll-back-member", f"return {host.name} to etcd {version}", steps))
-    return phases
+    return [
+        host_phase("install-etcd", f"install etcd {version}", installations),
+        *(_plan_member_version(cluster, host, facts[host.name]) for host in unhealthy_hosts),
+    ]
+
+
+def _plan_member_version(cluster: Cluster, host: Host, facts: HostFacts) -> Phase:
+    """Restart an unhealthy member with the version of ``cluster``, which is installed, and wait until it is ready."""
+    version = cluster.release.version
+    write_config = WriteConfig((), bootstrap.desired_config_files(cluster, host, facts))
+    steps = [
+        plan_activate_release(host, version),
+        Step(host.name, "config", f"write the settings for etcd {version}", write_config),
+        bootstrap.plan_restart_member(cluster, host, facts, ("it is not healthy",)),
+        bootstrap.plan_readiness_check(cluster, host),
+    ]
+    return host_phase("roll-back-member", f"return {host.name} to etcd {version}", steps)

@@ -186,3 +186,34 @@ def test_the_last_member_is_rolled_back_only_until_it_has_joined(lab: Lab, make_
     assert product.run(*restore).errors[0]["remedy"].endswith("--accept other-version")
     product.must(*restore, "--accept", "other-version")
     assert (versions(old), etcdctl(old.hosts[1], "get from --print-value-only")) == ([NEW] * 3, "3.5\n")
+
+
+@pytest.mark.extended  # clusters of their own
+@pytest.mark.parametrize("size", [1, 2])
+def test_without_a_quorum_the_last_member_is_left_with_a_version_that_opens_its_data(
+    lab: Lab, make_product: MakeProduct, size: int
+) -> None:
+    """First its new program does not start; then it joins, and a hook stops it."""
+    hooks = {"after_restart": "! test -e /root/fail || { rm /root/fail; sleep 6; systemctl stop etcd; false; }"}
+    old = bootstrap_with_store(make_product(), lab.fresh(size), version=OLD, maintenance=hooks)
+    product, upgrade = old.product, ("upgrade-cluster", "--accept", "no-rehearsal")
+    old.change(version=NEXT)
+
+    last = old.leader()
+    assert product.run(*upgrade, program=(*KILLED, f"start/{last.name}/leadership")).code < 0
+    program = f"/opt/bin/etcd-v{NEXT}/etcd"
+    last = next(host for host, version in zip(old.hosts, versions(old), strict=True) if version == OLD)
+    last.exec(f"mv {program} /root/etcd; printf '#!/bin/sh\\n[ \"$1\" = --version ] || exit 1\\n' >{program}")
+    last.exec(f"echo 'exec echo etcd Version: {NEXT}' >>{program}; chmod 755 {program}")
+    (error,) = product.run(*upgrade).errors
+    assert error["state"] == f"all members run etcd {OLD} again, and are healthy", error
+    assert versions(old) == [OLD] * size
+    last.exec(f"mv /root/etcd {program}")
+
+    assert product.run(*upgrade, program=(*KILLED, f"start/{old.leader().name}/leadership")).code < 0
+    last = next(host for host, version in zip(old.hosts, versions(old), strict=True) if version == OLD)
+    last.exec("touch /root/fail")
+    (error,) = product.run(*upgrade).errors
+    assert error["state"].startswith(f"all members have etcd {NEXT}. Nothing was rolled back"), error
+    product.follow_advice()
+    assert versions(old) == [NEXT] * size

@@ -15,7 +15,12 @@ from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES
 from tests.support.monitoring.dashboard_queries import PanelQuery, choices, list_panel_queries
 from tests.support.monitoring.programs import program
-from tests.support.monitoring.scraped_cluster import MAX_BACKUP_AGE_SECONDS, ScrapedCluster
+from tests.support.monitoring.scraped_cluster import (
+    MAX_BACKUP_AGE_SECONDS,
+    ScrapedCluster,
+    wait_until_firing,
+    wait_until_resolved,
+)
 from tests.support.prefect.server import PrefectServer, query_api
 
 pytestmark = pytest.mark.component
@@ -237,6 +242,26 @@ def test_a_backup_succeeds_although_its_metrics_cannot_be_written(scraped: Scrap
         assert [finding["level"] for finding in findings if finding["check"] == "metrics"] == ["warning"]
     finally:
         away.rename(directory)
+
+
+@pytest.mark.extended  # alert_cases.py has the rule, and tests/unit/snapshots/test_heads.py when keys count as lost
+def test_lost_keys_are_an_alert_and_a_warning_of_the_drill_until_the_pin_is_removed(scraped: ScrapedCluster) -> None:
+    members = scraped.members
+    members.ctl("etcd-01", "del --prefix /dashboards/")
+    for number in range(30):
+        members.ctl("etcd-01", f"put /lost/{number} x")
+    complete = members.run("snapshot-backup", code=0)["snapshot"]
+    members.ctl("etcd-01", "del --prefix /lost/")
+    members.run("snapshot-backup", code=0)
+    assert_heard(scraped.recorder, "etcd-flows.keys.lost", complete)
+    wait_until_firing(scraped, "EtcdKeysLost")
+    (warning,) = members.run("restore-drill", code=0)["warnings"]
+    assert f"--from {complete}" in warning
+
+    members.run("snapshots unpin", complete, code=0)
+    members.run("check-cluster")
+    wait_until_resolved(scraped, "EtcdKeysLost")
+    assert members.run("restore-drill", code=0)["warnings"] == []
 
 
 @pytest.mark.extended  # tests/unit/monitoring/test_flow_metrics.py has what a restore tells
