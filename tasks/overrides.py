@@ -19,6 +19,8 @@ class Override(StrEnum):
     NO_BUMP = "no-bump"
     #: A store can't be read, and may have newer data.
     OLDER_DATA = "older-data"
+    #: Members have their data, but bootstrap-cluster has waited in vain for them to serve.
+    FAILED_START = "failed-start"
     #: The cluster's data is right, although it lacks writes that earlier snapshots have.
     CURRENT_DATA = "current-data"
     #: The connection test to a member's peer port failed, but etcd can connect.

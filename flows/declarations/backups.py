@@ -196,6 +196,7 @@ class DisasterRestore(FlowOptions):
         Override.OTHER_VERSION,
         Override.NO_BUMP,
         Override.OLDER_DATA,
+        Override.FAILED_START,
         Override.BLOCKED_PEERS,
         Override.CORRUPT,
         Override.OLD_ENCRYPTION_KEY,

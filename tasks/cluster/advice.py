@@ -17,7 +17,7 @@ from tasks.cluster.fault_advice import (
     with_last_failure,
     with_quorum_prefix,
     with_required_disk_space,
-    with_unreadable_store,
+    with_restore_options,
 )
 from tasks.cluster.faults import find_failing_members, find_stalled_members, has_never_served, usable_timelines
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, dead_host_args, from_data_dir_args
@@ -73,7 +73,7 @@ def advise_next_step(state: ClusterState, backup: NewestBackup | None = None) ->
     advice = _advise_manual_fix(state) or advise_on_faults(state) or _advise_by_rules(state, backup)
     if advice.action in ("fix", "mount", "disk"):  # it names what to correct first
         return advice
-    advice = with_unreadable_store(state.cluster, advice, backup.unreadable_reason if backup else "")
+    advice = with_restore_options(state, advice, backup.unreadable_reason if backup else "")
     advice = with_required_disk_space(state, advice, backup.db_bytes if backup else 0)
     return with_last_failure(state, advice)
 

@@ -1,7 +1,8 @@
 """The repairs that have just failed, so that the advice does not send the operator into the same failure again.
 
 They are noted on the machine that ran them, until a repair succeeds or check-cluster finds the cluster healthy. The
-note only improves the advice: if it can't be written or read, a command is recommended once more.
+note only improves the advice: if it can't be written or read, a command is recommended once more. No command
+depends on it: one that is advised because of a note gets an option that says the same.
 """
 
 from __future__ import annotations

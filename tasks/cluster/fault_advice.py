@@ -11,7 +11,6 @@ from tasks.cluster import faults
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
 from tasks.cluster.state import ClusterState, dead_host_args, from_data_dir_args
-from tasks.config.cluster import Cluster
 from tasks.findings import Finding
 from tasks.output.units import format_age, format_size
 from tasks.overrides import Override
@@ -145,13 +144,12 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
 
 
 def with_required_disk_space(state: ClusterState, advice: Advice, backup_bytes: int) -> Advice:
-    """Return the advice; if one of its commands would be refused for lack of disk space, with how much is needed.
+    """Return the advice; if its command would be refused for lack of disk space, with how much is needed.
 
     Args:
         backup_bytes: Size of the database in the newest backup; 0 if unknown.
     """
-    flows = [command.split()[1] for command in (advice.command, *advice.alternatives) if command]
-    if "disaster-restore" in flows[:1]:
+    if advice.flow == "disaster-restore":
         db_bytes = max([backup_bytes, *(facts.data_dir.database_bytes for facts in state.facts.values())])
         names, required_bytes = tuple(state.facts), required_bytes_to_restore(db_bytes)
     elif advice.flow in ("add-member", "replace-member") and state.quorum:
@@ -165,21 +163,26 @@ def with_required_disk_space(state: ClusterState, advice: Advice, backup_bytes: 
     }
     if not shortages:
         return advice
-    warning = f"Before {flows[0]}, free up disk space: it needs {format_size(required_bytes)}"
+    warning = f"Before {advice.flow}, free up disk space: it needs {format_size(required_bytes)}"
     return replace(advice, headline=f"{advice.headline} {warning} ({describe_reasons(shortages)}).")
 
 
-def with_unreadable_store(cluster: Cluster, advice: Advice, reason: str) -> Advice:
-    """Return the advice; if it is to restore the newest data, which a store may hide, with both ways out.
+def with_restore_options(state: ClusterState, advice: Advice, unreadable_reason: str) -> Advice:
+    """Return the advice; if it is to restore the newest data, with the options without which that would be refused.
 
     Args:
-        reason: Why newer data can't be used; empty if all stores were read.
+        unreadable_reason: Why a store, which may have newer data, can't be used; empty if all were read.
     """
-    if not reason or advice.command != cluster.command("disaster-restore", "--plan"):
+    cluster = state.cluster
+    if advice.command != cluster.command("disaster-restore", "--plan"):
         return advice
-    without_store = cluster.command("disaster-restore", "--accept", Override.OLDER_DATA, "--plan")
+    options = ("--accept", Override.FAILED_START) if faults.depends_on_failed_start(state) else ()
+    advice = replace(advice, command=cluster.command("disaster-restore", *options, "--plan"))
+    if not unreadable_reason:
+        return advice
+    without_store = cluster.command("disaster-restore", *options, "--accept", Override.OLDER_DATA, "--plan")
     warning = (
-        f"First bring the store back, since it may have newer data: {reason.rstrip('.')}. "
+        f"First bring the store back, since it may have newer data: {unreadable_reason.rstrip('.')}. "
         f"Only if that is impossible, run: {without_store}."
     )
     return replace(advice, headline=f"{advice.headline} {warning}", alternatives=(without_store,))

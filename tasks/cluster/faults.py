@@ -7,9 +7,12 @@ does not start if systemd or bootstrap-cluster has tried. Logs are quoted, but d
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from datetime import datetime
 
+from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
@@ -145,6 +148,17 @@ def find_failing_members(state: ClusterState) -> dict[str, str]:
         elif name in awaited_in_vain:
             reasons[name] = "etcd runs, but bootstrap-cluster has waited in vain for it to serve"
     return reasons
+
+
+def after_failed_start(state: ClusterState) -> ClusterState:
+    """Return the state as if bootstrap-cluster had just waited in vain for all members that do not serve."""
+    failed_run = FailedRun("bootstrap-cluster", time.time(), "its members did not serve", "", tuple(state.facts))
+    return replace(state, failed_runs=(failed_run,))
+
+
+def depends_on_failed_start(state: ClusterState) -> bool:
+    """Whether members count as failing only because of a note, which other machines lack, and which expires."""
+    return find_failing_members(state).keys() != find_failing_members(replace(state, failed_runs=())).keys()
 
 
 def _has_data_to_start(facts: HostFacts) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
 from tasks.cluster.inventory import describe_read_data_dir, read_running_members
 from tasks.cluster.state import ClusterState
-from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
+from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, StoreError
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import PlainAction, RunContext, Step
@@ -84,9 +84,10 @@ def store_given_up_data(state: ClusterState, reader: DataDirReader, host_name: s
 
 
 def store_data_unless_contained(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> str:
-    """Store the data of a stopped member, unless the cluster has all of it; see :data:`DataDirStorer`.
+    """Store the data of a stopped member, unless equal hashes show that the cluster has it; see :data:`DataDirStorer`.
 
-    The snapshot is then a head in place of the directory. Damaged data can't be stored, and stays where it is.
+    If the cluster lacks any of it, the snapshot is a head in place of the directory. Damaged data can't be stored, and
+    stays where it is.
     """
     cluster = state.cluster
     try:
@@ -98,20 +99,23 @@ def store_data_unless_contained(state: ClusterState, reader: DataDirReader, host
     members = read_running_members(cluster, others, state.views)
     timeline = copy.timeline.number if copy.timeline else state.member(host_name).runs
     data = describe_read_data_dir(DataCopy(host_name, "directory", "", timeline, 0, 0.0), copy)
-    is_contained, is_split = False, False
+    is_missing, is_split = True, False
     if serving := members.serving:
         their_hash = members.read_hash(serving.host, data.hash.revision) if data.hash else None
-        data = replace(data, is_split=data.hash is not None and data.hash.contradicts(their_hash))
-        inventory = build_inventory([serving, data], (), serving.time)
-        is_missing = bool(inventory.heads_missing_from(serving.name))
-        is_split = is_missing and data.cluster_id in ("", serving.cluster_id)
         # Equal hashes show it even for another cluster id, as after a restore by hand that nobody has written to.
-        has_equal_hash = their_hash is not None and their_hash == data.hash
-        is_contained = has_equal_hash or (not is_missing and _shares_member_list(state, host_name))
-    if is_contained:
-        emit("info", f"the other members have all of its data (revision {data.revision})", host=host_name)
+        if their_hash is not None and their_hash == data.hash:
+            emit("info", f"the other members have all of its data (revision {data.revision})", host=host_name)
+            return ""
+        data = replace(data, is_split=data.hash is not None and data.hash.contradicts(their_hash))
+        is_missing = bool(build_inventory([serving, data], (), serving.time).heads_missing_from(serving.name))
+        is_split = is_missing and data.cluster_id in ("", serving.cluster_id)
+    try:
+        snapshot_id = reader.store_as_snapshot(copy)
+    except StoreError as error:
+        if is_missing or not _shares_member_list(state, host_name):
+            raise
+        emit("warning", f"its data seems to be only behind, and stays in {path}: {error.message}", host=host_name)
         return ""
-    snapshot_id = reader.store_as_snapshot(copy)
     if is_split:  # the others will pass its revision
         with open_repository(cluster) as repository:
             mark_split_snapshots(cluster, repository.stores, repository.catalogs, [snapshot_id])

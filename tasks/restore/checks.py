@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.cluster.faults import usable_timelines
+from tasks.cluster.faults import after_failed_start, usable_timelines
 from tasks.cluster.fencing import check_old_members_fenced, unfenced_members_error
 from tasks.cluster.inspect import advise_from_live_state
 from tasks.cluster.state import ClusterState
@@ -104,7 +104,7 @@ def check_restore_allowed(state: ClusterState, request: RestoreRequest) -> None:
     if any(host.reach == "cut" for host in state.observed.hosts):
         raise advise_from_live_state(state).to_error()
     if not request.choice.is_explicit:
-        _check_restore_needed(state)
+        _check_restore_needed(state, has_start_failed=Override.FAILED_START in request.accept)
     if rules.has_split_brain_risk(state.observed) and Override.OLD_MEMBERS_OFF not in request.accept:
         raise unfenced_members_error(", ".join(request.lost_hosts) or "the cluster's previous machines")
     if Override.BLOCKED_PEERS not in request.accept:
@@ -126,8 +126,9 @@ def _check_all_hosts_accounted_for(state: ClusterState, lost_hosts: Collection[s
         )
 
 
-def _check_restore_needed(state: ClusterState) -> None:
-    with_any_backup = usable_timelines(state)._replace(store=((1, 1),))
+def _check_restore_needed(state: ClusterState, *, has_start_failed: bool) -> None:
+    usable = usable_timelines(after_failed_start(state) if has_start_failed else state)
+    with_any_backup = usable._replace(store=((1, 1),))
     if rules.advise_recovery(with_any_backup) not in ("start", "replace", "healthy"):
         return
     list_command = state.cluster.command("snapshots list")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.cluster.inventory import RunningMembers, take_inventory
 from tasks.cluster.state import ClusterState
-from tasks.errors import EtcdFlowsError, InputError, SnapshotError
+from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import MAX_HASHED_BYTES
 from tasks.etcd.releases import fetch_worker_tools
 from tasks.output.progress import emit
@@ -65,20 +65,21 @@ class DataSurvey:
         """Copy a data directory to this machine, unless that was done before; None if it is damaged.
 
         Raises:
-            SnapshotError: The host has failed, so it is unknown whether its data is the newest.
+            SnapshotError: The host or this machine has failed, so it is unknown whether its data is the newest.
         """
         if copy.name in self.read_dirs:
             return self.read_dirs[copy.name]
         try:
             self.read_dirs[copy.name] = copy_named_data_dir(self.state, copy.name, self.reader)
-        except (InputError, SnapshotError) as error:
+        except (InputError, SnapshotDamaged) as error:
             emit("warning", f"its data can't be read: {error.message}", host=copy.host)
             self.read_dirs[copy.name] = None
         except EtcdFlowsError as error:
+            remedy = error.or_else(f"leave it out: --dead {copy.host}").remedy or "run again"
             raise SnapshotError(
                 f"the data of {copy.host} may be the newest, and could not be read: {error.message}",
                 state="nothing was changed",
-                remedy=error.or_else(f"leave it out: --dead {copy.host}").remedy or "run again",
+                remedy=f"{remedy}; only if that is impossible, name other data with --snapshot or --from-data-dir",
             ) from error
         return self.read_dirs[copy.name]
 

@@ -14,9 +14,11 @@ import pytest
 
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
+from tests.lab.system import run
 from tests.support.cli.cluster_cli import (
     CLI,
     KILLED,
+    STATE_FILE,
     CliResult,
     RunningCluster,
     bootstrap_with_store,
@@ -201,6 +203,40 @@ def test_a_restore_asks_if_the_last_member_was_reset_unnoticed(cluster: RunningC
     assert count_keys(hosts[0], f"stored-{amount}") == 3
     key = f"unseen-{amount}/1"
     assert key in product.must("etcdctl", previous, "--", "get", key, program=SNAPSHOTS, as_json=False).stdout
+
+
+def test_data_that_this_machine_has_no_space_to_read_is_not_taken_for_damaged(cluster: RunningCluster) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    product.must("snapshot-backup")
+    write_keys(hosts[0], "unread", 3)
+    hosts[0].exec(f"systemctl stop etcd; sed -i s/^HELD=.*/HELD=yes/ {STATE_FILE}")  # as an interrupted restore does
+    lose_data(hosts[1])
+    lose_data(hosts[2])
+    scratch = product.state / "restore"
+    scratch.mkdir(exist_ok=True)
+    run("mount", "-t", "tmpfs", "-o", "size=200M,mode=700", "tmpfs", scratch)  # enough for a snapshot, not for a log
+    try:
+        failed = product.type(check(cluster, "restore")["command"])
+    finally:
+        run("umount", scratch)
+    assert "the data of etcd-01 may be the newest, and could not be read" in failed.output
+    type_command(cluster, check(cluster, "restore")["command"])
+    assert count_keys(hosts[1], "unread") == 3
+
+
+def test_a_member_is_stored_before_it_is_rebuilt_if_its_hash_cannot_be_compared(cluster: RunningCluster) -> None:
+    """The others were reset, have passed its revision, and were compacted: only its own data shows its writes."""
+    product, hosts = cluster.product, cluster.hosts
+    save_images(hosts)
+    write_keys(hosts[2], "passed", 3)
+    hosts[2].exec("systemctl stop etcd")
+    reset_to_images(hosts[:2])
+    write_keys(hosts[0], "further", 6)
+    etcdctl(hosts[0], "compact $(etcdctl get x -w fields | sed -n 's/^\"Revision\" : //p')")
+    stored = product.must("replace-member", hosts[2].name, *CONFIRM).json["previous_data"]
+    assert (
+        "passed/3" in product.must("etcdctl", stored, "--", "get", "passed/3", program=SNAPSHOTS, as_json=False).stdout
+    )
 
 
 def start_writing(host: LabHost) -> None:

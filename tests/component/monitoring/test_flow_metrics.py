@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.lab.system import wait_until
-from tests.support.etcd.loopback import NAMES
+from tests.support.etcd.loopback import CLI, NAMES
 from tests.support.monitoring.dashboard_queries import PanelQuery, choices, list_panel_queries
 from tests.support.monitoring.programs import program
 from tests.support.monitoring.scraped_cluster import (
@@ -258,7 +258,7 @@ def test_lost_keys_are_an_alert_and_a_warning_of_the_drill_until_the_pin_is_remo
     (warning,) = members.run("restore-drill", code=0)["warnings"]
     assert f"--from {complete}" in warning
 
-    members.run("snapshots unpin", complete, code=0)
+    members.run("unpin", complete, program=(*CLI, "snapshots"))
     members.run("check-cluster")
     wait_until_resolved(scraped, "EtcdKeysLost")
     assert members.run("restore-drill", code=0)["warnings"] == []

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError
+from tasks.hosts.facts import EtcdIds
 from tasks.hosts.gather import FactQuery, build_facts_script, parse_host_facts
 
 QUERY = FactQuery("h", frozenset({"/b"}), frozenset({"/a"}), "/var/lib/etcd", "/opt/bin/etcd", "etcd", "systemd")
@@ -180,3 +181,19 @@ def test_paths_are_quoted() -> None:
     script = build_facts_script(query)
     assert "report_file 0 stat '/a'\"'\"'; rm -rf /; '\"'\"''\n" in script
     assert "report_data_dir '/d d' ''\n" in script
+
+
+#: The first bytes of a log of etcd 3.6.17; 3.5.36 writes the same.
+LOG_HEADER = bytes.fromhex(
+    "040000000000008408041000000000001e00000000000082080110c1af95b3051a1408bafe93b5c2b39c8f4e10f1ccafc4fbe7cf9d350000"
+)
+
+
+@pytest.mark.parametrize(
+    ("header", "ids"),
+    [(LOG_HEADER, EtcdIds("4e1e719c26a4ff3a", "353b3f3fb88be671")), (LOG_HEADER[:50], None), (b"y\n" * 48, None)],
+    ids=["complete", "truncated", "overwritten"],
+)
+def test_the_ids_of_a_member_are_read_from_its_log(header: bytes, ids: EtcdIds | None) -> None:
+    line = f"data_log_header\t{base64.b64encode(header).decode()}"
+    assert parse_host_facts(QUERY, output(line)).data_dir.ids == ids

@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import get_args
+from typing import Any, cast, get_args
 
 import pytest
 
@@ -16,6 +16,7 @@ from tasks.cluster.advice_model import Advice
 from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.etcd.members import MemberListEntry
+from tasks.hosts.facts import EtcdIds, HostFacts
 from tasks.members.bootstrap_checks import can_only_start_members
 from tasks.members.bootstrap_phases import plan_start_stopped_members
 from tasks.restore import checks
@@ -26,6 +27,7 @@ from tests.support.members.member_facts import (
     BASIC_CONDITIONS,
     CLUSTER,
     HOSTS,
+    NOW,
     OLD,
     Condition,
     make_cluster_state,
@@ -39,6 +41,7 @@ UNREAD, NONE = (
     NewestBackup(problem="no snapshot yet", stores_empty=True),
 )
 BOOTSTRAP, RESTORE = "bootstrap-cluster prod-a", "disaster-restore prod-a --plan"
+RESTORE_AFTER_START = "disaster-restore prod-a --accept failed-start --plan"
 REPLACE = "replace-member prod-a etcd-03 --confirm prod-a"
 
 
@@ -97,10 +100,10 @@ def test_each_cluster_state_gets_the_expected_action_and_command(
     [
         ("runs runs restarting", "replace", REPLACE),
         ("runs runs stalled", "replace", REPLACE),
-        ("stalled stalled stalled", "restore", RESTORE),
-        ("stalled stalled emptied", "restore", RESTORE),
+        ("stalled stalled stalled", "restore", RESTORE_AFTER_START),
+        ("stalled stalled emptied", "restore", RESTORE_AFTER_START),
         ("stalled stalled off", "respond", ""),
-        ("restarting restarting restarting", "restore", RESTORE),
+        ("restarting restarting restarting", "restore", RESTORE_AFTER_START),
     ],
 )
 def test_members_that_a_bootstrap_has_waited_for_in_vain_get_the_next_remedy(
@@ -115,6 +118,77 @@ def after_failed_bootstrap(state: ClusterState) -> ClusterState:
     return replace(
         state, failed_runs=(FailedRun("bootstrap-cluster", time.time(), "it failed", "", tuple(state.facts)),)
     )
+
+
+@pytest.mark.parametrize("condition", ["stalled", "restarting"])
+def test_a_restore_that_is_advised_after_a_failed_start_is_accepted_by_a_machine_without_the_note(
+    condition: Condition,
+) -> None:
+    state = make_cluster_state(condition, condition, condition)
+    next_step = advise_next_step(after_failed_bootstrap(state), BACKUP)
+    check_advised_flow_accepts(state, next_step)
+
+
+def with_data_dirs(state: ClusterState, **changes_by_host: dict[str, Any]) -> dict[str, HostFacts]:
+    """The facts, with changes of the data directories of the hosts ``first``, ``second`` and ``third``."""
+    changes = [changes_by_host.get(position, {}) for position in ("first", "second", "third")]
+    return {
+        name: replace(facts, data_dir=replace(facts.data_dir, **change))
+        for (name, facts), change in zip(state.facts.items(), changes, strict=True)
+    }
+
+
+@pytest.mark.parametrize(
+    ("conditions", "ids", "unusable"),
+    [
+        ("runs runs stopped", "a0:c a1:c a2:c", ""),
+        ("runs runs stopped", "a0:c a1:c b2:hand", "etcd-03"),
+        ("runs runs stopped", "a0:c a1:c b2:c", "etcd-03"),  # removed and added again
+        ("runs runs stalled", "a0:c a1:c b2:c", "etcd-03"),
+        ("runs runs stopped", "a0:c a1:c -", ""),
+        ("stopped stopped stopped", "a0:hand a1:hand a2:hand", ""),  # all were restored by hand
+        ("stopped stopped stopped", "a0:recorded a1:hand a2:recorded", "etcd-02"),
+        ("stopped stopped emptied", "a0:recorded a1:hand -", "etcd-02"),
+        ("stopped prepared prepared", "a0:recorded a1:old a2:old", ""),  # a restore has just been committed
+    ],
+)
+def test_only_members_with_the_ids_of_their_cluster_are_started(conditions: str, ids: str, unusable: str) -> None:
+    host_conditions = cast(list[Condition], conditions.split())
+    pairs = [
+        None if pair == "-" else EtcdIds(*pair.split(":")) for pair in ids.replace("recorded", NOW.etcd_id).split()
+    ]
+    first, second, third = ({"ids": pair} for pair in pairs)
+    facts = with_data_dirs(make_cluster_state(*host_conditions), first=first, second=second, third=third)
+    state = build_cluster_state(CLUSTER, facts, views=make_cluster_views(host_conditions))
+    steps, _ = rules.sequence(state.observed, rules.next_start_step)
+    assert " ".join(state.damaged) == unusable
+    assert unusable not in [step.host.name for step in steps]
+
+
+@pytest.mark.parametrize(
+    ("conditions", "free_mib", "database_mib", "is_named"),
+    [
+        ("runs emptied emptied", 200, 0, True),
+        ("runs emptied emptied", 300, 0, False),
+        ("runs emptied emptied", 300, 30, True),
+        ("runs runs emptied", 200, 0, True),
+        ("runs runs emptied", 300, 0, False),
+        ("runs runs stopped", 200, 0, False),
+    ],
+)
+def test_the_disk_space_that_the_advised_command_lacks_is_named(
+    conditions: str, free_mib: int, database_mib: int, is_named: bool
+) -> None:
+    state = make_cluster_state(*cast(list[Condition], conditions.split()))
+    facts = with_data_dirs(state, first={"database_bytes": database_mib << 20}, third={"free_bytes": free_mib << 20})
+    assert ("free up disk space" in advise_next_step(replace(state, facts=facts), BACKUP).headline) == is_named
+
+
+def test_a_store_that_may_have_newer_data_is_named_before_the_restore() -> None:
+    backup = replace(UNREAD, unreadable_reason=UNREAD.problem)
+    next_step = advise_next_step(make_cluster_state("runs", "emptied", "emptied"), backup)
+    assert "First bring the store back" in next_step.headline
+    assert next_step.alternatives == ("etcd-flows disaster-restore prod-a --accept older-data --plan",)
 
 
 def test_a_command_that_has_just_failed_is_advised_only_with_what_to_correct() -> None:
@@ -199,7 +273,8 @@ def check_advised_flow_accepts(state: ClusterState, next_step: Advice) -> None:
         assert not plan_join_of(state, name, flow).empty
     elif "disaster-restore" in next_step.text:
         dead = tuple(re.findall(r"--dead (\S+)", next_step.text))
-        accept = ("old-members-off", "blocked-peers")  # neither can be seen in the facts
+        accept: tuple[str, ...] = ("old-members-off", "blocked-peers")  # neither can be seen in the facts
+        accept += tuple(re.findall(r"--accept (\S+)", next_step.command))
         source = "/data" if "--from-data-dir" in next_step.text else ""
         checks.check_restore_allowed(state, RestoreRequest(SnapshotChoice(data_dir=source), accept, dead))
 
