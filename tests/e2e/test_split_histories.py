@@ -214,7 +214,7 @@ def test_data_that_this_machine_has_no_space_to_read_is_not_taken_for_damaged(cl
     lose_data(hosts[2])
     scratch = product.state / "restore"
     scratch.mkdir(exist_ok=True)
-    run("mount", "-t", "tmpfs", "-o", "size=200M,mode=700", "tmpfs", scratch)  # enough for a snapshot, not for a log
+    run("mount", "-t", "tmpfs", "-o", "size=300M,mode=700", "tmpfs", scratch)  # enough for a snapshot, not for a log
     try:
         failed = product.type(check(cluster, "restore")["command"])
     finally:
