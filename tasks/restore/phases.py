@@ -101,12 +101,15 @@ def check_no_newer_data(restore: Restore) -> Phase:
     """If the newest data is to be restored, make sure that no member has accepted writes until it was stopped."""
     source, steps = restore.data.source, list[Step]()
     hosts = () if restore.request.choice.is_explicit else restore.start_order
+    unread_members = restore.last_known_state.unread_members if restore.last_known_state else ()
     for host in hosts:
-        running_timeline = restore.state.member(host.name).etcd
-        if running_timeline and running_timeline == source.timeline:
-            database = f"{restore.state.facts[host.name].data_dir.path}/member/snap/db"
-            summary = "compare its newest revision with the restored data"
-            steps.append(Step(host.name, "compare", summary, CompareRevision(database, source.revision)))
+        member, facts = restore.state.member(host.name), restore.state.facts[host.name]
+        # One that its service manager keeps starting may come up at any time, for example once its host is repaired.
+        may_recover = facts.service.active != "inactive" and not member.held and host.name not in unread_members
+        timeline = member.etcd or (member.runs if may_recover and facts.data_dir.has_wal else 0)
+        if timeline and timeline == source.timeline:
+            compare = CompareRevision(f"{facts.data_dir.path}/member/snap/db", source.revision, bool(member.etcd))
+            steps.append(Step(host.name, "compare", "compare its newest revision with the restored data", compare))
     return host_phase("check-revision", "check that no member has newer data", steps)
 
 

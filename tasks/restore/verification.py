@@ -90,10 +90,12 @@ class CompareRevision:
     Args:
         database: Path of its database.
         revision: The newest revision of the restored data.
+        was_running: Whether etcd ran when the data was chosen. If not, a database that can't be read has not served.
     """
 
     database: str
     revision: int
+    was_running: bool = True
 
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`."""
@@ -105,7 +107,12 @@ class CompareRevision:
         Raises:
             Refused: The member has accepted writes until it was stopped.
         """
-        revision = read_database_revision(shell, self.database)
+        try:
+            revision = read_database_revision(shell, self.database)
+        except CommandFailed:
+            if self.was_running:
+                raise
+            return
         if revision > self.revision:
             raise Refused(
                 f"the member accepted writes until it was stopped: it has revision {revision}, but {self.revision} "

@@ -251,6 +251,27 @@ def test_a_majority_in_a_crash_loop_is_restored_from_the_survivor(trio: RunningC
     assert etcdctl(trio.hosts[0], "get kept --print-value-only") == "in-the-survivor\n"
 
 
+def test_members_that_recover_during_a_restore_keep_their_writes(trio: RunningCluster) -> None:
+    """A hook stands for the person who corrects the hosts while the data is copied."""
+    product, content = trio.product, trio.product.file.read_text()
+    for host in trio.hosts:
+        host.exec(f"systemctl stop etcd; touch /run/blocked; mkdir -p $(dirname {DROP_IN})")
+        host.write(DROP_IN, "[Service]\nExecStartPre=/usr/bin/test ! -e /run/blocked\n")
+        host.exec("systemctl daemon-reload; systemctl start --no-block etcd")
+    hooks = [{"name": host.name, "machine": host.name, "command": "rm /run/blocked"} for host in trio.hosts]
+    hooks[-1]["command"] += "; until etcdctl put kept recovered; do sleep 1; done"
+    product.write(yaml.safe_load(content) | {"restore": {"before_stop": hooks}})
+    try:
+        refused = product.run("disaster-restore", "--accept", "failed-start", "--confirm", "prod-a")
+    finally:
+        product.file.write_text(content)
+        for host in trio.hosts:
+            host.exec(f"rm -f /run/blocked {DROP_IN}; systemctl daemon-reload")
+    assert "accepted writes until it was stopped" in refused.output
+    wait_until("all serve", lambda: all(h.exec_result("etcdctl get x").returncode == 0 for h in trio.hosts), 90)
+    assert etcdctl(trio.hosts[0], "get kept --print-value-only") == "recovered\n"
+
+
 def test_emptied_hosts_are_not_said_to_have_writes(trio: RunningCluster) -> None:
     for host in trio.hosts[:2]:
         lose_data(host)
