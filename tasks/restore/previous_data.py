@@ -65,8 +65,9 @@ def list_unstored_data_dirs(state: ClusterState) -> list[PreviousDataDir]:
         noted_paths = facts.file(unstored_data_path(state.cluster.host(name))).text.splitlines()
         for directory in facts.data_dir.all:
             is_served = directory.path == facts.data_dir.path and name in state.views
-            is_current = data_dir_timeline_number(directory, facts, unmanaged) == state.current_timeline_number
-            if directory.path in noted_paths and not (is_served or is_current or directory.replaced):
+            # A member that is rebuilt gets all its directories marked as replaced, but only the one in use is stored.
+            number = data_dir_timeline_number(replace(directory, replaced=False), facts, unmanaged)
+            if directory.path in noted_paths and not is_served and number != state.current_timeline_number:
                 unstored.append(PreviousDataDir(name, directory.path))
     return unstored
 

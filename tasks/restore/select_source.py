@@ -207,7 +207,7 @@ def _fetch_from_member(
     plan_only: bool,
 ) -> FetchedSource:
     """Store a snapshot of a running member, and fetch it."""
-    cluster, timeline_number = state.cluster, state.member(member.name).etcd
+    cluster, timeline_number = state.cluster, state.member(member.name).etcd or state.member(member.name).runs
     source = RestoreSource(
         name=f"{member.name}:{state.facts[member.name].data_dir.path}",
         path=None,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 import pytest
 from hypothesis import assume, given
@@ -13,13 +14,17 @@ from flows.disaster_restore import plan_restore
 from tasks.cluster.state import ClusterState
 from tasks.errors import CommandFailed
 from tasks.etcd.actions import StartMember
+from tasks.etcd.bootstrap import unstored_data_path
 from tasks.etcd.data_dirs import StopAndHoldMember, WriteStateFile
+from tasks.hosts.facts import FileFact
 from tasks.plans.model import NoLock, Outcome, PhaseFailure, Plan, RunContext, Stage, Step
 from tasks.restore.hooks import RunHook
 from tasks.restore.model import Restore
+from tasks.restore.previous_data import list_unstored_data_dirs
 from tasks.restore.unpack import UnpackSnapshot
 from tasks.timelines import rules
-from tests.support.members.member_facts import BASIC_CONDITIONS, Condition
+from tasks.timelines.record import Timeline, timeline_data_dir
+from tests.support.members.member_facts import BASIC_CONDITIONS, NOW, OLD, Condition, member
 from tests.support.plans.examples import plan_example_bootstrap_from_snapshot, plan_example_restore
 from tests.support.plans.outline import outline_plan
 from tests.support.restore.restores import RESTORED_TIMELINE, make_restore, make_state
@@ -268,3 +273,23 @@ def test_hosts_in_any_order_are_restored_safely_and_as_the_rules_say(conditions:
     state = make_state(*conditions, hooks=True)
     assume(can_be_restored(state))
     assert_safe_plans(state)
+
+
+@pytest.mark.parametrize(
+    ("noted", "replaced", "is_unstored"),
+    [(OLD, False, True), (OLD, True, True), (NOW, False, False)],
+    ids=["committed", "committed, then rebuilt", "not committed"],
+)
+def test_a_noted_directory_is_left_to_store_only_after_the_commit(
+    noted: Timeline, replaced: bool, is_unstored: bool
+) -> None:
+    state = make_state("runs", "runs", "runs")
+    host = state.cluster.hosts[0]
+    facts, path = state.facts[host.name], timeline_data_dir(host, noted.number)
+    note = FileFact(unstored_data_path(host), "file", content=f"{path}\n".encode())
+    data_dir = replace(
+        facts.data_dir, all=(*member(host, timeline=OLD, replaced=replaced).data_dir.all, *facts.data_dir.all)
+    )
+    facts = replace(facts, data_dir=data_dir, files={**facts.files, note.path: note})
+    unstored = list_unstored_data_dirs(replace(state, facts={**state.facts, host.name: facts}))
+    assert unstored == [(host.name, path)] * is_unstored
