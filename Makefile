@@ -26,7 +26,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo demo-ui test test-all test-fast interruptions robustness lint bench audit audit-here docs pictures dashboards test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
+.PHONY: help venv dev demo demo-ui test test-all test-fast interruptions robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -65,6 +65,10 @@ $(BIN)/zensical: | $(BIN)/python
 # Grafana's dashboards, as they are shipped; a test compares.
 dashboards: $(VENV)/.dev
 	$(BIN)/python -m tools.dashboards.generate
+
+# The table with which Kubernetes objects are decoded, after a release was added to the generator; needs Go.
+kubernetes-fields: $(VENV)/.dev
+	$(BIN)/python -m tools.generate_kubernetes_fields
 
 # Of docs/ui.md, taken anew with a real server, a real cluster and Debian's Chromium (or CHROMIUM=path).
 pictures: $(VENV)/.dev

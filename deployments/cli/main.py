@@ -26,7 +26,7 @@ from deployments.cli.command_builder import (
     json_option,
     with_flow_options,
 )
-from deployments.cli.commands.snapshots import snapshots
+from deployments.cli.commands.snapshots import show_secrets_option, snapshots
 from flows.declarations.backups import RestoreKeys
 from tasks.config.ownership import refuse_foreign_prefect_settings
 
@@ -374,6 +374,7 @@ def demo() -> None:
         "prod-a /config/shop",
         "prod-a --resource configmaps --namespace shop --name settings",
         "prod-a /config/shop --diff 57904",
+        "prod-a --resource deployments --namespace shop --diff 57904..58211",
     ),
 )
 @cluster_argument
@@ -381,13 +382,12 @@ def demo() -> None:
 @with_flow_options(RestoreKeys, "prefixes", "resources", "namespaces", "names", "kubernetes_prefix")
 @click.option("--since", default="", metavar="TIME", help="Read stored changes since TIME (UTC); default: last day.")
 @click.option("--show", default=0, metavar="REVISION", help="Print the value of one key at this revision.")
-@click.option(
-    "--diff", default=0, metavar="REVISION", help="Show how the change at this revision modified the value of one key."
-)
+@click.option("--diff", default="", metavar="REVISION[..REVISION]", help="Show what these changes did to the values.")
+@show_secrets_option
 @click.option(
     "--out",
     type=click.Path(path_type=Path),
-    help="With --show: write the value to this new file, readable only by you.",
+    help="With --show: write the raw value to this new file, readable only by you.",
 )
 @json_option
 @delegate_to("cli.commands.history:run_history")

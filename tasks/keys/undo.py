@@ -98,10 +98,7 @@ def find_changes_to_undo(history: KeyHistory, first: RecoveryTarget, last: Recov
         InputError: Nothing was changed, a time can't be assigned to a revision, or not all of these changes are known.
     """
     current = [version for version in history.versions if not version.before_restore]
-    begin = first.revision or _first_revision_since(current, first.time)
-    end = (
-        last.revision or _first_revision_since(current, last.time + 1) - 1
-    )  # times are shown without fractions of seconds
+    begin, end = resolve_revision_range(history, first, last)
     keys = frozenset(version.key for version in current if begin <= version.revision <= end)
     for after, until in find_revision_gaps([(0, begin - 1), *history.known, (end, sys.maxsize)]):
         raise InputError(
@@ -114,6 +111,17 @@ def find_changes_to_undo(history: KeyHistory, first: RecoveryTarget, last: Recov
             "none of the selected keys was changed in these revisions, or at that time", remedy=_history_remedy()
         )
     return ChangesToUndo(begin, end, keys, keys & {version.key for version in current if version.revision > end})
+
+
+def resolve_revision_range(history: KeyHistory, first: RecoveryTarget, last: RecoveryTarget) -> tuple[int, int]:
+    """The first and the last revision of a range of revisions or times; a time includes its whole second.
+
+    Raises:
+        InputError: A time can't be assigned to a revision.
+    """
+    current = [version for version in history.versions if not version.before_restore]
+    begin = first.revision or _first_revision_since(current, first.time)
+    return begin, last.revision or _first_revision_since(current, last.time + 1) - 1
 
 
 def _first_revision_since(versions: Iterable[KeyVersion], time: float) -> int:

@@ -44,7 +44,13 @@ def test_the_wheel_contains_the_packages_and_their_data_and_no_tests(wheel: Path
     names = zipfile.ZipFile(wheel).namelist()
     tops = {name.split("/")[0] for name in names if ".dist-info" not in name}
     assert tops == {"flows", "tasks", "deployments"}
-    for data in ("tasks/hosts/observe.sh", "tasks/py.typed", "flows/py.typed", "deployments/py.typed"):
+    for data in (
+        "tasks/hosts/observe.sh",
+        "tasks/keys/kubernetes_fields.json",
+        "tasks/py.typed",
+        "flows/py.typed",
+        "deployments/py.typed",
+    ):
         assert data in names
     sources = {str(path.relative_to(ROOT)) for top in tops for path in (ROOT / top).rglob("*.py")}
     assert sources <= set(names), sorted(sources - set(names))

@@ -86,6 +86,19 @@ class Release:
     programs: Mapping[str, Path]
 
 
+def install_release(version: str) -> Path:
+    """The directory with the programs of Kubernetes, in the tests' cache; downloaded now if they are not there.
+
+    Raises:
+        KubernetesUnavailable: They can't be downloaded.
+    """
+    packages = (f"kubernetes-{part}={version}" for part in ("server", "client"))
+    try:
+        return install_programs(f"kubernetes-{version}", *packages)
+    except CondaUnavailable as error:
+        raise KubernetesUnavailable(str(error)) from error
+
+
 def release(version: str, etcd: str) -> Release:
     """The programs of these versions, from the tests' cache; downloaded now if they are not there.
 
@@ -93,12 +106,7 @@ def release(version: str, etcd: str) -> Release:
         KubernetesUnavailable: They can't be downloaded.
         releases.ReleaseUnavailable: This etcd is not available here.
     """
-    packages = (f"kubernetes-{part}={version}" for part in ("server", "client"))
-    try:
-        directory = install_programs(f"kubernetes-{version}", *packages)
-    except CondaUnavailable as error:
-        raise KubernetesUnavailable(str(error)) from error
-    programs = [*directory.iterdir(), *releases.binaries(etcd).iterdir()]
+    programs = [*install_release(version).iterdir(), *releases.binaries(etcd).iterdir()]
     return Release(version, etcd, {path.name: path for path in programs})
 
 

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import difflib
-import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import dropwhile
 from pathlib import Path
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.output import print_data, print_message, print_report, truncate_rows
+from deployments.cli.commands.history_values import print_changes, print_version
+from deployments.cli.output import print_message, print_report, truncate_rows
 from tasks.config.commands import format_command
-from tasks.errors import InputError
 from tasks.keys.apply import connect_to_members
 from tasks.keys.history import KeyEventKind, KeyHistory, KeyVersion, read_key_history
 from tasks.keys.selection import KeySelection, build_key_selection
 from tasks.keys.undo import suggest_undo_range
+from tasks.keys.value_text import ValueFormatter
 from tasks.output.blocks import Block, Command, Headline, Table, Text
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report
@@ -98,11 +97,12 @@ def run_history(
     kubernetes_prefix: str,
     since: str,
     show: int,
-    diff: int,
+    diff: str,
+    show_secrets: bool,
     out: Path | None,
     as_json: bool,
 ) -> int:
-    """List the versions, newest first, or print one of them; returns the exit code."""
+    """List the versions, newest first, or print one of them, or changes; returns the exit code."""
     selection = build_key_selection(keys, prefixes, resources, namespaces, names, kubernetes_prefix)
     cluster = load_cluster_with_secrets(cluster_name)
     start = parse_utc_time(since) if since else datetime.now(UTC) - timedelta(days=1)
@@ -114,9 +114,11 @@ def run_history(
             RecoveryTarget(time=start.timestamp()),
             lambda text: print_message(f"versions may be missing: {text}", "warning", stderr=True),
         )
-    if show or diff:
-        print_data(_format_value(history.versions, show or diff, out, compare=bool(diff)))
-        return 0
+    formatter = ValueFormatter(show_secrets, kubernetes_prefix)
+    if diff:
+        return print_changes(cluster, members.cluster_id, history, diff, formatter)
+    if show:
+        return print_version(history.versions, show, out, formatter)
     report = HistoryReport(
         cluster=cluster.name,
         versions=[KeyHistoryEntry.from_version(version) for version in history.versions],
@@ -137,41 +139,3 @@ def suggest_undo_commands(history: KeyHistory, selection: KeySelection) -> Itera
     if history.replaced:
         command = format_command("restore-keys", "--from", history.replaced, *selection.words)
         yield Command(command, "The cluster was restored since. To find, and restore, what was lost then")
-
-
-def _format_value(versions: Sequence[KeyVersion], revision: int, out: Path | None, *, compare: bool) -> str:
-    """Return the text to print for the value at a revision.
-
-    Args:
-        versions: Of one key, newest first.
-        out: A new file to write the value to; the text then only names it.
-        compare: Return the difference from the previous version instead.
-
-    Raises:
-        InputError: There is no such version, the value is not text, or the file can't be written.
-    """
-    index = next((number for number, version in enumerate(versions) if version.revision == revision), None)
-    if index is None or len({version.key for version in versions}) > 1:
-        reason = f"has no version at revision {revision}" if index is None else "contains several keys"
-        raise InputError(f"the selection {reason}", remedy="select one key, and a revision that is listed for it")
-    value = versions[index].value
-    if out is not None:
-        try:
-            with open(out, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-                file.write(value)
-        except OSError as error:
-            raise InputError(f"could not write {out}: {error.strerror}", remedy="give another path") from error
-        return f"{out}: {format_size(len(value))}\n"
-    earlier = next(iter(versions[index + 1 :]), None)
-    before = earlier.value if compare and earlier else b""
-    try:
-        text, previous_text = value.decode(), before.decode()
-    except UnicodeDecodeError:
-        raise InputError("the value is not text", remedy="write it to a file: --out") from None
-    if not compare:
-        return text if text.endswith("\n") else f"{text}\n"
-    label = "before a restore" if earlier and earlier.before_restore else "before"
-    lines = difflib.unified_diff(
-        previous_text.splitlines(), text.splitlines(), label, f"revision {revision}", lineterm=""
-    )
-    return "".join(f"{line}\n" for line in lines)

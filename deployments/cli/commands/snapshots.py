@@ -6,12 +6,21 @@ from pathlib import Path
 
 import click
 
-from deployments.cli.command_builder import FullHelpGroup, cluster_argument, delegate_to, json_option, make_completer
+from deployments.cli.command_builder import (
+    FullHelpGroup,
+    cluster_argument,
+    delegate_to,
+    json_option,
+    make_completer,
+    with_flow_options,
+)
+from flows.declarations.backups import RestoreKeys
 
 _snapshot_argument = click.argument("snapshot", shell_complete=make_completer("SNAPSHOT"))
 _store_option = click.option(
     "--store", default="", metavar="NAME", help="Use only this store; by default all stores in the cluster file."
 )
+show_secrets_option = click.option("--show-secrets", is_flag=True, help="Also print the values of Kubernetes Secrets.")
 
 
 @click.group(cls=FullHelpGroup)
@@ -74,6 +83,25 @@ _scratch_option = click.option(
 @delegate_to("cli.commands.snapshots_browse:run_snapshots_browse")
 def browse() -> None:
     """Count keys and bytes in a snapshot by prefix, and list the largest keys; no value is shown."""
+
+
+@snapshots.command(
+    examples=(
+        "prod-a latest --resource deployments --namespace shop --name web",
+        "prod-a 'at 2026-11-24 14:30' --namespace shop --diff",
+    )
+)
+@cluster_argument
+@_snapshot_argument
+@click.argument("keys", nargs=-1, metavar="[KEY]...")
+@with_flow_options(RestoreKeys, "prefixes", "resources", "namespaces", "names", "kubernetes_prefix")
+@click.option("--diff", is_flag=True, help="Show what has changed since, in the running cluster.")
+@show_secrets_option
+@_scratch_option
+@_store_option
+@delegate_to("cli.commands.snapshots_browse:run_snapshots_get")
+def get() -> None:
+    """Print values of a snapshot; Kubernetes objects as `kubectl get -o yaml` does."""
 
 
 @snapshots.command(

@@ -1,19 +1,32 @@
-"""``etcd-flows snapshots browse`` and ``etcdctl``: what a snapshot contains, without restoring it."""
+"""``etcd-flows snapshots browse``, ``get`` and ``etcdctl``: what a snapshot contains, without restoring it."""
 
 from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.commands.snapshots_fetch import resolve_snapshot_argument
-from deployments.cli.output import print_blocks, print_report, truncate_rows
+from deployments.cli.output import print_blocks, print_data, print_report, truncate_rows
+from tasks.config.commands import format_command
+from tasks.errors import InputError
+from tasks.etcd.rpc import KeyValue
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries
+from tasks.keys.apply import connect_to_members
 from tasks.keys.compare import format_key
-from tasks.keys.keyspace import Keyspace, PrefixStatistics, open_snapshot_keyspace, prefix_key_range
+from tasks.keys.keyspace import (
+    KeyDiff,
+    Keyspace,
+    PrefixStatistics,
+    open_snapshot_keyspace,
+    pair_by_key,
+    prefix_key_range,
+)
+from tasks.keys.selection import KeySelection, build_key_selection
+from tasks.keys.value_text import ValueFormatter, ValueNotShown
 from tasks.output.blocks import Block, Headline, Notes, Table
 from tasks.output.keys import KeyName
 from tasks.output.report import Report, ReportPart
@@ -85,6 +98,60 @@ def run_snapshots_browse(
         ],
     )
     return print_report(report, as_json=as_json)
+
+
+def run_snapshots_get(
+    cluster_name: str,
+    snapshot: str,
+    keys: tuple[str, ...],
+    *,
+    prefixes: tuple[str, ...],
+    resources: tuple[str, ...],
+    namespaces: tuple[str, ...],
+    names: tuple[str, ...],
+    kubernetes_prefix: str,
+    diff: bool,
+    show_secrets: bool,
+    store: str,
+    scratch: Path | None,
+) -> int:
+    """Print the selected values of a snapshot, or how the running cluster differs from them; returns the exit code."""
+    selection = build_key_selection(keys, prefixes, resources, namespaces, names, kubernetes_prefix)
+    formatter = ValueFormatter(show_secrets, kubernetes_prefix)
+    with _open_keyspace(cluster_name, snapshot, store, scratch) as keyspace:
+        items = _iter_selected(keyspace, selection)
+        if diff:
+            with connect_to_members(load_cluster_with_secrets(cluster_name)) as members:
+                _print_changes(items, _iter_selected(members.current_keyspace(), selection), formatter)
+        elif not _print_values(items, formatter):
+            browse = format_command("snapshots browse", snapshot)
+            raise InputError(f"{keyspace.name} has none of the selected keys", remedy=f"list its prefixes: {browse}")
+    return 0
+
+
+def _iter_selected(keyspace: Keyspace, selection: KeySelection) -> Iterator[KeyValue]:
+    return (item for item in keyspace.items(selection.ranges_to_read) if item.key in selection)
+
+
+def _print_values(items: Iterable[KeyValue], formatter: ValueFormatter) -> int:
+    """Print each value as a YAML document, with its key as a comment; returns their number."""
+    count = 0
+    for item in items:
+        try:
+            text = formatter.format_value(item.key, item.value, item.mod_revision)
+        except ValueNotShown as reason:
+            text = f"# not shown: {reason}\n"
+        print_data(f"---\n# {format_key(item.key)}\n{text}")
+        count += 1
+    return count
+
+
+def _print_changes(old_items: Iterable[KeyValue], new_items: Iterable[KeyValue], formatter: ValueFormatter) -> None:
+    for pair in pair_by_key(old_items, new_items):
+        change, (old, new) = KeyDiff.from_pair(pair), pair
+        if change.what != "unchanged":
+            details = formatter.format_change(change.key, old.value, new.value) if old and new else ""
+            print_data(f"{format_key(change.key)}: {change.what}\n{details}")
 
 
 def run_snapshots_etcdctl(

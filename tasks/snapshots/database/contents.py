@@ -404,36 +404,37 @@ def _read_alarms(file: BoltFile) -> Iterator[tuple[bytes, str]]:
 
 
 def iter_protobuf_fields(message: bytes, field_number: int) -> Iterator[bytes]:
-    """Yield the fields with a given number in a protobuf message (protobuf.dev/programming-guides/encoding).
+    """Yield the contents of the fields with a given number; see :func:`iter_all_protobuf_fields`."""
+    return (content for number, _, content in iter_all_protobuf_fields(message) if number == field_number)
+
+
+def iter_all_protobuf_fields(message: bytes) -> Iterator[tuple[int, int, bytes]]:
+    """Yield number, wire type and content of each field of a message (protobuf.dev/programming-guides/encoding).
 
     Length-delimited fields are returned without their length, varints undecoded; see :func:`read_varint`.
 
     Raises:
         ValueError: The data is not a protobuf message.
     """
-    offset = 0
+    end = 0
     try:
-        while offset < len(message):
-            tag, offset = read_varint(message, offset)
+        while end < len(message):
+            tag, start = read_varint(message, end)
             match tag & 7:
                 case 0:
-                    start = offset
-                    _, offset = read_varint(message, offset)
-                    if tag >> 3 == field_number:
-                        yield message[start:offset]
+                    _, end = read_varint(message, start)
                 case 1:
-                    offset += 8
+                    end = start + 8
                 case 2:
-                    length, offset = read_varint(message, offset)
-                    if offset + length > len(message):
-                        raise ValueError("truncated")
-                    if tag >> 3 == field_number:
-                        yield message[offset : offset + length]
-                    offset += length
+                    length, start = read_varint(message, start)
+                    end = start + length
                 case 5:
-                    offset += 4
+                    end = start + 4
                 case _:
                     raise ValueError("no field of today's protobuf")
+            if end > len(message):
+                raise ValueError("truncated")
+            yield tag >> 3, tag & 7, message[start:end]
     except IndexError:
         raise ValueError("truncated") from None
 

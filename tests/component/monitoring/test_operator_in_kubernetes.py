@@ -1,7 +1,6 @@
 """The files of `monitoring --for prometheus-operator` with the Prometheus operator.
 
-It is looked for in PATH, and no package has it: prometheus-operator, built from its repository, and
-kube-apiserver (see :mod:`tests.support.kubernetes.apiserver`).
+It is looked for in PATH, and no package has it: prometheus-operator, built from its repository.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ import yaml
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, loopback
-from tests.support.kubernetes.apiserver import TOKEN, ApiServer, api_server
+from tests.support.kubernetes.apiserver import ApiServer, api_server
 from tests.support.monitoring import programs
 from tests.support.monitoring.servers import Prometheus, prometheus
 from tests.support.ports import free_ports
@@ -108,14 +107,7 @@ def operator(api: ApiServer, directory: Path) -> Iterator[Path]:
         return len(kinds) >= len(files)
 
     wait_until("the API server has the operator's kinds", served, 60)
-    config = {
-        "clusters": [{"name": "it", "cluster": {"server": api.url, "insecure-skip-tls-verify": True}}],
-        "users": [{"name": "it", "user": {"token": TOKEN}}],
-        "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}],
-        "current-context": "it",
-    }
-    (directory / "kubeconfig").write_text(yaml.safe_dump(config))
-    environ = {**os.environ, "KUBECONFIG": str(directory / "kubeconfig")}
+    environ = {**os.environ, "KUBECONFIG": str(api.kubeconfig)}
     with log.open("wb") as log_file:
         process = subprocess.Popen(argv, env=environ, stdout=log_file, stderr=log_file)
     try:
@@ -163,6 +155,7 @@ def assert_watched(server: Prometheus) -> None:
 
 
 def test_the_operator_sets_up_scraping_and_rules(members: LoopbackCluster, tmp_path: Path) -> None:
+    program("prometheus-operator")  # before the API server is started
     files, prometheus_folder = tmp_path / "files", tmp_path / "prometheus"
     prometheus_folder.mkdir()
     export(members, files, "--for", "prometheus-operator", "--release", "stack")

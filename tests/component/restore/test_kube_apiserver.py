@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import shutil
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -14,9 +12,8 @@ import yaml
 
 from tests.support.cli.docs_runner import blocks
 from tests.support.etcd.loopback import NAMES, ROOT, LoopbackCluster
-from tests.support.kubernetes.apiserver import MAPS, TOKEN, ApiServer, api_server
+from tests.support.kubernetes.apiserver import MAPS, ApiServer, api_server, kubernetes_program
 from tests.support.restore.hook_runner import run_local_hook
-from tests.support.skips import NOT_RUN
 
 # In `make test`, tests/e2e/test_maintenance.py has other clients.
 pytestmark = [pytest.mark.component, pytest.mark.extended, pytest.mark.timeout(600)]
@@ -61,18 +58,10 @@ def test_the_api_server_cache_agrees_with_the_cluster_after_a_restore(members: L
 
 def test_the_documented_hook_marks_all_cronjobs_as_run(api: ApiServer, tmp_path: Path) -> None:
     """kube-controller-manager starts what was due since ``lastScheduleTime``. No CronJob at all is no error."""
-    if shutil.which("kubectl") is None:
-        pytest.skip(f"{NOT_RUN}kubectl is not in PATH")
     examples = [block.text for block in blocks((ROOT / "docs/kubernetes.md").read_text()) if "mark-cron" in block.text]
     command = yaml.safe_load(examples[0])["restore"]["after_verification"][0]["command"]
-    login = {
-        "clusters": [{"name": "a", "cluster": {"server": api.url, "insecure-skip-tls-verify": True}}],
-        "users": [{"name": "a", "user": {"token": TOKEN}}],
-        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
-        "current-context": "a",
-    }
-    (tmp_path / "admin.conf").write_text(json.dumps(login))
-    command = f"export HOME={tmp_path}\n{command.replace('/etc/kubernetes/admin.conf', str(tmp_path / 'admin.conf'))}"
+    environ = f"export HOME={tmp_path} PATH={kubernetes_program('kubectl').parent}:$PATH"
+    command = f"{environ}\n{command.replace('/etc/kubernetes/admin.conf', str(api.kubeconfig))}"
     run_local_hook(command)
     jobs = "/apis/batch/v1/namespaces/default/cronjobs"
     pod = {"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]}

@@ -1,13 +1,8 @@
-"""A Kubernetes API server on a cluster of ours.
-
-It needs the program kube-apiserver in PATH. No package has it: `go build k8s.io/kubernetes/cmd/kube-apiserver` takes an
-hour or less in a module that replaces the k8s.io modules at v0.0.0 by their releases.
-"""
+"""A Kubernetes API server, and its controllers, on a cluster of ours. The programs come from conda-forge."""
 
 from __future__ import annotations
 
 import json
-import shutil
 import ssl
 import subprocess
 import threading
@@ -20,6 +15,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.lab import kubernetes
+from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, LoopbackCluster
 from tests.support.ports import free_port
 from tests.support.skips import NOT_RUN
@@ -27,6 +24,16 @@ from tests.support.skips import NOT_RUN
 MAPS = "/api/v1/namespaces/default/configmaps"
 #: What its clients log in with.
 TOKEN = "secret"
+#: As in tests/e2e/test_kubeadm.py, so that it is downloaded only once.
+VERSION = "1.34.3"
+
+
+def kubernetes_program(name: str) -> Path:
+    """Return the path of a program of Kubernetes; the test is not run if it can't be downloaded."""
+    try:
+        return kubernetes.install_release(VERSION) / name
+    except kubernetes.KubernetesUnavailable as error:
+        pytest.skip(f"{NOT_RUN}{error}")
 
 
 @dataclass
@@ -35,11 +42,25 @@ class ApiServer:
 
     url: str
     client: httpx.Client
+    directory: Path  # with its keys, its log and a kubeconfig
     stop: threading.Event = field(default_factory=threading.Event)
     written: list[str] = field(default_factory=list)
     failed: list[str] = field(default_factory=list)
     watched: list[str] = field(default_factory=list)
     longest: float = 0.0
+
+    @property
+    def kubeconfig(self) -> Path:
+        """The file with which programs log in as an administrator."""
+        return self.directory / "kubeconfig"
+
+    def kubectl(self, *words: str, stdin: str = "") -> str:
+        """Run kubectl, and return its output."""
+        argv: list[str | Path] = [kubernetes_program("kubectl"), f"--kubeconfig={self.kubeconfig}", *words]
+        environ = {"HOME": str(self.directory)}
+        result = subprocess.run(argv, input=stdin, env=environ, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def create(self, name: str) -> None:
         """Create a ConfigMap."""
@@ -78,9 +99,7 @@ class ApiServer:
 @contextmanager
 def api_server(members: LoopbackCluster, directory: Path) -> Iterator[ApiServer]:
     """An API server with the options that ``client-certificate`` prints."""
-    program = shutil.which("kube-apiserver")
-    if program is None:
-        pytest.skip(f"{NOT_RUN}kube-apiserver is not in PATH")
+    program = kubernetes_program("kube-apiserver")
     words = ("client-certificate", str(members.file), "kube-apiserver", "--for", "kubernetes", "--dir", str(directory))
     printed = subprocess.run([*CLI, *words], env=members.environment(), check=True, capture_output=True, text=True)
     options = [line.strip() for line in printed.stdout.splitlines() if line.startswith("  --")]
@@ -89,7 +108,13 @@ def api_server(members: LoopbackCluster, directory: Path) -> Iterator[ApiServer]
     key, tokens = directory / "accounts.key", directory / "tokens.csv"
     tokens.write_text(f"{TOKEN},admin,1,system:masters\n")
     subprocess.run(["openssl", "genrsa", "-out", key, "2048"], check=True, capture_output=True)
-    argv = [program, *options, f"--secure-port={port}", "--bind-address=127.0.0.1", f"--cert-dir={directory}"]
+    argv: list[str | Path] = [
+        program,
+        *options,
+        f"--secure-port={port}",
+        "--bind-address=127.0.0.1",
+        f"--cert-dir={directory}",
+    ]
     argv += ["--service-account-issuer=https://test", f"--service-account-signing-key-file={key}"]
     argv += [f"--service-account-key-file={key}", "--authorization-mode=AlwaysAllow", f"--token-auth-file={tokens}"]
     argv += ["--service-cluster-ip-range=10.0.0.0/24", "--disable-admission-plugins=ServiceAccount"]
@@ -99,7 +124,8 @@ def api_server(members: LoopbackCluster, directory: Path) -> Iterator[ApiServer]
         trust, login = ssl.create_default_context(), {"authorization": f"Bearer {TOKEN}"}
         trust.check_hostname, trust.verify_mode = False, ssl.CERT_NONE
         with httpx.Client(base_url=f"https://127.0.0.1:{port}", verify=trust, timeout=10, headers=login) as client:
-            api = ApiServer(f"https://127.0.0.1:{port}", client)
+            api = ApiServer(f"https://127.0.0.1:{port}", client, directory)
+            _write_kubeconfig(api)
             for _ in range(600):
                 assert server.poll() is None, (directory / "apiserver.log").read_text()[-3000:]
                 try:
@@ -113,3 +139,32 @@ def api_server(members: LoopbackCluster, directory: Path) -> Iterator[ApiServer]
     finally:
         server.kill()
         server.wait()
+
+
+def _write_kubeconfig(api: ApiServer) -> None:
+    config = {
+        "clusters": [{"name": "test", "cluster": {"server": api.url, "insecure-skip-tls-verify": True}}],
+        "users": [{"name": "test", "user": {"token": TOKEN}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        "current-context": "test",
+    }
+    api.kubeconfig.write_text(json.dumps(config))
+
+
+@contextmanager
+def controller_manager(api: ApiServer) -> Iterator[None]:
+    """Run all controllers during the block. There is neither a scheduler nor a node, so Pods stay pending."""
+    argv: list[str | Path] = [kubernetes_program("kube-controller-manager"), f"--kubeconfig={api.kubeconfig}"]
+    argv += ["--leader-elect=false", "--secure-port=0", "--kube-api-qps=200", "--kube-api-burst=400"]
+    argv += [f"--service-account-private-key-file={api.directory / 'accounts.key'}"]
+    argv += [f"--flex-volume-plugin-dir={api.directory / 'plugins'}"]
+    with (api.directory / "controllers.log").open("ab") as log:
+        process = subprocess.Popen(argv, stdout=log, stderr=log)
+    try:
+        account = "/api/v1/namespaces/default/serviceaccounts/default"
+        wait_until("the controllers work", lambda: api.client.get(account).is_success, 120)
+        yield
+        assert process.poll() is None, "kube-controller-manager has ended"
+    finally:
+        process.kill()
+        process.wait()

@@ -8,7 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from deployments.cli.commands.history import _format_value, suggest_undo_commands
+from deployments.cli.commands.history import suggest_undo_commands
+from deployments.cli.commands.history_values import print_changes
 from tasks.errors import InputError, StoreError
 from tasks.etcd.watch import KeyChange
 from tasks.key_restore.source import snapshot_expiry_notes
@@ -24,6 +25,7 @@ from tasks.keys.history import (
 )
 from tasks.keys.selection import build_key_selection
 from tasks.keys.undo import find_changes_to_undo, parse_undo_range
+from tasks.keys.value_text import ValueFormatter
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
@@ -107,9 +109,12 @@ def test_an_unknown_range_of_changes_is_refused(text: str, why: str) -> None:
         find_changes_to_undo(TIMED, *parse_undo_range(text))
 
 
-def test_a_comparison_with_a_value_from_before_a_restore_says_so() -> None:
+def test_a_comparison_with_a_value_from_before_a_restore_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     versions = [KeyVersion(1005, b"/a", "changed", None, b"new"), KeyVersion(13, b"/a", "changed", None, b"old", True)]
-    assert _format_value(versions, 1005, None, compare=True).startswith("--- before a restore\n+++ revision 1005\n")
+    print_changes(etcd_specs.cluster(), "c1", KeyHistory(versions), "1005", ValueFormatter())
+    heading, _, *lines = capsys.readouterr().out.splitlines()
+    assert heading == "revision 1005: /a changed, compared with its value before a restore"
+    assert lines == ["  -old", "  +new"]
 
 
 def test_the_printed_commands_have_the_prefix_of_the_api_server() -> None:

@@ -1,0 +1,118 @@
+"""``etcd-flows history --show`` and ``--diff``: the value of a version, and what changes did to values."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from pathlib import Path
+
+from deployments.cli.output import print_data, print_message
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, InputError
+from tasks.key_restore.source import KeySource, open_keyspaces
+from tasks.keys.compare import format_key
+from tasks.keys.history import KeyHistory, KeyVersion
+from tasks.keys.keyspace import single_key_range
+from tasks.keys.undo import parse_undo_range, resolve_revision_range
+from tasks.keys.value_text import ValueFormatter, ValueNotShown
+from tasks.output.units import format_size
+
+
+def print_version(versions: Sequence[KeyVersion], revision: int, out: Path | None, formatter: ValueFormatter) -> int:
+    """Print the value that was written at a revision; returns the exit code.
+
+    Args:
+        versions: Newest first.
+        out: A new file to write the raw value to instead.
+
+    Raises:
+        InputError: There is no such version, the value can't be shown, or the file can't be written.
+    """
+    matches = [version for version in versions if version.revision == revision]
+    if len({version.key for version in matches}) != 1:
+        reason = f"has {'several keys' if matches else 'no version'} at revision {revision}"
+        raise InputError(f"the selection {reason}", remedy="select one key, and a revision that is listed for it")
+    version = matches[0]
+    if out is not None:
+        _write_private_file(out, version.value)
+        print_data(f"{out}: {format_size(len(version.value))}\n")
+        return 0
+    try:
+        print_data(formatter.format_value(version.key, version.value, revision))
+    except ValueNotShown as reason:
+        raise InputError(str(reason), remedy="write it to a file: --out") from None
+    return 0
+
+
+def _write_private_file(path: Path, content: bytes) -> None:
+    try:
+        with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.write(content)
+    except OSError as error:
+        raise InputError(f"could not write {path}: {error.strerror}", remedy="give another path") from error
+
+
+def print_changes(cluster: Cluster, cluster_id: str, history: KeyHistory, text: str, formatter: ValueFormatter) -> int:
+    """Print what each change in a range did to its value, oldest first; returns the exit code.
+
+    Args:
+        cluster_id: etcd's id of the running cluster.
+        text: Revisions or times; see :func:`tasks.keys.undo.parse_undo_range`.
+
+    Raises:
+        InputError: None of the keys was changed then.
+    """
+    first, last = resolve_revision_range(history, *parse_undo_range(text))
+    changes = [pair for pair in _pair_with_previous(history.versions) if first <= pair[1].revision <= last]
+    if not changes:
+        raise InputError(
+            f"the selection has no version at {text}", remedy="use revisions that are listed without --diff"
+        )
+    # Usually, the previous version is much older than the history: Kubernetes compacts it every five minutes.
+    unlisted = [version for previous, version in changes if previous is None and _has_unlisted_predecessor(version)]
+    old_values = _read_previous_values(cluster, cluster_id, unlisted) if unlisted else {}
+    for previous, version in changes:
+        old_value = previous.value if previous else b"" if version.what == "created" else old_values.get(version.key)
+        if version.what == "deleted":
+            details = ""
+        elif old_value is None:
+            details = "  not shown: the previous value is unknown; --show prints the new one\n"
+        else:
+            details = formatter.format_change(version.key, old_value, version.value)
+        print_data(f"{_format_heading(previous, version)}\n{details}")
+    return 0
+
+
+def _pair_with_previous(versions: Sequence[KeyVersion]) -> list[tuple[KeyVersion | None, KeyVersion]]:
+    """Each version, oldest first, after the one of the same key that is listed before it."""
+    pairs, latest = list[tuple[KeyVersion | None, KeyVersion]](), dict[bytes, KeyVersion]()
+    for version in reversed(versions):
+        pairs.append((latest.get(version.key), version))
+        latest[version.key] = version
+    return pairs
+
+
+def _has_unlisted_predecessor(version: KeyVersion) -> bool:
+    return version.what in ("changed", "terminating") and not version.before_restore
+
+
+def _read_previous_values(cluster: Cluster, cluster_id: str, versions: Collection[KeyVersion]) -> dict[bytes, bytes]:
+    """The values before the first listed versions of their keys, from the cluster or a store; a failure only warns."""
+    source = KeySource(f"revision {min(version.revision for version in versions) - 1}", cluster_id)
+    try:
+        with ExitStack() as stack:
+            keyspace = open_keyspaces(stack, cluster, source).snapshot
+            return {item.key: item.value for item in keyspace.items(single_key_range(v.key) for v in versions)}
+    except EtcdFlowsError as error:
+        print_message(f"previous values can't be read: {error.message}", "warning", stderr=True)
+        return {}
+
+
+def _format_heading(previous: KeyVersion | None, version: KeyVersion) -> str:
+    time = f", {datetime.fromtimestamp(version.at, UTC):%Y-%m-%d %H:%M:%S}" if version.at else ""
+    heading = f"revision {version.revision}{time}: {format_key(version.key)} {version.what}"
+    if previous and previous.before_restore and not version.before_restore:
+        heading += ", compared with its value before a restore"
+    return heading
