@@ -6,6 +6,9 @@ alarm NOSPACE, compact first, run `etcdctl alarm disarm` afterwards, then find o
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import ExitStack
+
 from flows.declarations.clusters import MaintainCluster
 from flows.reports.common import PlanModel
 from flows.reports.maintenance import MaintenanceReport, compare_database_sizes
@@ -14,9 +17,18 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
+from tasks.hosts.facts import HostFacts
 from tasks.keys.largest_prefixes import find_largest_prefixes
 from tasks.members import maintenance
 from tasks.members.defragment import has_only_nospace_alarms, plan_defragmentation, plan_nospace_recovery
+from tasks.members.online_maintenance import (
+    DatabaseSurvey,
+    open_member_clients,
+    plan_online_defragmentation,
+    plan_online_nospace_recovery,
+    survey_databases,
+)
+from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.plans.model import Plan, make_plan
 from tasks.plans.render import publish_plan
 
@@ -25,6 +37,8 @@ FLOW = MaintainCluster.flow.name
 
 @cluster_flow(MaintainCluster)
 def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceReport:
+    if cluster.is_externally_managed:
+        return maintain_through_client_ports(cluster, options)
     state = inspect_cluster(cluster)
     reachable = state.cluster.with_only_hosts(state.facts)
     plan = plan_maintenance(state, options)
@@ -65,3 +79,44 @@ def plan_maintenance(state: ClusterState, options: MaintainCluster) -> Plan:
     quorum = maintenance.require_healthy_cluster(state)
     restarts, notes = plan_defragmentation(cluster, state.facts, quorum, statuses, options.every)
     return make_plan(FLOW, cluster.name, restarts, notes)
+
+
+def maintain_through_client_ports(cluster: Cluster, options: MaintainCluster) -> MaintenanceReport:
+    """The same for members that another tool manages: they are defragmented while they run."""
+    state = inspect_cluster(cluster)
+    with ExitStack() as stack:
+        members = open_member_clients(stack, cluster)
+        before = after = survey_databases(cluster, members)
+        plan = plan_online_maintenance(before, cluster, state.facts, options)
+        publish_plan(plan)
+        is_applied = not (options.plan_only or plan.empty)
+        if is_applied:
+            # With `endpoints`, there is no host to lock, and a full database accepts no key as a lock.
+            stack.enter_context(hold_local_command_lock(cluster_state_dir(cluster), FLOW))
+            apply_plan(
+                cluster,
+                plan,
+                maintenance.lock_for_maintenance(state, plan),
+                lambda facts: plan_online_maintenance(survey_databases(cluster, members), cluster, facts, options),
+            )
+            after = survey_databases(cluster, members)
+    wants_largest = options.largest or (before.is_full and is_applied)
+    find_largest = maintenance.find_largest_prefixes_or_warn if is_applied else find_largest_prefixes
+    largest = find_largest(cluster) if wants_largest else []
+    databases = compare_database_sizes(before.sizes, after.sizes)
+    return MaintenanceReport(plan=PlanModel.from_plan(plan), applied=is_applied, databases=databases, largest=largest)
+
+
+def plan_online_maintenance(
+    survey: DatabaseSurvey, cluster: Cluster, facts: Mapping[str, HostFacts], options: MaintainCluster
+) -> Plan:
+    """Plan to free up space without restarts. For a full database a quorum is enough; otherwise all members are needed.
+
+    Raises:
+        Refused: A member does not respond.
+    """
+    if survey.is_full:
+        # Store a snapshot, compact, defragment each member, clear the alarm, verify that clients can write.
+        return make_plan(FLOW, cluster.name, *plan_online_nospace_recovery(survey, cluster, facts, options.accept))
+    # Defragment one fragmented member after the other, the leader last.
+    return make_plan(FLOW, cluster.name, *plan_online_defragmentation(survey, cluster, facts, options.every))

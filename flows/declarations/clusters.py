@@ -220,15 +220,16 @@ class UpgradeCluster(FlowOptions):
 class MaintainCluster(FlowOptions):
     """Defragment databases that need it, one member at a time.
 
-    These members are restarted, the leader last. If the database is full (alarm NOSPACE), a snapshot is stored, the
-    history is compacted, and the cluster accepts writes again.
+    These members are restarted, the leader last; those that another tool manages are defragmented while they run. If
+    the database is full (alarm NOSPACE), a snapshot is stored, the history is compacted, and the cluster accepts writes
+    again.
     """
 
     flow = FlowInfo(
         name="maintain-cluster",
         run_name="maintain {cluster}",
         section="Maintain",
-        needs="setup",
+        needs="members",
         examples=("prod-a --plan", "prod-a"),
         schedule=lambda cluster: cluster.maintenance.schedule,
         skip_if_late=True,

@@ -20,6 +20,7 @@ from tasks.cluster.fault_advice import (
     with_restore_options,
 )
 from tasks.cluster.faults import find_failing_members, find_stalled_members, has_never_served, usable_timelines
+from tasks.cluster.quorum import parse_alarms
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, dead_host_args, from_data_dir_args
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import ClusterView
@@ -115,6 +116,10 @@ def advise_from_endpoints(cluster: Cluster, views: Mapping[str, ClusterView], un
     if all(view.status.leader_id == "0" for view in views.values()):
         headline = f"QUORUM LOST: {_join(views)} can only be read. Store the newest data, then start the other members."
         return Advice("respond", headline, cluster.command("snapshot-backup"), unreachable)
+    alarms = {alarm for view in views.values() for alarm in parse_alarms(view.alarms)}
+    if {kind for kind, _ in alarms} == {"NOSPACE"}:
+        full_members = tuple(name for name, view in views.items() if ("NOSPACE", view.status.member_id) in alarms)
+        return _advise_on_full_database(cluster, full_members or unreachable, are_all_running=not unreachable)
     if unreachable:
         headline = f"{_join(unreachable)} unreachable; the other members still serve clients."
         return Advice("respond", headline, members=unreachable)
@@ -229,16 +234,14 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
         for name in names
         if name in quorum.membership_by_host and quorum.has_nospace_alarm(quorum.membership_by_host[name].member_id)
     )
-    if cluster.is_externally_managed:
-        headline = (
-            f"DATABASE FULL on {_join(full_members)}: the cluster refuses writes. Raise --quota-backend-bytes on "
-            "all members."
-        )
-        return Advice("repair", headline, cluster.command("etcdctl", "--", "alarm", "disarm"), full_members)
-    are_all_running = len(names) == len(cluster.hosts)
-    next_step = "Raise etcd.quota in the cluster file." if are_all_running else "The next command frees up space."
+    return _advise_on_full_database(cluster, full_members, are_all_running=len(names) == len(cluster.hosts))
+
+
+def _advise_on_full_database(cluster: Cluster, full_members: tuple[str, ...], *, are_all_running: bool) -> Advice:
+    can_raise_quota = are_all_running and not cluster.is_externally_managed
+    next_step = "Raise etcd.quota in the cluster file." if can_raise_quota else "The next command frees up space."
     headline = f"DATABASE FULL on {_join(full_members)}: the cluster refuses writes. {next_step}"
-    command = cluster.command("bootstrap-cluster" if are_all_running else "maintain-cluster")
+    command = cluster.command("bootstrap-cluster" if can_raise_quota else "maintain-cluster")
     return Advice("repair", headline, command, full_members)
 
 

@@ -308,6 +308,13 @@ class Cluster:
         """
         if self.supports(capability):
             return
+        if self.endpoints and capability == "setup":
+            raise InputError(
+                f"{command} works only with `hosts` that etcd-flows manages, and {self.source or self.name} has "
+                "`endpoints`",
+                remedy="use the tool that has set up etcd. To take full control of an etcd that runs as a systemd "
+                f"unit, replace `endpoints` by `hosts`, and run: {self.command('adopt-cluster', '--plan')}",
+            )
         if self.endpoints:
             raise InputError(
                 f"{command} works only with `hosts`, and {self.source or self.name} has `endpoints`",

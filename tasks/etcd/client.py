@@ -7,8 +7,8 @@ without details. Each call here is one request with one deadline.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ import grpc
 
 from tasks.config.cluster import bracket_ipv6
 from tasks.errors import InputError, PkiError
-from tasks.etcd.members import HashKV, MemberListEntry, MemberStatus
+from tasks.etcd.members import COMPACTED_ERROR_TEXT, HashKV, MemberListEntry, MemberStatus
 from tasks.etcd.rpc import (
     ConditionalWrite,
     KeyPage,
@@ -303,8 +303,55 @@ class EtcdClient:
         """All keys that start with these bytes, in order; at most ``limit`` if that is not 0."""
         return self.page(prefix, prefix_range_end(prefix), limit).items
 
+    def compact(self, revision: int, timeout: float) -> None:
+        """Discard the history before a revision, unless that was done; waits until this member has removed it.
+
+        Args:
+            timeout: Seconds.
+        """
+        with self._translate_errors("compaction", timeout), _ignoring_status(COMPACTED_ERROR_TEXT):
+            self._raw.kvstub.Compact(_rpc.CompactionRequest(revision=revision, physical=True), timeout)
+
+    def defragment(self, timeout: float) -> None:
+        """Rewrite the member's database without its free pages. Meanwhile, it responds to no other request.
+
+        Args:
+            timeout: Seconds; the member continues after them.
+        """
+        with self._translate_errors("defragmentation", timeout):
+            self._raw.maintenancestub.Defragment(_rpc.DefragmentRequest(), timeout)
+
+    def move_leader(self, member_id: str) -> None:
+        """Hand the leadership of this member to the one with this hexadecimal id."""
+        with self._translate_errors("moving the leadership"):
+            self._raw.maintenancestub.MoveLeader(_rpc.MoveLeaderRequest(targetID=int(member_id, 16)), self.timeout)
+
+    def clear_nospace_alarms(self) -> None:
+        """Clear the NOSPACE alarms of all members, and no other alarm."""
+        send, request = self._raw.maintenancestub.Alarm, partial(_rpc.AlarmRequest, alarm=_rpc.NOSPACE)
+        with self._translate_errors("clearing the alarm"):
+            for alarm in send(request(action=_rpc.AlarmRequest.GET), self.timeout).alarms:
+                send(request(action=_rpc.AlarmRequest.DEACTIVATE, memberID=alarm.memberID), self.timeout)
+
+    def try_grant_lease(self, seconds: int) -> bool:
+        """Create a lease without keys; returns False if etcd refuses that because its database is full."""
+        with self._translate_errors("lease"), _ignoring_status("database space exceeded"):
+            self._raw.leasestub.LeaseGrant(_rpc.LeaseGrantRequest(TTL=seconds), self.timeout)
+            return True
+        return False
+
     def _translate_errors(self, what: str, timeout: float | None = None) -> AbstractContextManager[None]:
         return translate_grpc_errors(what, self.endpoint, self.host, timeout or self.timeout)
+
+
+@contextmanager
+def _ignoring_status(text: str) -> Iterator[None]:
+    """Leave the block without an error if etcd's error contains this text."""
+    try:
+        yield
+    except grpc.RpcError as error:
+        if text not in (error.details() or ""):
+            raise
 
 
 def prefix_range_end(prefix: bytes) -> bytes:

@@ -184,7 +184,7 @@ def _database_finding(cluster: Cluster, name: str, status: MemberStatus, quota: 
     of_quota = f"{share:.0%} of the quota" if quota else "quota unknown"
     text, remedy = f"{format_size(status.db_bytes)}, {of_quota}, {format_size(status.db_in_use_bytes)} in use", ""
     if is_fragmented(status):
-        remedy = f"one member at a time: {cluster.command('etcdctl', '--', 'defrag', f'--endpoints={status.endpoint}')}"
+        remedy = cluster.command("maintain-cluster")
     elif share > QUOTA_WARNING_RATIO:
         browse = cluster.command("snapshots browse", "latest")
         remedy = f"raise --quota-backend-bytes on all members, or find out what fills it: {browse}"
@@ -213,8 +213,7 @@ def _alarm_finding(cluster: Cluster, views: Mapping[str, ClusterView]) -> Findin
     deep = cluster.command("check-cluster", "--deep")
     remedy = f"do not clear the alarm while members have different data; this shows what to do: {deep}"
     if not any("CORRUPT" in alarm for alarm in alarms):
-        disarm = cluster.command("etcdctl", "--", "alarm", "disarm")
-        remedy = f"raise --quota-backend-bytes on all members, then run: {disarm}"
+        remedy = f"the database is full; free up space: {cluster.command('maintain-cluster')}"
     return Finding("error", "alarms", "; ".join(alarms), None, remedy)
 
 

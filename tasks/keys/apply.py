@@ -312,6 +312,11 @@ class MemberClients:
         self.cluster_id = cluster_id
         self._retry_seconds = retry_seconds
 
+    @property
+    def by_name(self) -> dict[str, EtcdClient]:
+        """The client of each member, for requests that are meant for that one."""
+        return {client.host or client.endpoint: client for client in self._clients}
+
     def call_with_failover(self, request: Callable[[EtcdClient], T]) -> T:
         """Send a request to one member; if it does not respond, to the next one.
 

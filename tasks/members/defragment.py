@@ -43,7 +43,7 @@ from tasks.members.rolling import plan_rolling_restart, restart_downtime_notes
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.overrides import Override
-from tasks.plans.model import Phase, PhaseFailure, PlainAction, Recovery, RunContext, Stage, Step, fingerprint
+from tasks.plans.model import Action, Phase, PhaseFailure, PlainAction, Recovery, RunContext, Stage, Step, fingerprint
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.snapshots.backup.run import take_snapshot
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
@@ -57,6 +57,8 @@ QUOTA_FULL_RATIO = 0.9
 QUOTA_SAFE_RATIO = 0.75
 #: Names of the tasks that recover from a full database.
 STORE_HISTORY_TASK, DEFRAGMENT_TASK, CLEAR_ALARM_TASK = "store-history", "defragment-member", "clear-alarm"
+#: The state of a cluster whose alarm was not cleared, for errors.
+NOSPACE_STATE = "the NOSPACE alarm stays: clients can read and delete, but not write"
 
 
 @dataclass(frozen=True)
@@ -106,7 +108,7 @@ class SnapshotBeforeCompaction(PlainAction):
         )
         return SnapshotError(
             f"the history of all keys could not be stored before its compaction: {cause.message}",
-            state="nothing was compacted; the NOSPACE alarm stays: clients can read and delete, but not write",
+            state=f"nothing was compacted; {NOSPACE_STATE}",
             remedy="; ".join(remedies),
         )
 
@@ -188,7 +190,7 @@ def check_database_fits_quota(host_name: str, db_bytes: int, quota_bytes: int, g
         raise HealthCheckFailed(
             f"the database is still full: {format_size(db_bytes)} of {format_size(quota_bytes)}",
             host=host_name,
-            state="the NOSPACE alarm stays: clients can read and delete, but not write",
+            state=NOSPACE_STATE,
             remedy=f"set etcd.quota to {format_size_setting(2 * db_bytes)} or more in the cluster file, "
             f"then run: {grow_command}",
         )
@@ -243,18 +245,10 @@ def plan_defragmentation(
     """
     notes, steps = list[str](), dict[str, tuple[Step, ...]]()
     for name, status in statuses.items():
-        unused_bytes = status.db_bytes - status.db_in_use_bytes
-        if not every and not is_fragmented(status):
-            notes.append(f"{name}: database {format_size(status.db_bytes)}, {format_size(unused_bytes)} of it free")
+        if note := explain_skipped_member(status, facts[name].data_dir.free_bytes, every):
+            notes.append(note)
             continue
-        free_disk_bytes = facts[name].data_dir.free_bytes
-        if free_disk_bytes is not None and free_disk_bytes < 1.1 * status.db_in_use_bytes:
-            notes.append(
-                f"{name} is skipped: defragmentation writes a second copy, which needs "
-                f"{format_size(status.db_in_use_bytes)}; {format_size(free_disk_bytes)} is free"
-            )
-            continue
-        reason = f"{format_size(unused_bytes)} of {format_size(status.db_bytes)} is free space"
+        reason = describe_free_space(status)
         summary = "restart etcd, which defragments its database first"
         setting = version_features(status.version).defrag_threshold_setting
         steps[name] = (Step(name, "defragment", summary, DefragmentAtStart(setting), reason, destructive=True),)
@@ -262,6 +256,29 @@ def plan_defragmentation(
         notes += restart_downtime_notes(quorum)
     leader = next((name for name, status in statuses.items() if status.is_leader), "")
     return plan_rolling_restart(cluster, facts, quorum, leader, steps), notes
+
+
+def explain_skipped_member(status: MemberStatus, free_disk_bytes: int | None, every: bool) -> str:
+    """Why a member is not defragmented; empty if it is.
+
+    Args:
+        free_disk_bytes: On the filesystem of its data; None if that is unknown.
+        every: Whether it is defragmented even if that frees little space.
+    """
+    if not every and not is_fragmented(status):
+        unused_bytes = status.db_bytes - status.db_in_use_bytes
+        return f"{status.name}: database {format_size(status.db_bytes)}, {format_size(unused_bytes)} of it free"
+    if free_disk_bytes is not None and free_disk_bytes < 1.1 * status.db_in_use_bytes:
+        return (
+            f"{status.name} is skipped: defragmentation writes a second copy, which needs "
+            f"{format_size(status.db_in_use_bytes)}; {format_size(free_disk_bytes)} is free"
+        )
+    return ""
+
+
+def describe_free_space(status: MemberStatus) -> str:
+    """The reason for a defragmentation, for the plan."""
+    return f"{format_size(status.db_bytes - status.db_in_use_bytes)} of {format_size(status.db_bytes)} is free space"
 
 
 _STATE_BEFORE_DISARM = "the database has space again; clients can read and delete, but not write"
@@ -347,28 +364,38 @@ def _plan_freeing_space(
         larger_quota = format_size_setting(2 * cluster.etcd.quota)
         alternative = f"set etcd.quota to {larger_quota} or more in the cluster file, then run: {grow_command}"
 
-    phases = list[Phase]()
-    recovery = None
-    data_loss = ""
-    if cluster.snapshots.stores:
-        snapshot = SnapshotBeforeCompaction(is_needed, alternative)
-        store = Step(hosts[0].name, "store-history", "store a snapshot, which has the history of all keys", snapshot)
-        phases.append(
-            ClusterPhase(STORE_HISTORY_TASK, "store a snapshot", (store,), partial(snapshot.store, accept=accept))
-        )
-        if not is_needed:
-            recovery = Recovery("without the snapshot, nothing is compacted; otherwise the run stops", _skip_compaction)
-    else:
-        data_loss = "no store for snapshots is configured: old values are lost"
-
-    summary = "discard the history of all keys; their current values stay"
-    compact = Step(hosts[0].name, "compact", summary, CompactHistory(), data_loss)
-    phases.append(host_phase("compact-history", "compact the database", [compact]))
+    compact = plan_compaction_step(cluster, hosts[0].name, CompactHistory())
+    phases: list[Phase] = [host_phase("compact-history", "compact the database", [compact])]
     for host in hosts:
         action = Defragment(cluster.etcd.quota, facts[host.name].data_dir.path, grow_command)
         defragment = Step(host.name, "defragment", "free up database space", action)
         phases.append(host_phase(DEFRAGMENT_TASK, f"defragment {host.name}", [defragment]))
-    return Stage(*phases, on_failure=recovery)
+    return store_history_first(cluster, phases, alternative, accept, is_needed=is_needed)
+
+
+def plan_compaction_step(cluster: Cluster, member_name: str, action: Action) -> Step:
+    """The step that compacts the history of the whole cluster, through this member."""
+    data_loss = "" if cluster.snapshots.stores else "no store for snapshots is configured: old values are lost"
+    summary = "discard the history of all keys; their current values stay"
+    return Step(member_name, "compact", summary, action, data_loss)
+
+
+def store_history_first(
+    cluster: Cluster, phases: Sequence[Phase], alternative: str, accept: Collection[str], *, is_needed: bool
+) -> Stage:
+    """Put a snapshot before the phases that compact and defragment, if there is a store.
+
+    Args:
+        alternative: What to do instead of a compaction, for the remedy; may be empty.
+        is_needed: Whether clients can't write without these phases.
+    """
+    if not cluster.snapshots.stores:
+        return Stage(*phases)
+    snapshot = SnapshotBeforeCompaction(is_needed, alternative)
+    store = Step(phases[0].hosts[0], "store-history", "store a snapshot, which has the history of all keys", snapshot)
+    store_phase = ClusterPhase(STORE_HISTORY_TASK, "store a snapshot", (store,), partial(snapshot.store, accept=accept))
+    recovery = Recovery("without the snapshot, nothing is compacted; otherwise the run stops", _skip_compaction)
+    return Stage(store_phase, *phases, on_failure=None if is_needed else recovery)
 
 
 def _skip_compaction(context: RunContext, failure: PhaseFailure) -> None:
@@ -382,6 +409,6 @@ def _nospace_command_error(shell: Shell, what: str, stderr: str) -> CommandFaile
     return CommandFailed(
         f"{what} failed: {last_error_line(stderr)}",
         host=shell.host.name,
-        state="the NOSPACE alarm stays: clients can read and delete, but not write",
+        state=NOSPACE_STATE,
         remedy="run the same command again to resume",
     )

@@ -134,7 +134,7 @@ class ClusterPhase(Phase):
 
     def run(self, context: RunContext) -> None:
         """See :class:`~tasks.plans.model.Phase`."""
-        TaskCall(self.task, format_task_label(self.task), partial(self._work_and_report, context)).run()
+        TaskCall(self.task, self.labels[0], partial(self._work_and_report, context)).run()
 
     def _work_and_report(self, context: RunContext) -> None:
         if self.reports_steps:
@@ -146,6 +146,16 @@ class ClusterPhase(Phase):
         self.work(context)
         for step in self.steps:
             emit("done", step.summary, host=step.host or None, step=step.name, seconds=time.monotonic() - started)
+
+
+@dataclass(frozen=True)
+class MemberPhase(ClusterPhase):
+    """One task for a member that is reached through its client port, without a shell on its host."""
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """See :class:`~tasks.plans.model.Phase`."""
+        return (format_task_label(self.task, self.hosts[0]),)
 
 
 @contextmanager

@@ -6,6 +6,7 @@ The control plane is kubeadm's, with a stand-in for the kubelet and its containe
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -78,6 +79,19 @@ def test_a_restore_of_static_pods_needs_no_override(pods: ExternalCluster) -> No
     for host in pods.hosts:
         kept = host.exec("ls -d /var/lib/etcd/2*/member/snap/db").split()
         assert len(kept) == 2, kept
+
+
+@pytest.mark.extended  # like tests/component/test_endpoint_maintenance.py, which has no hosts to lock
+def test_members_are_defragmented_without_a_restart(pods: ExternalCluster) -> None:
+    pids = [host.exec("pidof etcd") for host in pods.hosts]
+    pods.hosts[0].exec("head -c 1000000 /dev/urandom > /root/large")
+    for command in (*["put large < /root/large"] * 5, "del large"):
+        revision = json.loads(pods.etcdctl(pods.hosts[0], f"-w json {command}"))["header"]["revision"]
+    pods.etcdctl(pods.hosts[0], f"compact --physical {revision}")
+    databases = pods.product.must("maintain-cluster", "--all").json["databases"]
+    assert [size["bytes_before"] - size["bytes_after"] > 4_000_000 for size in databases] == [True] * 3
+    assert [host.exec("pidof etcd") for host in pods.hosts] == pids
+    pods.assert_as_before()
 
 
 @pytest.mark.extended  # like that of our own clusters

@@ -90,8 +90,8 @@ class Kubeadm:
 
 
 @contextmanager
-def kubeadm(root: Path, version: str) -> Iterator[Kubeadm]:
-    """The running cluster; all its processes end with the block."""
+def kubeadm(root: Path, version: str, *flags: str) -> Iterator[Kubeadm]:
+    """The running cluster, with further flags of etcd; all its processes end with the block."""
     certificates = pki.make(root / "pki/etcd", "healthcheck-client")
     ports = [free_ports(3) for _ in range(3)]
     initial = ",".join(f"cp-{number}=https://127.0.0.1:{peer}" for number, (_, peer, _) in enumerate(ports, 1))
@@ -101,9 +101,8 @@ def kubeadm(root: Path, version: str) -> Iterator[Kubeadm]:
         member_flags = member_flags_of(
             f"cp-{number}", f"{url}{client}", f"{url}{peer}", initial, root / f"cp-{number}", certificates
         )
-        commands.append(
-            [str(binaries(version) / "etcd"), *member_flags, f"--listen-metrics-urls=http://127.0.0.1:{metrics}"]
-        )
+        member_flags += [f"--listen-metrics-urls=http://127.0.0.1:{metrics}", *flags]
+        commands.append([str(binaries(version) / "etcd"), *member_flags])
     clients, peers = ([f"https://127.0.0.1:{port[kind]}" for port in ports] for kind in (0, 1))
     kubeadm_cluster = Kubeadm(root, version, certificates, clients, peers, commands)
     try:

@@ -1,0 +1,101 @@
+"""maintain-cluster with nothing but the client ports of a cluster as kubeadm runs it."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from tasks.config.load import load_cluster
+from tasks.errors import HostError
+from tasks.etcd.client import EtcdClient
+from tasks.etcd.endpoints import connect_endpoint
+from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tests.support.cli.outputs import assert_as_published, invoke
+from tests.support.existing_clusters.kubeadm import Kubeadm, kubeadm
+
+# In `make test`, tests/unit/members/test_online_maintenance.py has the plans.
+pytestmark = [pytest.mark.component, pytest.mark.extended, pytest.mark.timeout(600)]
+
+QUOTA_BYTES = 16 << 20
+
+
+@dataclass
+class EndpointsCluster:
+    etcd: Kubeadm
+    file: Path
+
+    def run(self, command: str, *words: str, code: int = 0) -> Any:
+        result = invoke([command, str(self.file), *words, "--json"])
+        assert result.exit_code == code, (result.output, result.exc_info)
+        return assert_as_published(command, result.stdout)
+
+    def client(self) -> EtcdClient:
+        return connect_endpoint(load_cluster(self.file).cluster.endpoints[0])
+
+    def fill(self, key_count: int) -> None:
+        """Write to this many keys in turn, until etcd refuses it."""
+        with self.client() as client, suppress(HostError):
+            for number in range(1000):
+                client.put(b"/large/%d" % (number % key_count), os.urandom(200_000))
+        assert "NOSPACE" in self.etcd.ctl("alarm", "list").stdout
+
+
+@pytest.fixture(params=["3.5", "3.6"])
+def cluster(request: pytest.FixtureRequest, tmp_path: Path, etcd_release_dir: Path) -> Iterator[EndpointsCluster]:
+    with kubeadm(tmp_path, NEWEST_ETCD_VERSIONS[request.param], f"--quota-backend-bytes={QUOTA_BYTES}") as etcd:
+        names = {"ca": "ca.crt", "cert": "healthcheck-client.crt", "key": "healthcheck-client.key"}
+        content = {
+            "name": "kube-prod",
+            "endpoints": etcd.endpoints,
+            "client_certificate": {option: str(etcd.certificates / name) for option, name in names.items()},
+            "etcd": {"release": {"source": str(etcd_release_dir), "cache": str(tmp_path / "cache")}},
+            "pki": {"state_dir": str(tmp_path / "state")},
+            "snapshots": {"stores": [{"name": "local", "directory": str(tmp_path / "backups")}]},
+        }
+        (tmp_path / "backups").mkdir()
+        (tmp_path / "kube-prod.yaml").write_text(yaml.safe_dump(content))
+        yield EndpointsCluster(etcd, tmp_path / "kube-prod.yaml")
+
+
+def test_members_are_defragmented_one_at_a_time_and_the_leader_last(cluster: EndpointsCluster) -> None:
+    with cluster.client() as client:
+        revisions = [client.put(b"/large", os.urandom(200_000)) for _ in range(30)]
+    cluster.etcd.ctl("compact", "--physical", str(revisions[-1]))
+    statuses = json.loads(cluster.etcd.ctl("endpoint", "status", "-w", "json").stdout)
+    (leader,) = (item for item in statuses if item["Status"]["leader"] == item["Status"]["header"]["member_id"])
+    assert cluster.run("maintain-cluster")["plan"]["empty"], "not for 6 MB"
+    databases = cluster.run("maintain-cluster", "--all")["databases"]
+    assert [size["bytes_before"] > 5_000_000 > 5 * size["bytes_after"] for size in databases] == [True] * 3
+    lines = (cluster.etcd.root / "etcd.log").read_text().splitlines()
+    events = [json.loads(line) for line in lines if 'defragmenting"' in line or "defragmenting directory" in line]
+    assert [event["msg"].startswith("finished") for event in events] == [False, True] * 3
+    assert f"/cp-{cluster.etcd.endpoints.index(leader['Endpoint']) + 1}/" in events[-1]["path"]
+
+    cluster.etcd.processes[2].kill()
+    assert "cp-3" in cluster.run("maintain-cluster", "--all", code=3)["errors"][0]["message"]
+
+
+def test_the_advice_for_a_full_database_lets_clients_write_again(cluster: EndpointsCluster) -> None:
+    cluster.fill(key_count=1)
+    assert cluster.run("check-cluster", code=1)["command"] == f"etcd-flows maintain-cluster {cluster.file}"
+    assert cluster.run("maintain-cluster")["largest"][0]["prefix"] == "/large/"
+    cluster.etcd.ctl("put", "accepted", "again")
+    assert len(list((cluster.etcd.root / "backups").rglob("*manifest*"))) >= 1, "the history was stored"
+
+    cluster.fill(key_count=1000)
+    cluster.etcd.stop()  # two members come back, with a quota that is too small for the current values
+    cluster.etcd.commands = [[*line, f"--quota-backend-bytes={QUOTA_BYTES // 2}"] for line in cluster.etcd.commands[:2]]
+    cluster.etcd.start()
+    assert "still full" in cluster.run("maintain-cluster", code=1)["errors"][0]["message"]
+    assert "NOSPACE" in cluster.etcd.ctl("alarm", "list").stdout
+    cluster.etcd.ctl("del", "--prefix", "/large/")
+    assert len(cluster.run("maintain-cluster")["databases"]) == 2
+    cluster.etcd.ctl("put", "accepted", "again")
