@@ -1,7 +1,7 @@
 """restore-keys: restore selected keys of a snapshot into the running cluster, without stopping anything.
 
 Without ``apply``, the keys are only compared, and a plan is saved. With ``apply``, a saved plan is applied key by key.
-Keys that have changed since the comparison are left unchanged.
+Keys that have changed since the comparison are left unchanged. With ``undelete`` and a confirmation, one run does both.
 
 Manual equivalent: restore the snapshot into a temporary etcd, `etcdctl get` the keys from it and from the cluster,
 compare them, take a snapshot, write each key with `etcdctl txn`, and take a backup.
@@ -27,10 +27,12 @@ from tasks.hosts.facts import HostFacts
 from tasks.key_restore.compare import check_conflicts, compare_keys, find_changes
 from tasks.key_restore.revisions import preserve_revision
 from tasks.key_restore.source import KeySource, open_keyspaces
+from tasks.key_restore.undelete import DeletedNamespace, add_namespace_volumes, open_state_before_deletion
 from tasks.key_restore.write import KeyRestore, check_key_restore_allowed, lock_majority, plan_key_writes
 from tasks.keys.apply import KeyWriteProgress
 from tasks.keys.plan import KeyRestorePolicy, key_plans_dir, load_key_plan
-from tasks.keys.selection import build_key_selection, select_all_keys
+from tasks.keys.selection import build_key_selection, select_all_keys, select_deleted_namespace
+from tasks.output.progress import emit_blocks
 from tasks.pki.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.plans.model import Phase, Plan, Stage, make_plan
 
@@ -40,7 +42,11 @@ FLOW = RestoreKeys.flow.name
 @cluster_flow(RestoreKeys)
 def restore_keys(cluster: Cluster, options: RestoreKeys) -> KeysComparedReport | KeysWrittenReport:
     if options.apply:
-        return apply_saved_plan(cluster, options)
+        if options.snapshot or options.undo or any(options.selectors):
+            raise InputError("--apply can't be combined with a state or keys", remedy="use --apply and --confirm only")
+        return apply_saved_plan(cluster, options.apply, options)
+    if options.undelete:
+        return undelete_namespace(cluster, options)
     return compare_and_save_plan(cluster, options)
 
 
@@ -51,7 +57,7 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
     else:
         selection = build_key_selection(*options.selectors, options.kubernetes_prefix)
     if bool(options.snapshot) == bool(options.undo):
-        raise InputError("exactly one of --from and --undo is required", remedy="add --from latest, or --undo")
+        raise InputError("exactly one of --from, --undo and --undelete is required", remedy="add --from latest")
     policy = KeyRestorePolicy(options.on_conflict, options.delete_extra, options.with_leased, options.accept)
     source = KeySource(options.snapshot, "", options.store, options.scratch)
     undo = find_changes(cluster, selection, options.undo) if options.undo else None
@@ -67,11 +73,29 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
     return KeysComparedReport.from_comparison(cluster, comparison, options)
 
 
-def apply_saved_plan(cluster: Cluster, options: RestoreKeys) -> KeysWrittenReport:
+def undelete_namespace(cluster: Cluster, options: RestoreKeys) -> KeysComparedReport | KeysWrittenReport:
+    """Compare the state before a namespace's deletion with the cluster, and apply that plan if it is confirmed."""
+    namespace = DeletedNamespace(options.undelete, options.kubernetes_prefix)
+    selection = select_deleted_namespace(namespace.name, options.keys, options.prefixes, namespace.registry)
+    policy = KeyRestorePolicy(options.on_conflict, options.delete_extra, options.with_leased, options.accept)
+    source = KeySource(options.snapshot, "", options.store, options.scratch)
+
+    with ExitStack() as stack:
+        keyspaces = open_state_before_deletion(stack, cluster, namespace, source)
+        keyspaces, selection = add_namespace_volumes(keyspaces, namespace, selection, policy)
+        comparison = compare_keys(cluster, keyspaces, selection, policy, None, options.show)
+    check_conflicts(comparison, policy)
+    comparison = preserve_revision(cluster, comparison)
+    report = KeysComparedReport.from_comparison(cluster, comparison, options)
+    if options.plan_only or not options.confirm or not report.has_writes:
+        return report
+    emit_blocks("info", report.render_comparison())
+    return apply_saved_plan(cluster, comparison.plan.digest, options)
+
+
+def apply_saved_plan(cluster: Cluster, digest: str, options: RestoreKeys) -> KeysWrittenReport:
     """The second run: apply a saved plan under the cluster's lock."""
-    if options.snapshot or options.undo or any(options.selectors):
-        raise InputError("--apply can't be combined with a state or keys", remedy="use --apply and --confirm only")
-    key_plan = load_key_plan(key_plans_dir(cluster.pki), options.apply)
+    key_plan = load_key_plan(key_plans_dir(cluster.pki), digest)
     header = key_plan.header
     check_confirmation(cluster, options.confirm)
     if header.cluster != cluster.name:

@@ -255,6 +255,7 @@ class RestoreKeys(FlowOptions):
         needs="members",
         examples=(
             "prod-a --undo 58211",
+            "prod-a --undelete shop",
             "prod-a --from latest --namespace shop",
             "prod-a --from 'before 2026-11-24T14:30' --key /registry/secrets/shop/db --on-conflict overwrite",
             "prod-a --apply 68194c310fe4 --confirm prod-a",
@@ -268,6 +269,12 @@ class RestoreKeys(FlowOptions):
         "2026-11-24T14:30..2026-11-24T14:35. Without selected keys, everything that was changed.",
         "",
         metavar="REVISION[..REVISION]",
+    )
+    undelete: str = option(
+        "Restore this deleted Kubernetes namespace with its objects and volumes, as it was before its deletion. With "
+        "--confirm, the plan is applied in the same run.",
+        "",
+        metavar="NAMESPACE",
     )
     keys: tuple[str, ...] = option(
         "Select this key. Repeatable, like all options that select keys.", (), flags=("--key",)
@@ -306,6 +313,11 @@ class RestoreKeys(FlowOptions):
         super().__init__(**values)
         if self.plan_only and self.apply:
             raise InputError("--plan and --apply exclude each other", remedy="use one of them")
+        if self.undelete and (self.undo or self.apply or self.resources or self.namespaces or self.names):
+            raise InputError(
+                "--undelete can't be combined with --undo, --apply, --resource, --namespace or --name",
+                remedy="leave them out; --key and --prefix select further keys",
+            )
 
     @property
     def selectors(self) -> tuple[tuple[str, ...], tuple[str, ...], tuple[str, ...], tuple[str, ...], tuple[str, ...]]:
@@ -316,6 +328,8 @@ class RestoreKeys(FlowOptions):
         """Name of the run, by whether keys are compared or written."""
         if self.apply:
             return f"restore keys of {cluster_name}"
+        if self.undelete:
+            return f"undelete namespace {self.undelete} of {cluster_name}"
         if self.undo:
             return f"compare keys of {cluster_name} with those before {self.undo}"
         return f"compare keys of {cluster_name} with {self.snapshot or 'a snapshot'}"

@@ -156,8 +156,8 @@ class KeysComparedReport(KeysReport):
         """Whether the plan writes or deletes a key."""
         return any(self.counts[kind].key_count for kind in KEY_WRITE_KINDS)
 
-    def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+    def render_comparison(self) -> Iterator[Block]:
+        """Yield what would be written, and the warnings."""
         revision = f"revision {self.snapshot_revision}"
         source = f"undo {self.undo}: {revision}" if self.undo else f"{self.snapshot} ({revision})"
         target = f"the running cluster (revision {self.compared_at_revision})"
@@ -167,6 +167,10 @@ class KeysComparedReport(KeysReport):
         if self.compared_keys:
             yield Verbatim("\n".join(key.format_diff_line() for key in self.compared_keys))
         yield Notes(self.warnings, label="note")
+
+    def render(self) -> Iterator[Block]:
+        """See :class:`~tasks.output.report.Report`."""
+        yield from self.render_comparison()
         yield Text("")
         if self.has_writes:
             yield Text("Nothing was changed. To apply this plan (kept for two weeks):")

@@ -42,7 +42,7 @@ def preserve_revision(cluster: Cluster, comparison: KeyComparison) -> KeyCompari
         if entry := find_stored_revision(catalogs, plan):
             warnings += snapshot_expiry_notes(cluster, entry)
         else:
-            _store_revision(cluster, revision_name)
+            store_revision(cluster, revision_name)
     except EtcdFlowsError as error:
         if plan.write_count:
             warnings.append(
@@ -80,7 +80,8 @@ def find_stored_revision(catalogs: Sequence[Catalog], plan: SavedKeyPlan) -> Cat
     return entry if has_revision and entry.manifest.etcd_cluster_id == plan.header.cluster_id else None
 
 
-def _store_revision(cluster: Cluster, revision_name: str) -> None:
+def store_revision(cluster: Cluster, revision_name: str) -> None:
+    """Take a snapshot, which contains all revisions that the cluster has not compacted yet."""
     load_existing_signing_key(cluster)  # raises if there is none: a new key would not be trusted by other machines
     with capture_lock(cluster, "restore-keys") as lock:
         timeline = read_current_timeline(cluster, lock)

@@ -24,6 +24,7 @@ from tasks.keys.kubernetes import (
     KubernetesMetadata,
     OwnerReference,
     candidate_object_keys,
+    namespace_key,
     parse_kubernetes_key,
     parse_kubernetes_metadata,
     resource_key_prefixes,
@@ -37,7 +38,7 @@ from tasks.keys.plan import (
     open_key_plan_writer,
     plan_key_write,
 )
-from tasks.keys.selection import KeySelection
+from tasks.keys.selection import KeySelection, undelete_words
 from tasks.keys.undo import ChangesToUndo
 from tasks.keys.volumes import VolumeTracker, volume_deletion_errors
 from tasks.output.units import plural, replace_unprintable
@@ -106,7 +107,8 @@ def compare_keyspaces(
         show: How many changed keys to list, and how many that are left unchanged.
 
     Raises:
-        Refused: If the plan was applied, Kubernetes would delete disks, or might be unable to read its objects.
+        Refused: If the plan was applied, objects would lack their namespace, or Kubernetes would delete disks, or
+            might be unable to read its objects.
         TransientHostError: The cluster does not respond, or compacts too often.
         SnapshotError: The snapshot can't be read.
         InputError: The plan can't be written.
@@ -116,6 +118,9 @@ def compare_keyspaces(
         ChangesByPrefix(b"", _PREFIX_DEPTH),
         KubernetesImpact(selection.registry),
     )
+    # Controllers can't have replaced anything in a missing namespace, even if an interrupted run has restored them.
+    namespace_keys = [namespace_key(name, selection.registry) for name in selection.namespaces]
+    is_frozen = bool(namespace_keys) and all(get(key) is None for key in namespace_keys)
     with open_key_plan_writer(directory, header) as writer:
         for pair in pair_by_key(snapshot.items(selection.ranges_to_read), current.items(selection.ranges_to_read)):
             change = KeyDiff.from_pair(pair)
@@ -126,14 +131,14 @@ def compare_keyspaces(
                 decide_key_outcome(pair, policy, undo.was_changed_again(pair) if undo else None),
             )
             replaces = policy.delete_extra and not undo
-            if old_item and outcome == "add" and not (replaces or selection.is_named(old_item.key)):
+            if old_item and outcome == "add" and not (replaces or is_frozen or selection.is_named(old_item.key)):
                 outcome = "controlled" if impact.has_live_controller(old_item, snapshot, get) else outcome
             tally.add(ListedKeyChange(change, outcome))
             impact.record_key(pair, outcome)
             if write := plan_key_write(pair, outcome):
                 writer.add(write)
                 tree.add(change.key, outcome)
-        reasons = impact.disk_loss_errors(get, selection, header)
+        reasons = impact.missing_namespace_errors(get) or impact.disk_loss_errors(get, selection, header)
         raise_if_errors(
             reasons
             if Override.OLD_ENCRYPTION_KEY in policy.accept
@@ -177,8 +182,9 @@ class KubernetesImpact:
     _owned: dict[bytes, KubernetesMetadata] = field(default_factory=dict)
     _predecessors: dict[bytes, tuple[str, tuple[str, ...]]] = field(default_factory=dict)
     _encrypted: dict[bytes, str] = field(default_factory=dict)  # encrypted objects, with the names of their keys
-    _namespaces: dict[str, bytes] = field(default_factory=dict)
-    _restored_namespace_keys: set[bytes] = field(default_factory=set)
+    _namespaces: dict[str, bytes] = field(default_factory=dict)  # of the objects to add, each with one of them
+    _written_namespaces: set[bytes] = field(default_factory=set)
+    _added_namespaces: dict[bytes, str] = field(default_factory=dict)  # their UIDs
     _controllers: dict[str, bool] = field(default_factory=dict)  # whether they exist, by UID
     _terminating: dict[bytes, int] = field(default_factory=dict)  # when; 0 for volumes, which don't record it
 
@@ -187,7 +193,7 @@ class KubernetesImpact:
         old_item, current_item = pair
         self.disks.record_key(pair, outcome)
         if old_item is not None and outcome in ("add", "overwrite"):
-            self._record_write(old_item)
+            self._record_write(old_item, is_added=outcome == "add")
             self.loses_lease += bool(old_item.lease or (current_item is not None and current_item.lease))
         elif current_item is not None and outcome != "delete" and len(self._existing_uids) < _MAX_TRACKED_UIDS:
             self._existing_uids.add(parse_kubernetes_metadata(current_item.value).uid)
@@ -201,7 +207,7 @@ class KubernetesImpact:
             if current_item is None or metadata.uid != old_metadata.uid or metadata.terminating:
                 self._terminating[old_item.key] = old_metadata.terminating
 
-    def _record_write(self, item: KeyValue) -> None:
+    def _record_write(self, item: KeyValue, *, is_added: bool) -> None:
         metadata = parse_kubernetes_metadata(item.value)
         if metadata.encrypted:
             self._encrypted[item.key] = metadata.encrypted
@@ -215,18 +221,33 @@ class KubernetesImpact:
         ):
             self._predecessors[item.key] = (metadata.uid, predecessor_uids)
         object_name = parse_kubernetes_key(item.key, self.registry)
-        if object_name is not None and object_name.namespace:
+        if object_name and object_name.namespace and is_added and (metadata.uid or metadata.encrypted):
             self._namespaces.setdefault(object_name.namespace, item.key)
-        elif object_name is not None and object_name.resource == "namespaces":
-            self._restored_namespace_keys.add(item.key)
+        elif object_name and object_name.resource == "namespaces":
+            self._written_namespaces.add(item.key)
+            self._added_namespaces |= {item.key: metadata.uid} if is_added else {}
 
     def assign_waves(self) -> dict[bytes, int]:
         """The wave in which each dependent object is written: 1 for dependents of objects without owners, and so on.
 
         Volumes are written after their claims, see :mod:`tasks.keys.volumes`. Encrypted objects may have owners (a
         token's Secret has its ServiceAccount) or be owners: they are written after objects that certainly have no
-        owner, and before objects whose owner may be encrypted. Encrypted volumes come last.
+        owner, and before objects whose owner may be encrypted. Encrypted volumes come after these.
+
+        A missing namespace comes last, followed only by its own dependents. Until it exists, the API server lets
+        nothing be created or changed in it (admission plugin NamespaceLifecycle). Otherwise controllers would replace
+        the dependents that are not written yet.
         """
+        levels_by_key = self._assign_levels({})
+        if self._added_namespaces and self._namespaces:
+            last_level = 1 + max(levels_by_key.values(), default=0)
+            levels_by_key = self._assign_levels({uid: last_level for uid in self._added_namespaces.values() if uid})
+            levels_by_key |= dict.fromkeys(self._added_namespaces, last_level)
+        wave_by_level = {level: wave for wave, level in enumerate(sorted({0, *levels_by_key.values()}))}
+        return {key: wave_by_level[level] for key, level in levels_by_key.items()}
+
+    def _assign_levels(self, fixed_levels: dict[str, int]) -> dict[bytes, int]:
+        """Levels of dependent objects, by key; ``fixed_levels`` has those of some owners, by UID."""
         unreadable_volumes = [key for key, claim in self.disks.volumes.items() if not claim.key]
         unknown_level = 1 if self._encrypted else 0
         levels = dict.fromkeys(self._existing_uids, 0)
@@ -234,13 +255,12 @@ class KubernetesImpact:
             before = dict(levels)
             for uid, predecessor_uids in self._predecessors.values():
                 levels[uid] = 1 + max(before.get(predecessor, unknown_level) for predecessor in predecessor_uids)
+            levels |= fixed_levels
             if levels == before:
                 break
         levels_by_key = {key: levels[uid] for key, (uid, _) in self._predecessors.items()}
         levels_by_key |= dict.fromkeys(self._encrypted, unknown_level)
-        levels_by_key |= dict.fromkeys(unreadable_volumes, 1 + max(levels_by_key.values(), default=0))
-        wave_by_level = {level: wave for wave, level in enumerate(sorted({0, *levels_by_key.values()}))}
-        return {key: wave_by_level[level] for key, level in levels_by_key.items()}
+        return levels_by_key | dict.fromkeys(unreadable_volumes, 1 + max(levels_by_key.values(), default=0))
 
     def disk_loss_errors(
         self, get: Callable[[bytes], bytes | None], selection: KeySelection, header: KeyPlanHeader
@@ -269,8 +289,7 @@ class KubernetesImpact:
 
     def warnings(self, get: Callable[[bytes], bytes | None]) -> tuple[str, ...]:
         """Warnings to show with the plan."""
-        texts = [self._terminating_warning(), self._encryption_warning()]
-        texts += [self._owners_warning(get), self._namespaces_warning(get)]
+        texts = [self._terminating_warning(), self._encryption_warning(), self._owners_warning(get)]
         if self._owned:
             texts.append(RESTART_CONTROLLERS_WARNING)
         if self.loses_lease:
@@ -423,18 +442,25 @@ class KubernetesImpact:
             )
         return self._controllers[owner.uid]
 
-    def _namespaces_warning(self, get: Callable[[bytes], bytes | None]) -> str:
-        missing_names = sorted(name for name in self._namespaces if not self._has_namespace(name, get))
-        if not missing_names:
-            return ""
-        names = ", ".join(missing_names[:5]) + (", ..." if len(missing_names) > 5 else "")
-        return (
-            f"the namespace of some objects does not exist and is not restored: {replace_unprintable(names)}; "
-            "select it too"
-        )
+    def missing_namespace_errors(self, get: Callable[[bytes], bytes | None]) -> list[Refused]:
+        """Refuse objects whose namespace is missing or terminating: Kubernetes can't change them, or deletes them."""
+        missing = {name: key for name, key in self._namespaces.items() if not self._will_have_namespace(name, get)}
+        if not missing:
+            return []
+        name, key = min(missing.items())
+        names = ", ".join(sorted(missing)[:5]) + (", ..." if len(missing) > 5 else "")
+        command = format_command("restore-keys", *undelete_words(replace_unprintable(name), self.registry))
+        return [
+            Refused(
+                "objects would be restored without their namespace, which is deleted or terminating: "
+                f"{replace_unprintable(names)}. For example {format_key(key)}",
+                remedy=f"restore the whole namespace: {command}",
+            )
+        ]
 
-    def _has_namespace(self, name: str, get: Callable[[bytes], bytes | None]) -> bool:
-        keys = [directory + name.encode() for directory in resource_key_prefixes("namespaces", self.registry)]
-        return any(
-            key in self._restored_namespace_keys or key in self._terminating or get(key) is not None for key in keys
-        )
+    def _will_have_namespace(self, name: str, get: Callable[[bytes], bytes | None]) -> bool:
+        key = namespace_key(name, self.registry)
+        if key in self._written_namespaces:
+            return True
+        value = get(key)
+        return value is not None and not parse_kubernetes_metadata(value).terminating

@@ -12,9 +12,10 @@ from typing import Literal
 
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
+from tasks.etcd.client import EtcdClient
 from tasks.etcd.rpc import KeyValue, parse_stored_key_value
 from tasks.keys.apply import MemberClients
-from tasks.keys.keyspace import KeyRange
+from tasks.keys.keyspace import KeyRange, single_key_range
 from tasks.keys.kubernetes import parse_kubernetes_metadata
 from tasks.keys.selection import KeySelection
 from tasks.output.units import plural
@@ -111,6 +112,13 @@ def read_key_history(
         for version in _iter_versions(collected, before_restore=collected is not current_changes)
     ]
     return KeyHistory(versions, current_changes.ranges, replaced if versions and versions[-1].before_restore else "")
+
+
+def read_member_history(client: EtcdClient, key: bytes) -> tuple[int, list[KeyVersion]]:
+    """The first revision that a member has not compacted, and the versions of a key from there on, newest first."""
+    start, changes = client.read_history(_to_etcd_range(single_key_range(key)), lambda changed: changed == key)
+    records = {(change.revision, change.key): parse_stored_key_value(change.record) for change in changes}
+    return start, list(_iter_versions(_CollectedChanges(records)))
 
 
 def _find_newest_state(repository: SnapshotRepository, cluster_ids: Sequence[str]) -> str:

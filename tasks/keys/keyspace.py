@@ -16,7 +16,7 @@ from typing import Literal
 
 from tasks.config.cluster import Cluster
 from tasks.errors import HostError, SnapshotError, TransientHostError
-from tasks.etcd.client import prefix_range_end
+from tasks.etcd.client import EtcdClient, prefix_range_end
 from tasks.etcd.rpc import KeyPage, KeyValue
 from tasks.etcd.worker_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.snapshots.catalog.find import describe_rebuilt_state
@@ -55,7 +55,21 @@ class Keyspace:
     revision: int  # never 0
     read_page: PageReader = field(repr=False)
     notes: tuple[str, ...] = ()  # shown before it is restored
-    endpoint: str = ""  # of the temporary member that serves a snapshot
+    member: EtcdClient | None = field(default=None, repr=False)  # the temporary member that serves a snapshot
+
+    @property
+    def endpoint(self) -> str:
+        """URL of the temporary member; empty for the running cluster."""
+        return self.member.endpoint if self.member else ""
+
+    def read_key(self, key: bytes) -> KeyValue | None:
+        """Read one key; None if it does not exist. Raises the same as :meth:`items`."""
+        return next(self.items([single_key_range(key)]), None)
+
+    def get(self, key: bytes) -> bytes | None:
+        """The value of :meth:`read_key`."""
+        item = self.read_key(key)
+        return item.value if item else None
 
     def items(self, spans: Iterable[KeyRange]) -> Iterator[KeyValue]:
         """Read the keys of some ranges, in order within each; only one page is in memory at a time.
@@ -210,7 +224,7 @@ def open_snapshot_keyspace(
             # of the compaction.
             revision = max(newest, client.hash_kv().compact_revision, 1)
             notes = describe_rebuilt_state(entry, fetched.rebuilt)
-            yield Keyspace(fetched.name, revision, client.page, notes, client.endpoint)
+            yield Keyspace(fetched.name, revision, client.page, notes, client)
 
 
 @dataclass(frozen=True)

@@ -104,6 +104,11 @@ def resource_key_prefixes(resource: str, registry: str = DEFAULT_KUBERNETES_PREF
     return tuple(head + directory.encode() + b"/" for directory in directories)
 
 
+def namespace_key(name: str, registry: str = DEFAULT_KUBERNETES_PREFIX) -> bytes:
+    """The key of a Namespace object."""
+    return normalize_registry_prefix(registry) + b"namespaces/" + name.encode(errors="surrogateescape")
+
+
 def candidate_object_keys(
     kind: str, api: str, namespace: str, name: str, registry: str = DEFAULT_KUBERNETES_PREFIX
 ) -> tuple[bytes, ...]:

@@ -54,6 +54,7 @@ def decode_kubernetes_object(value: bytes, revision: int = 0) -> KubernetesObjec
     """
     if len(value) > MAX_OBJECT_BYTES:
         return None
+    document: Any
     try:
         if value.startswith(KUBERNETES_PROTOBUF_MAGIC):
             document = _ProtobufDecoder().decode_object(value.removeprefix(KUBERNETES_PROTOBUF_MAGIC))

@@ -100,7 +100,7 @@ def plan_key_write(pair: OldAndNewKey, outcome: KeyOutcome) -> PlannedWrite | No
 
 
 #: Raise it with the format, and with every rule that refuses or changes plans: a saved plan may break the new rule.
-_FORMAT = 4
+_FORMAT = 5
 _SHORT_DIGEST_LENGTH = 12  # characters of the digest that operators type
 _RETENTION_SECONDS = 14 * 86400.0  # seconds for which a plan is kept
 

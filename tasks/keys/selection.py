@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tasks.errors import InputError
 from tasks.keys.keyspace import ALL_KEYS_RANGE, KeyRange, merge_key_ranges, prefix_key_range, single_key_range
 from tasks.keys.kubernetes import (
     DEFAULT_KUBERNETES_PREFIX,
+    namespace_key,
     normalize_registry_prefix,
     parse_kubernetes_key,
     resource_key_prefixes,
@@ -92,22 +93,33 @@ def build_key_selection(
         for directory in resource_key_prefixes(resource, registry):
             spans += _object_ranges(directory, namespaces, names)
     whole_namespaces = () if resources else tuple(namespaces)
-    if not resources:
-        spans += [
-            single_key_range(directory + namespace.encode())
-            for namespace in namespaces
-            for directory in resource_key_prefixes("namespaces", registry)
-        ]
+    spans += [single_key_range(namespace_key(namespace, registry)) for namespace in whole_namespaces]
     values_by_option = {
         "--key": keys,
         "--prefix": prefixes,
         "--resource": resources,
         "--namespace": namespaces,
         "--name": names,
-        "--kubernetes-prefix": () if registry == DEFAULT_KUBERNETES_PREFIX else (registry,),
     }
     words = tuple(word for option, values in values_by_option.items() for value in values for word in (option, value))
-    return KeySelection(merge_key_ranges(spans), whole_namespaces, registry, words)
+    return KeySelection(merge_key_ranges(spans), whole_namespaces, registry, (*words, *registry_words(registry)))
+
+
+def select_deleted_namespace(name: str, keys: Sequence[str], prefixes: Sequence[str], registry: str) -> KeySelection:
+    """Select a namespace with all its objects for ``--undelete``, and further keys; see :func:`build_key_selection`."""
+    selection = build_key_selection(keys, prefixes, (), (name,), (), registry)
+    further_words = build_key_selection(keys, prefixes).words if keys or prefixes else ()
+    return replace(selection, words=(*undelete_words(name, registry), *further_words))
+
+
+def undelete_words(namespace: str, registry: str) -> tuple[str, ...]:
+    """The options of restore-keys that restore a deleted namespace."""
+    return ("--undelete", namespace, *registry_words(registry))
+
+
+def registry_words(registry: str) -> tuple[str, ...]:
+    """The option that names the API server's prefix; none for the default."""
+    return () if registry == DEFAULT_KUBERNETES_PREFIX else ("--kubernetes-prefix", registry)
 
 
 def select_all_keys(registry: str) -> KeySelection:

@@ -220,15 +220,14 @@ def volume_deletion_errors(
             )
         )
     if replaced_claims := disks.find_replaced_claims(get):
-        names = [volume.rpartition(b"/")[2].decode(errors="replace") for volume in replaced_claims.values() if volume]
-        retain_command = ["kubectl", "patch", "pv", *names[:_MAX_LISTED_OBJECTS], "-p", _RETAIN_PATCH]
+        volumes = [volume for volume in replaced_claims.values() if volume][:_MAX_LISTED_OBJECTS]
         errors.append(
             Refused(
                 f"Kubernetes would delete the disks of {plural(len(replaced_claims), 'volume')} in use: the "
                 "plan deletes or "
                 f"replaces their claims. For example {_format_key(next(iter(replaced_claims)))}",
-                remedy=f"keep these disks: {shlex.join(retain_command)}; then run the same command again"
-                if names
+                remedy=f"keep these disks: {format_retain_command(volumes)}; then run the same command again"
+                if volumes
                 else "run it without --delete-extra and --on-conflict overwrite",
             )
         )
@@ -236,6 +235,12 @@ def volume_deletion_errors(
 
 
 _RETAIN_PATCH = '{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}'
+
+
+def format_retain_command(volumes: Sequence[bytes]) -> str:
+    """The command with which Kubernetes keeps the disks of the volumes with these keys."""
+    names = [_format_key(volume.rpartition(b"/")[2]) for volume in volumes]
+    return shlex.join(["kubectl", "patch", "pv", *names, "-p", _RETAIN_PATCH])
 
 
 def _claim_options(keys: Sequence[bytes], volume: bytes) -> list[str]:

@@ -26,12 +26,14 @@ from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.service_logs import find_failure_in_log
 from tasks.keys.kubernetes import candidate_object_keys, parse_kubernetes_key, parse_kubernetes_metadata
+from tasks.keys.objects import decode_kubernetes_object
+from tasks.keys.value_text import ValueFormatter, ValueNotShown
 from tasks.keys.volumes import parse_volume_claim
 from tasks.monitoring.verification import summarize_health_responses
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.snapshots.database.contents import REVISION_KEY_STRUCT, read_database_contents
 from tasks.snapshots.verify.temporary_member import parse_etcdutl_status
-from tests.support.keys.key_spaces import json_object, protobuf_object, volume
+from tests.support.keys.key_spaces import POD, json_object, protobuf_object, protobuf_pod, volume
 from tests.support.snapshots.etcd_tools import empty
 
 pytestmark = pytest.mark.timeout(120)
@@ -85,6 +87,19 @@ def use_volume(value: bytes) -> object:
     return parse_volume_claim(b"/registry/persistentvolumes/pv-1", value)
 
 
+def use_object(sample: bytes) -> Callable[[bytes], object]:
+    """Show a value, and how it differs from the sample, as history does."""
+
+    def use(value: bytes) -> None:
+        formatter, key = ValueFormatter(), b"/registry/pods/shop/web"
+        with suppress(ValueNotShown):
+            formatter.format_value(key, value, 7)
+            if decode_kubernetes_object(value):
+                formatter.format_change(key, sample, value)
+
+    return use
+
+
 HEADER = {"member_id": 1, "cluster_id": 2, "revision": 3}
 STATUS = [{"Endpoint": "https://a:1", "Status": {"header": HEADER, "version": "3.6.1", "dbSize": 4, "errors": ["x"]}}]
 MEMBERS = {"members": [{"ID": 1, "name": "a", "peerURLs": ["https://a:2"], "isLearner": False}]}
@@ -96,6 +111,7 @@ etcd_server_quota_backend_bytes 2.1e+09
 """
 CLAIM = {"spec": {"claimRef": {"uid": "u", "name": "n"}, "persistentVolumeReclaimPolicy": "Delete"}}
 OWNER, ACCOUNT = ("Job", "job", "u2"), ("default", "u3")
+POD_JSON, POD_PROTOBUF = json.dumps(POD, separators=(",", ":")).encode(), protobuf_pod()
 
 #: Each parser with a valid sample. Reports of hosts are in test_hostile.py, cluster files in test_mutations.py.
 PARSERS: dict[str, tuple[Callable[[bytes], object], bytes]] = {
@@ -114,6 +130,8 @@ PARSERS: dict[str, tuple[Callable[[bytes], object], bytes]] = {
     "key": (parse_kubernetes_key, b"/registry/example.com/widgets/shop/w1"),
     "object as JSON": (use_metadata, json_object("web", "u1", OWNER, deleted=1767225600, account=ACCOUNT)),
     "object as protobuf": (use_metadata, protobuf_object("web", "u1", OWNER, deleted=1767225600, account=ACCOUNT)),
+    "shown object as JSON": (use_object(POD_JSON), POD_JSON),
+    "shown object as protobuf": (use_object(POD_PROTOBUF), POD_PROTOBUF),
     "volume as JSON": (use_volume, json.dumps(CLAIM).encode()),
     "volume as protobuf": (use_volume, volume("pv-1", "shop/data-0", "u1")),
 }

@@ -13,15 +13,18 @@ from deployments.cli.output import print_message, print_report, truncate_rows
 from tasks.config.commands import format_command
 from tasks.keys.apply import connect_to_members
 from tasks.keys.history import KeyEventKind, KeyHistory, KeyVersion, read_key_history
-from tasks.keys.selection import KeySelection, build_key_selection
+from tasks.keys.namespaces import find_namespace_deletions
+from tasks.keys.selection import KeySelection, build_key_selection, undelete_words
 from tasks.keys.undo import suggest_undo_range
 from tasks.keys.value_text import ValueFormatter
 from tasks.output.blocks import Block, Command, Headline, Table, Text
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report
-from tasks.output.units import format_size
+from tasks.output.units import format_size, replace_unprintable
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
+
+_MAX_SUGGESTED_NAMESPACES = 5
 
 
 class KeyHistoryEntry(KeyName):
@@ -128,11 +131,19 @@ def run_history(
 
 
 def suggest_undo_commands(history: KeyHistory, selection: KeySelection) -> Iterator[Command]:
-    """Yield how to undo the newest changes and deletions, and how to find what a restore has replaced."""
+    """Yield how to undo the newest changes and deletions, and how to find what a restore has replaced.
+
+    No range is suggested for the deletion of a namespace: it has many steps, between the writes of other clients.
+    """
     versions = [version for version in history.versions if not version.before_restore]
+    deletions = find_namespace_deletions(versions, selection.registry)
+    for deletion in [deletion for deletion in deletions if not deletion.is_undone][:_MAX_SUGGESTED_NAMESPACES]:
+        name = replace_unprintable(deletion.name)
+        command = format_command("restore-keys", *undelete_words(name, selection.registry))
+        yield Command(command, f"To restore the deleted namespace {name}")
     from_newest_deletion = dropwhile(lambda version: version.what != "deleted", versions)
     for undo_range in dict.fromkeys([suggest_undo_range(versions), suggest_undo_range(from_newest_deletion)]):
-        if undo_range:
+        if undo_range and not any(deletion.overlaps(*undo_range) for deletion in deletions):
             revisions = [str(revision) for revision in dict.fromkeys(undo_range)]
             command = format_command("restore-keys", "--undo", "..".join(revisions), *selection.words)
             yield Command(command, f"To undo what was changed in revision {' to '.join(revisions)}")

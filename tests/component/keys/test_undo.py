@@ -6,9 +6,7 @@ import json
 import shlex
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -23,13 +21,10 @@ from tasks.keys.compare import compare_keyspaces
 from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, key_plans_dir
 from tasks.keys.selection import build_key_selection, select_all_keys
 from tasks.keys.undo import read_changes_to_undo
-from tasks.snapshots.backup.continuous import ChangeWatcher
-from tasks.snapshots.catalog.segments import SegmentWriter
 from tests.support.cli.outputs import invoke
 from tests.support.etcd.members import raw
-from tests.support.keys.seeded_cluster import SeededCluster, create_seeded_cluster
+from tests.support.keys.seeded_cluster import SeededCluster, create_seeded_cluster, followed
 from tests.support.snapshots.etcd_tools import save
-from tests.support.snapshots.store_builder import KEY
 
 pytestmark = pytest.mark.component
 
@@ -173,22 +168,6 @@ def test_the_command_that_history_prints_undoes_the_change(seeded: SeededCluster
         assert {item.key: item.value for item in client.get_prefix(b"/config/shop/")} == before
 
 
-@contextmanager
-def followed(seeded: SeededCluster) -> Iterator[None]:
-    """Take a snapshot, and store the changes after it."""
-    with seeded.client() as client:
-        lineage, after, began = (
-            f"{client.status().cluster_id}.{seeded.back_up()}",
-            client.newest_revision(),
-            time.time(),
-        )
-        with ChangeWatcher(client, lineage, after, began) as follower:
-            yield
-            changes = follower.next_segment()
-            assert changes
-    SegmentWriter({"local": seeded.store}, None, KEY, seeded.root / "waiting").write(changes)
-
-
 def test_keys_deleted_by_a_cluster_restore_can_be_restored(seeded: SeededCluster) -> None:
     """The newest state before the restore counts, not one before an earlier deletion."""
     saved, host = seeded.root / "before.db", seeded.member.host
@@ -227,3 +206,21 @@ def test_a_compacted_accident_is_undone_from_stored_changes(seeded: SeededCluste
             b"/compacted/a": b"good",
             b"/compacted/b": b"later",
         }
+
+
+@pytest.mark.extended  # tests/unit/test_fuzz.py has the parsers alone
+@pytest.mark.parametrize("depth", [95, 190, 100_000])
+def test_a_deeply_nested_value_is_listed_shown_and_restored(seeded: SeededCluster, depth: int) -> None:
+    file, key = str(seeded.file), f"/registry/persistentvolumes/nested-{depth}"
+    head = b'{"apiVersion":"v1","kind":"PersistentVolume","metadata":{"uid":"u"},"spec":'
+    good, wrong = (head + b'{"a":' * depth + leaf + b"}" * (depth + 1) for leaf in (b'"good"', b'"wrong"'))
+    with seeded.client() as client:
+        client.put(key.encode(), good)
+        revision = str(client.put(key.encode(), wrong))
+        assert "wrong" in run("history", file, key, "--show", revision)
+        assert "good" in run("history", file, key, "--diff", revision)
+        planned = json.loads(
+            run("restore-keys", file, "--undo", revision, "--resource", "pv", "--resource", "pvc", "--json")
+        )
+        run("restore-keys", file, "--apply", planned["plan"], "--confirm", "prod-a")
+        assert [item.value for item in client.get_prefix(key.encode())] == [good]

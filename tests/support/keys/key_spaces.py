@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Any
 
 from tasks.etcd.rpc import KeyPage, KeyValue
 from tasks.keys.keyspace import Keyspace
@@ -44,11 +45,8 @@ def space(data: Mapping[bytes, bytes]) -> Keyspace:
 
 
 def field(number: int, content: bytes) -> bytes:
-    """Encode a length-delimited protobuf field of less than 16 KiB."""
-    assert len(content) < 1 << 14
-    length = bytes([len(content)]) if len(content) < 128 else bytes([len(content) & 127 | 128, len(content) >> 7])
-    tag = number << 3 | 2
-    return (bytes([tag]) if tag < 128 else bytes([tag & 127 | 128, tag >> 7])) + length + content
+    """Encode a length-delimited protobuf field."""
+    return encode_varint(number << 3 | 2) + encode_varint(len(content)) + content
 
 
 def protobuf_object(
@@ -71,6 +69,30 @@ def protobuf_object(
     raw = field(1, metadata) + field(2, b"spec of " + name.encode())
     unknown = field(1, field(1, b"v1") + field(2, b"Pod")) + field(2, raw)
     return b"k8s\0" + unknown
+
+
+_FIELDS: dict[str, Any] = {"f:spec": {"f:containers": {'k:{"name":"main"}': {"f:image": {}}}}}
+#: What :func:`protobuf_pod` is decoded to.
+POD: dict[str, Any] = {
+    "apiVersion": "v1",
+    "kind": "Pod",
+    "metadata": {
+        "name": "web",
+        "creationTimestamp": "2026-01-01T00:00:00Z",
+        "labels": {"app": "web"},
+        "managedFields": [{"manager": "helm", "fieldsV1": _FIELDS}],
+    },
+    "spec": {"containers": [{"name": "main", "image": "shop:1"}], "priority": -1},
+}
+
+
+def protobuf_pod(more: bytes = b"", kind: bytes = b"Pod") -> bytes:
+    """:data:`POD` as kube-apiserver stores it; ``more`` has further fields of its spec."""
+    metadata = field(1, b"web") + field(2, b"") + field(8, b"\x08" + encode_varint(1767225600))
+    metadata += field(11, field(1, b"app") + field(2, b"web"))
+    metadata += field(17, field(1, b"helm") + field(7, field(1, json.dumps(_FIELDS).encode())))
+    pod_spec = field(2, field(1, b"main") + field(2, b"shop:1")) + b"\xc8\x01" + encode_varint((1 << 64) - 1) + more
+    return b"k8s\0" + field(1, field(1, b"v1") + field(2, kind)) + field(2, field(1, metadata) + field(2, pod_spec))
 
 
 def volume(name: str, claim: str, uid: str, policy: str = "Delete", phase: str = "Bound") -> bytes:

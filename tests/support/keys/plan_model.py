@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
@@ -85,6 +85,11 @@ def of(values: dict[bytes, bytes], leased: set[bytes] = frozenset()) -> Model:  
 def then(model: Model) -> Keyspace:
     """Return the model as the keyspace of a snapshot."""
     return Keyspace("then", 1, model.page)
+
+
+def with_namespaces(model: Model) -> Callable[[bytes], bytes | None]:
+    """Return a function that reads a key of the model, in which every namespace exists."""
+    return lambda key: model.values.get(key, b"{}" if b"/namespaces/" in key else None)
 
 
 HEADER = KeyPlanHeader("prod-a", "c1", "20261124T000000Z-00000000", ("--prefix", ""), ())

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,6 +17,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.versions import DEFAULT_ETCD_VERSION
+from tasks.snapshots.backup.continuous import ChangeWatcher
+from tasks.snapshots.catalog.segments import SegmentWriter
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.cli.outputs import assert_as_published, invoke
 from tests.support.etcd.members import Member, build
@@ -122,3 +127,19 @@ def create_seeded_cluster(root: Path, releases: Path) -> SeededCluster:
             client.put(written, value)
     seeded.keep_leased(LEASED, "happened")
     return seeded
+
+
+@contextmanager
+def followed(seeded: SeededCluster) -> Iterator[None]:
+    """Take a snapshot, and store the changes after it."""
+    with seeded.client() as client:
+        lineage, after, began = (
+            f"{client.status().cluster_id}.{seeded.back_up()}",
+            client.newest_revision(),
+            time.time(),
+        )
+        with ChangeWatcher(client, lineage, after, began) as follower:
+            yield
+            changes = follower.next_segment()
+            assert changes
+    SegmentWriter({"local": seeded.store}, None, KEY, seeded.root / "waiting").write(changes)

@@ -7,10 +7,11 @@ import ssl
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -62,6 +63,22 @@ class ApiServer:
         assert result.returncode == 0, result.stderr
         return result.stdout
 
+    def list_objects(self, namespace: str = "") -> list[dict[str, Any]]:
+        """All objects in a namespace, or all objects of the cluster, each in the preferred version of its group."""
+        groups = self.client.get("/apis").raise_for_status().json()["groups"]
+        objects = []
+        for version in ("v1", *(group["preferredVersion"]["groupVersion"] for group in groups)):
+            base = "/api/v1" if version == "v1" else f"/apis/{version}"
+            for resource in self.client.get(base).raise_for_status().json()["resources"]:
+                if "watch" not in resource["verbs"] or (namespace and not resource["namespaced"]):
+                    continue
+                path = (
+                    f"{base}/namespaces/{namespace}/{resource['name']}" if namespace else f"{base}/{resource['name']}"
+                )
+                items = self.client.get(path).raise_for_status().json()["items"]
+                objects += [{**item, "apiVersion": version, "kind": resource["kind"]} for item in items]
+        return objects
+
     def create(self, name: str) -> None:
         """Create a ConfigMap."""
         self.client.post(MAPS, json={"metadata": {"name": name}}).raise_for_status()
@@ -99,11 +116,18 @@ class ApiServer:
 @contextmanager
 def api_server(members: LoopbackCluster, directory: Path) -> Iterator[ApiServer]:
     """An API server with the options that ``client-certificate`` prints."""
-    program = kubernetes_program("kube-apiserver")
     words = ("client-certificate", str(members.file), "kube-apiserver", "--for", "kubernetes", "--dir", str(directory))
     printed = subprocess.run([*CLI, *words], env=members.environment(), check=True, capture_output=True, text=True)
     options = [line.strip() for line in printed.stdout.splitlines() if line.startswith("  --")]
     assert len(options) == 4
+    with run_api_server(options, directory) as api:
+        yield api
+
+
+@contextmanager
+def run_api_server(options: Sequence[str], directory: Path) -> Iterator[ApiServer]:
+    """An API server; ``options`` are those that connect it to etcd."""
+    program = kubernetes_program("kube-apiserver")
     port = free_port()
     key, tokens = directory / "accounts.key", directory / "tokens.csv"
     tokens.write_text(f"{TOKEN},admin,1,system:masters\n")

@@ -53,21 +53,9 @@ MANY: list[tuple[int, bytes, KeyEventKind]] = [
         ([(50, b"/a", "changed"), (100, b"/a", "deleted"), (105, b"/a", "created")], ["100"]),
         ([*MANY, (1305, b"/alive", "changed"), (1306, b"/alive", "changed")], ["1306", "1001..1300"]),
         ([(5, b"/a", "created")], []),
-        ([(1, NAMESPACE, "created"), (5, NAMESPACE, "terminating"), (6, NAMESPACE, "terminating")], ["5..6"]),
-        (
-            [
-                (2, NAMESPACE, "created"),
-                (5, NAMESPACE, "terminating"),
-                (6, POD, "terminating"),
-                (7, SETTINGS, "terminating"),
-                (8, b"/registry/services/endpoints/s/web", "changed"),
-                (9, POD, "deleted"),
-                (10, NAMESPACE, "deleted"),
-            ],
-            ["5..10"],
-        ),
+        ([(1, POD, "created"), (5, POD, "terminating"), (6, POD, "terminating"), (7, POD, "deleted")], ["5..7"]),
     ],
-    ids=["mistakes", "changed", "many-deleted", "created-again", "heartbeats", "new", "terminating", "namespace"],
+    ids=["mistakes", "changed", "many-deleted", "created-again", "heartbeats", "new", "terminating"],
 )
 def test_undoing_the_newest_changes_is_suggested(
     changes: list[tuple[int, bytes, KeyEventKind]], undone: list[str]
@@ -75,6 +63,33 @@ def test_undoing_the_newest_changes_is_suggested(
     versions = [KeyVersion(number, key, what, None, b"") for number, key, what in reversed(changes)]
     commands = suggest_undo_commands(KeyHistory(versions), build_key_selection(prefixes=[""]))
     assert [undo.command.partition("--undo ")[2] for undo in commands] == [f"{undo} --prefix ''" for undo in undone]
+
+
+DELETION: list[tuple[int, bytes, KeyEventKind]] = [
+    (5, NAMESPACE, "terminating"),
+    (6, POD, "changed"),
+    (7, SETTINGS, "deleted"),
+    (8, POD, "deleted"),
+    (10, NAMESPACE, "deleted"),
+]
+
+
+@pytest.mark.parametrize(
+    ("changes", "options"),
+    [
+        (DELETION, ["--undelete s"]),
+        (DELETION[:3], ["--undelete s"]),
+        (DELETION[2:], ["--undelete s"]),
+        ([*DELETION, (11, NAMESPACE, "created"), (12, b"/a", "changed")], ["--undelete s", "--undo 12 --prefix ''"]),
+    ],
+    ids=["deleted", "terminating", "start-compacted", "later-change"],
+)
+def test_no_revisions_are_suggested_for_a_deleted_namespace(
+    changes: list[tuple[int, bytes, KeyEventKind]], options: list[str]
+) -> None:
+    versions = [KeyVersion(number, key, what, None, b"") for number, key, what in reversed(changes)]
+    commands = suggest_undo_commands(KeyHistory(versions), build_key_selection(prefixes=[""]))
+    assert [undo.command[undo.command.index("--") :] for undo in commands] == options
 
 
 TIMES = {50: 500.9, 45: 450.0, 40: 400.0, 30: None, 20: 200.0}

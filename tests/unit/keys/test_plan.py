@@ -33,7 +33,7 @@ from tasks.keys.plan import KeyRestorePolicy, decide_key_outcome, load_key_plan
 from tasks.keys.selection import KeySelection, build_key_selection
 from tests.support.config.etcd_specs import settings
 from tests.support.keys.key_spaces import json_object, kv, protobuf_object
-from tests.support.keys.plan_model import EVERYTHING, HEADER, PLAIN, Model, of, then
+from tests.support.keys.plan_model import EVERYTHING, HEADER, PLAIN, Model, of, then, with_namespaces
 
 calm = hypothesis_settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 
@@ -43,7 +43,7 @@ def planned(
 ) -> KeyComparison:
     header = replace(HEADER, spans=chosen.ranges_to_read)
     return compare_keyspaces(
-        then(old), now.live().current_keyspace(), chosen, rules, header, directory, get=now.values.get
+        then(old), now.live().current_keyspace(), chosen, rules, header, directory, get=with_namespaces(now)
     )
 
 
@@ -291,7 +291,7 @@ UID = "8d0f6f6e-0000-4000-8000-00000000000"
                 b"/registry/replicasets/shop/web": protobuf_object("web", UID + "9"),
             },
             {},
-            ["all owners exist or are restored", "does not exist and is not restored: shop"],
+            ["all owners exist or are restored"],
             ["will delete"],
         ),
         (
@@ -330,7 +330,7 @@ UID = "8d0f6f6e-0000-4000-8000-00000000000"
         "plain",
     ],
 )
-def test_the_plan_warns_about_missing_owners_and_namespaces(
+def test_the_plan_warns_about_missing_owners(
     old: dict[bytes, bytes],
     now: dict[bytes, bytes],
     expected_texts: list[str],

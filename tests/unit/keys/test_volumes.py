@@ -15,7 +15,7 @@ from tasks.keys.compare import KeyComparison, compare_keyspaces
 from tasks.keys.plan import KeyRestorePolicy
 from tasks.keys.selection import KeySelection, build_key_selection
 from tests.support.keys.key_spaces import claim, protobuf_object, volume
-from tests.support.keys.plan_model import HEADER, PLAIN, Model, of, then
+from tests.support.keys.plan_model import HEADER, PLAIN, Model, of, then, with_namespaces
 
 PV, PVC = b"/registry/persistentvolumes/pv-1", b"/registry/persistentvolumeclaims/shop/data-0"
 OLD = {PV: volume("pv-1", "shop/data-0", "u1"), PVC: claim("data-0", "u1", "pv-1")}
@@ -31,7 +31,7 @@ VOLUMES, BOTH = build_key_selection(resources=["pv"]), build_key_selection(resou
 def planned(
     old: Model, now: Model, directory: Path, chosen: KeySelection = BOTH, rules: KeyRestorePolicy = PLAIN
 ) -> KeyComparison:
-    header, get = replace(HEADER, spans=chosen.ranges_to_read), now.values.get
+    header, get = replace(HEADER, spans=chosen.ranges_to_read), with_namespaces(now)
     return compare_keyspaces(then(old), now.live().current_keyspace(), chosen, rules, header, directory, get=get)
 
 

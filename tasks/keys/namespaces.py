@@ -1,0 +1,144 @@
+"""Deleted Kubernetes namespaces: when their deletion started, and which volumes belong to them. Pure.
+
+Kubernetes first marks a namespace as terminating, then deletes all objects in it, and the namespace last. Volumes have
+no namespace: one whose claim is deleted is released, and with the reclaim policy ``Delete`` deleted with its disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+
+from tasks.keys.compare import format_key
+from tasks.keys.history import KeyVersion
+from tasks.keys.keyspace import Keyspace, prefix_key_range
+from tasks.keys.kubernetes import parse_kubernetes_key, parse_kubernetes_metadata, resource_key_prefixes
+from tasks.keys.volumes import VolumeClaimRef, parse_volume_claim
+from tasks.output.units import plural
+
+_MAX_LISTED_VOLUMES = 5
+
+
+@dataclass
+class NamespaceDeletion:
+    """The known changes of a namespace's own key during one deletion."""
+
+    name: str
+    first: int  # revision; if earlier changes are unknown, the deletion may have started before it
+    last: int | None = None  # revision at which the namespace was gone; None while it is terminating
+    uid: str = ""  # empty if it is unknown
+    is_undone: bool = False  # whether that same namespace exists again
+
+    def overlaps(self, first: int, last: int) -> bool:
+        """Whether one of these revisions was written during the deletion."""
+        return self.first <= last and (self.last is None or first <= self.last)
+
+
+def find_namespace_deletions(versions: Iterable[KeyVersion], registry: str) -> list[NamespaceDeletion]:
+    """Find the newest deletion of each namespace, newest first.
+
+    Args:
+        versions: Of any keys.
+        registry: kube-apiserver's --etcd-prefix.
+    """
+    deletions: dict[str, NamespaceDeletion] = {}
+    for version in sorted(versions, key=lambda version: version.revision):
+        object_name = parse_kubernetes_key(version.key, registry)
+        if version.before_restore or object_name is None or object_name.resource != "namespaces":
+            continue
+        deletion, uid = deletions.get(object_name.name), parse_kubernetes_metadata(version.value).uid
+        if version.what in ("terminating", "deleted"):
+            if deletion is None or deletion.last or deletion.is_undone:
+                deletion = deletions[object_name.name] = NamespaceDeletion(object_name.name, version.revision, uid=uid)
+            deletion.last = version.revision if version.what == "deleted" else None
+        elif deletion:
+            deletion.is_undone = bool(uid) and uid == deletion.uid
+            deletion.last = deletion.last or version.revision
+    return sorted(deletions.values(), key=lambda deletion: deletion.first, reverse=True)
+
+
+def iter_namespace_volumes(keyspace: Keyspace, namespace: str, registry: str) -> Iterator[tuple[bytes, VolumeClaimRef]]:
+    """Yield key and claim of each volume that is bound to a claim in the namespace, or that can't be read."""
+    (volumes,), (claims,) = (resource_key_prefixes(resource, registry) for resource in ("pv", "pvc"))
+    for item in keyspace.items([prefix_key_range(volumes)]):
+        claim = parse_volume_claim(item.key, item.value)
+        if claim and (not claim.key or claim.key.startswith(claims + namespace.encode() + b"/")):
+            yield item.key, claim
+
+
+@dataclass
+class NamespaceVolumes:
+    """What happens to the volumes of a deleted namespace, as lists of their keys.
+
+    A volume that still exists is never written: Kubernetes binds a released volume again as soon as its claim, with the
+    same UID, is back (syncVolume in pv_controller.go). So a reclaim policy that was changed to save the disk stays.
+    """
+
+    to_restore: list[bytes] = field(default_factory=list)
+    disk_deleted: list[bytes] = field(default_factory=list)  # Kubernetes has deleted their disks, or is doing so
+    taken: list[bytes] = field(default_factory=list)  # they are bound to other claims now
+    replaced: list[bytes] = field(default_factory=list)  # their claims were created again, and are kept
+    unreadable: list[bytes] = field(default_factory=list)
+
+    def warnings(self) -> list[str]:
+        """Warnings to show with the plan."""
+        texts = (
+            (
+                self.disk_deleted,
+                "the data of {} is probably lost: with the reclaim policy Delete, Kubernetes deletes the disks, which "
+                "are not in etcd. Restore them from the backups of your storage, or delete their claims to start empty",
+            ),
+            (self.taken, "other claims use {} now; the restored claims will have no volume"),
+            (
+                self.replaced,
+                "{} will not be used: the claims were created again; --on-conflict overwrite replaces them",
+            ),
+            (self.unreadable, "it is unknown whether {} belonged to the namespace; to restore them, add --key"),
+        )
+        return [text.format(_list_volumes(keys)) for keys, text in texts if keys]
+
+
+def _list_volumes(keys: list[bytes]) -> str:
+    names = [format_key(key.rpartition(b"/")[2]) for key in keys[:_MAX_LISTED_VOLUMES]]
+    return f"{plural(len(keys), 'volume')} ({', '.join(names)}{', ...' if len(keys) > len(names) else ''})"
+
+
+def sort_namespace_volumes(
+    volumes: Iterable[tuple[bytes, VolumeClaimRef]],
+    get_old: Callable[[bytes], bytes | None],
+    get_current: Callable[[bytes], bytes | None],
+    *,
+    overwrite: bool,
+) -> NamespaceVolumes:
+    """Decide what happens to each volume that a namespace had before its deletion.
+
+    Args:
+        volumes: From :func:`iter_namespace_volumes`.
+        get_old, get_current: Return the value of a key before the deletion, and now; None if there is no such key.
+        overwrite: Whether claims that were created again are replaced by the old ones.
+    """
+    result = NamespaceVolumes()
+    for key, claim in volumes:
+        volume = get_current(key)
+        if not claim.key:
+            result.unreadable += [key] if volume is None else []
+            continue
+        if not _is_live_claim(get_old(claim.key), claim):
+            continue  # the volume was already released
+        current_claim, binding = get_current(claim.key), parse_volume_claim(key, volume) if volume else None
+        if current_claim is not None and not _is_live_claim(current_claim, claim) and not overwrite:
+            result.replaced.append(key)
+        elif volume is None:
+            result.to_restore.append(key)
+            result.disk_deleted += [key] if claim.deletes else []
+        elif binding and binding.uid != claim.uid:
+            result.taken.append(key)
+        elif binding and binding.released:
+            result.disk_deleted.append(key)
+    return result
+
+
+def _is_live_claim(value: bytes | None, claim: VolumeClaimRef) -> bool:
+    """Whether a value is this claim, and is not being deleted; an encrypted one is assumed to be."""
+    metadata = parse_kubernetes_metadata(value or b"")
+    return bool(metadata.encrypted) or (metadata.uid == claim.uid and not metadata.terminating)
