@@ -185,7 +185,7 @@ class ChangeRecorder:
         self._base_snapshot_id = ""  # to continue from; empty to continue from the last stored changes
         self._published_at = -REPORT_INTERVAL_SECONDS  # artifact and metrics, by the monotonic clock
         self._reported_late_since = 0.0
-        self._metrics_update: Future[None] | None = None
+        self._metrics_update: Future[str] | None = None
 
     def add_snapshot(self, reason: str) -> Manifest:
         """Announce a snapshot, take it, and add it to the status."""
