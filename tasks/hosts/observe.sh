@@ -88,6 +88,7 @@ report_data_dir() {
   base=$1 current=$1
   if [ -f "$2" ]; then
     if [ ! -r "$2" ]; then plain data_dir denied; return 0; fi
+    require_root_path "$2"  # this and other scripts source it; flows observe before they run any of those
     blob state "$(head -c 65536 -- "$2")"
     # shellcheck source=/dev/null
     current=$(set +eu; . "$2" >/dev/null 2>&1; printf %s "$ETCD_DATA_DIR")

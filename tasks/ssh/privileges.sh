@@ -6,12 +6,12 @@
 #   require_root_path  refuses the path.
 # Without root, they only run the command.
 
-script_uid=$(id -u)
+script_uid=$(id -u) nobody_id=65534
 is_root() { [ "$script_uid" = 0 ]; }
 
 # Arguments: a path; optionally a user id that is trusted like root. Follows links up to the first entry that belongs to
 # another user. Sets walk_path (the path without these links), walk_foreign (that entry; empty if there is none),
-# walk_entries (those before it, one a line) and walk_missing (the first one that does not exist, if any).
+# walk_owner (its user), walk_entries (those before it, one a line) and walk_missing (the first one that does not exist).
 walk() {
   walk_path='' walk_foreign='' walk_missing='' walk_entries=/ walk_links=0 walk_rest=$1
   case $1 in /*) ;; *) walk_rest=$(pwd -P)/$1 ;; esac
@@ -26,7 +26,10 @@ walk() {
     # In a sticky directory, another user can swap an entry between two tests, so the one answer of stat decides.
     # shellcheck disable=SC3065,SC3067 # dash, bash and BusyBox have -k and -O
     if [ -k "${walk_path%/*}/" ] || [ -L "$walk_path" ] || [ ! -O "$walk_path" ]; then
-      case $(stat -c %u -- "$walk_path") in 0 | "${2:-0}") ;; *) walk_foreign=$walk_path; continue ;; esac
+      walk_owner=$(stat -c %u -- "$walk_path") || walk_owner=$nobody_id
+      # A link in /proc does not lead where it says. Anyone can have one that is root's, through a setuid program.
+      if [ -L "$walk_path" ] && [ "$(stat -f -c %T -- "${walk_path%/*}/")" = proc ]; then walk_owner=$nobody_id; fi
+      case $walk_owner in 0 | "${2:-0}") ;; *) walk_foreign=$walk_path; continue ;; esac
     fi
     if [ ! -L "$walk_path" ]; then
       walk_entries="$walk_entries
@@ -39,20 +42,28 @@ $walk_path"
   walk_path=${walk_path:-/}
 }
 
+# Prints the group with which other users can write to an entry; nothing if it is root or staff (50), which are root's
+# equals (Debian Policy 9.1.2). If all users can, or those in an access control list, it is the group of nobody.
+sharing_group() (
+  group=$(stat -c %g -- "$1") listing=$(ls -ld -- "$1")
+  case $listing in ????????w*) echo "$nobody_id"; exit ;; esac
+  case $group in
+    0 | 50) case $listing in ??????????+*) echo "$nobody_id" ;; esac ;;
+    *) echo "${group:-$nobody_id}" ;;
+  esac
+)
+
 # After walk: prints the first entry that other users can write, if any. In a sticky directory above, such as /tmp, they
-# can't replace what is root's, but can create what is missing. The groups root and staff (50) are root's equals (Debian
-# Policy 9.1.2).
+# can't replace what is root's, but can create what is missing.
 shared_entry() (
   set -f
   IFS='
 '
   # shellcheck disable=SC2044,SC2086 # one word for each line
-  for entry in $(find $walk_entries -maxdepth 0 \( -perm -002 -o -perm -020 ! -gid 0 ! -gid 50 \)); do
+  for entry in $(find $walk_entries -maxdepth 0 \( -perm -002 -o -perm -020 \)); do
     # shellcheck disable=SC3065 # dash, bash and BusyBox have -k
-    if [ ! -k "$entry" ] || [ "$entry" = "$walk_path" ] || [ "$entry" = "${walk_missing%/*}" ]; then
-      echo "$entry"
-      exit
-    fi
+    if [ -k "$entry" ] && [ "$entry" != "$walk_path" ] && [ "$entry" != "${walk_missing%/*}" ]; then continue; fi
+    if [ -n "$(sharing_group "$entry")" ]; then echo "$entry"; exit; fi
   done
 )
 
@@ -86,12 +97,29 @@ run_trusted() {
   "$@"
 }
 
+# Sets mount_id to the number of the mount that a directory is on (proc(5)).
+read_mount_id() {
+  mount_id=
+  {
+    while read -r mount_key mount_value; do [ "$mount_key" != mnt_id: ] || mount_id=$mount_value; done </proc/self/fdinfo/3
+  } 2>/dev/null 3<"$1" || :
+}
+
+# Whether the working directory is on one of our mounts; otherwise its path means nothing. A link to /proc/PID/root leads
+# to the mounts of that process, and in a namespace of their own, any user can mount /etc at any path.
+is_on_own_mount() {
+  read_mount_id /
+  mount_of_root=$mount_id
+  read_mount_id .
+  [ "$mount_id" = "$mount_of_root" ] || grep -q "^$mount_id " /proc/self/mountinfo
+}
+
 # Changes to a directory; fails if a link of another user leads there.
 enter_dir() {
   walk "$1" "${SUDO_UID-}"
   cd -P -- "$walk_path" || return
-  [ "$PWD" != "$walk_path" ] || return 0
   is_root || return 0
+  if [ "$PWD" = "$walk_path" ] && is_on_own_mount; then return 0; fi
   cd /
   echo "$1 is not used, since another user than root can choose where it leads: it has a link in $walk_foreign" >&2
   return 1
@@ -116,23 +144,28 @@ as_user() (
   group=${group#:}
   case $group in *,*) groups=--groups=$group group=${group%%,*} ;; esac
   cd / || exit
-  exec env -i LC_ALL=C PATH="$PATH" setpriv --reuid="$user" --regid="${group:-65534}" "$groups" --no-new-privs -- "$@" \
+  exec env -i LC_ALL=C PATH="$PATH" setpriv --reuid="$user" --regid="${group:-$nobody_id}" "$groups" --no-new-privs -- "$@" \
     8<&- 9<&-
 )
 
 # Prints the user who can change what is at a path, for as_user: 0 only if all of the path is root's. For a directory
-# that root shares, it is nobody, with that directory's group.
+# that root shares, it is nobody, with the group that it is shared with. Of several users, it is the last one up to the
+# first link: the owner of a directory above must not follow the links, or run the programs, of one below.
 path_owner() (
   is_root || { echo "$script_uid"; exit; }
   walk "$1"
   if [ -z "$walk_foreign" ]; then
     shared=$(shared_entry)
-    if [ -n "$shared" ]; then stat -c 65534:%g -- "$shared"; else echo 0; fi
+    if [ -n "$shared" ]; then echo "$nobody_id:$(sharing_group "$shared")"; else echo 0; fi
     exit
   fi
-  owner=0
-  if [ "$walk_foreign" != "$walk_path" ] && enter_dir "$1" 2>/dev/null; then owner=$(stat -c %u .); fi
-  if [ "$owner" != 0 ]; then echo "$owner"; else stat -c %u -- "$walk_foreign"; fi
+  path=$walk_path
+  while [ "${path#"$walk_foreign"/}" != "$path" ]; do
+    owner=$({ enter_dir "${path%/*}" && stat -c %u -- "${path##*/}"; } 2>/dev/null) || owner=0
+    if [ "$owner" != 0 ]; then echo "$owner"; exit; fi
+    path=${path%/*}
+  done
+  echo "$walk_owner"
 )
 
 # Prints the user for work in a directory. existing.sh replaces this function.

@@ -6,6 +6,7 @@
 # timeout of the whole command limits the save.
 : "${records?}" "${place?}" "${needed?}" "${stale?}" "${with_hash?}"
 
+require_root_path "$records"
 now=$(date +%s)
 for old in "$records"/capture-*; do
   [ -d "$old" ] || continue

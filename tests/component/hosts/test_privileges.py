@@ -5,8 +5,10 @@ from __future__ import annotations
 import base64
 import hashlib
 import os
+import pwd
 import shlex
 import shutil
+import struct
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
@@ -28,6 +30,7 @@ from tasks.monitoring.flow_metrics import edit_remote_file
 from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, make_plan
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot
 from tasks.restore.verification import CompareRevision
+from tasks.snapshots.backup.capture import capture_snapshot_over_ssh
 from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS, shell_assignments
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.ssh.transfer import pull_file
@@ -398,6 +401,95 @@ def run_privilege_function(*words: str | Path) -> subprocess.CompletedProcess[st
     return subprocess.run(
         ["sh", "-c", f'{PRIVILEGE_FUNCTIONS}\n"$@"', "sh", *words], capture_output=True, text=True, check=False
     )
+
+
+@contextmanager
+def run_with_own_mounts(script: str) -> Iterator[str]:
+    """Let the user mount what it likes in a namespace of its own. Yields the path that leads to these mounts."""
+    words = ["unshare", "--map-root-user", "--mount", "sh", "-ec", f"{script}; echo; exec cat"]
+    with subprocess.Popen(words, user=USER, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout
+        if not process.stdout.readline():
+            pytest.skip(f"{NOT_RUN}users can't create namespaces")
+        yield f"/proc/{process.pid}/root"
+
+
+def test_a_link_to_the_mounts_of_a_user_gives_it_nothing_of_roots(machine: Machine) -> None:
+    """There, root's directory has the path of the data directory."""
+    mounts = f"mount -t tmpfs none {machine.data.parent}; mkdir {machine.data}"
+    with run_with_own_mounts(f"{mounts}; mount --bind {machine.secrets} {machine.data}") as root:
+        machine.plant("", Path(f"{root}{machine.data}"))
+        with pytest.raises(CommandFailed, match="has a link"):
+            Shell(machine.host).run(data_dirs.base_data_dir_script(machine.host, USER))
+        assert SECRET.decode() not in run_privilege_function("read_file", machine.data / "file").stdout
+
+
+def test_root_runs_no_program_through_a_link_in_proc(machine: Machine) -> None:
+    """A member can make such a path the name of its program. The process stands for su, which waits for a password."""
+    programs = machine.host.paths.install_dir
+    create = f"echo 'touch {machine.secrets}/ran' >{programs}/etcd; chmod +x {programs}/etcd"
+    with (
+        run_with_own_mounts(f"mount -t tmpfs none {programs}; {create}") as root,
+        subprocess.Popen(["cat"], cwd=f"{root}{programs}", stdin=subprocess.PIPE) as process,
+    ):
+        run_privilege_function("run_trusted", f"/proc/{process.pid}/cwd/etcd")
+    assert not (machine.secrets / "ran").exists()
+
+
+def test_a_directory_that_an_access_control_list_shares_is_not_roots(machine: Machine) -> None:
+    """As after ``setfacl -m u:daemon:rwx``; the format is in the kernel's posix_acl_xattr.h."""
+    entries = [(1, 7, -1), (2, 7, pwd.getpwnam(USER).pw_uid), (4, 5, -1), (16, 7, -1), (32, 5, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    machine.secrets.chmod(0o775)
+    assert run_privilege_function("require_root_path", machine.secrets).returncode == 0
+    os.setxattr(machine.secrets, "system.posix_acl_access", acl)
+    assert run_privilege_function("require_root_path", machine.secrets).returncode == 1
+
+
+def test_work_in_a_directory_of_all_users_does_not_get_roots_group(machine: Machine) -> None:
+    """That group can read /etc/sudoers."""
+    (machine.secrets / "file").chmod(0o640)
+    machine.plant("etcd.prom", machine.secrets / "file")
+    for directory, mode in ((machine.data.parent, 0o755), (machine.data, 0o777)):
+        os.chown(directory, 0, 0)
+        directory.chmod(mode)
+    with pytest.raises(CommandFailed, match="Permission denied"):
+        edit_remote_file(Shell(machine.host), f"{machine.data}/etcd.prom", str)
+
+
+def test_an_entry_that_is_swapped_for_one_of_roots_does_not_make_root_its_owner(machine: Machine) -> None:
+    """The user may rename lost+found in a directory of its group, and does so after the first look."""
+    disk = machine.data.parent
+    shutil.chown(disk, "root", USER)
+    disk.chmod(0o770)
+    (disk / "lost+found").mkdir()
+    swap = f"[ ! -e {disk}/lost+found ] || {{ mv {machine.data} {disk}/away; mv {disk}/lost+found {machine.data}; }}"
+    script = f'stat() {{ command stat "$@"; case $* in *{machine.data}) {swap} ;; esac; }}; path_owner {machine.data}'
+    assert Shell(machine.host).run(script).text == str(pwd.getpwnam(USER).pw_uid)
+
+
+def test_the_owner_of_a_directory_above_follows_no_link_of_etcd(machine: Machine) -> None:
+    """That may be the login, whose files include its SSH keys."""
+    machine.plant(OLD, machine.secrets)
+    subprocess.run(["chown", "-R", "bin", machine.secrets], check=True)
+    shutil.chown(machine.data.parent, "bin")
+    assert "Permission denied" in run_privilege_function("read_file", machine.data / OLD / "file").stderr
+
+
+def test_root_sources_no_state_file_of_another_user(machine: Machine) -> None:
+    """As after ``chown -R etcd /var/lib/etcd*``."""
+    put(Path(machine.host.paths.state_file), f"touch {machine.secrets}/ran\n")
+    give_to_user(Path(machine.host.paths.record_dir))
+    with pytest.raises(CommandFailed, match="chown -h root:"):
+        observe(machine)
+    assert not (machine.secrets / "ran").exists()
+
+
+def test_root_saves_no_snapshot_in_a_directory_of_another_user(machine: Machine) -> None:
+    give_to_user(Path(machine.host.paths.record_dir))
+    capture = capture_snapshot_over_ssh(etcd_specs.cluster(machine.host), machine.host, "id", 1)
+    with pytest.raises(EtcdFlowsError, match="chown -h root:"), capture:
+        pass
 
 
 def test_a_name_that_anyone_can_create_is_not_trusted(tmp_path: Path) -> None:
