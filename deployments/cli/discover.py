@@ -33,7 +33,7 @@ pki=${ca%/*}
 for cert in "$pki"/healthcheck-client.crt "$pki"/etcdctl-etcd-client.crt "$pki"/client.crt "$pki"/admin-*.pem; do
   case $cert in *-key.pem) continue ;; *.pem) key=${cert%.pem}-key.pem ;; *) key=${cert%.crt}.key ;; esac
   [ -f "$cert" ] && [ -f "$key" ] || continue
-  read_as_member "$ca"; echo ==; read_as_member "$cert"; echo ==; read_as_member "$key"
+  for file in "$ca" "$cert" "$key"; do read_as_member "$file"; printf '\\n==\\n'; done
   break
 done
 """
@@ -130,4 +130,5 @@ def fetch_existing_client_cert(host: Host) -> tuple[str, ...]:
         output = shell.run(
             _FIND_ETCD_SCRIPT + _CLIENT_CERTIFICATE_SCRIPT, check=False, what="reading its client certificate"
         ).text
-    return tuple(part.strip() + "\n" for part in output.split("\n==\n")) if output.count("BEGIN") >= 3 else ()
+    pems = tuple(f"{part.strip()}\n" for part in f"{output}\n".split("\n==\n") if "BEGIN" in part)
+    return pems if len(pems) == 3 else ()

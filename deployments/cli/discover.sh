@@ -12,7 +12,7 @@ is_etcd_unit() {
 # Replaces the function of existing.sh. A process in a service's control group can't leave it.
 etcd_user() {
   group=$(read_control_group "$etcd_pid")
-  case $group in *.service) systemctl show -p User --value -- "${group##*/}" 2>/dev/null || : ;; esac
+  case $group in *.service) unit_user "${group##*/}" ;; esac
 }
 
 read_control_group() { sed -nE 's/^[0-9]+:(name=systemd)?://p' "/proc/$1/cgroup" | tail -n 1; }

@@ -299,7 +299,7 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
         key_pair_paths = shlex.join([f"{host.paths.pki_dir}/peer.crt", f"{host.paths.pki_dir}/peer.key"])
         script = f"cat -- {key_pair_paths}"
         if host.existing:
-            script = "etcd_find; read_etcd_files ETCD_PEER_CERT_FILE ETCD_PEER_KEY_FILE"
+            script = "etcd_find; read_etcd_key_pair ETCD_PEER"
         with os.fdopen(os.memfd_create("peer"), "wb", buffering=0) as file:  # OpenSSL only reads files
             file.write(Shell(host).run(script, what="reading the member's certificate").stdout)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")

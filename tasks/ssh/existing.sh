@@ -6,17 +6,37 @@
 
 etcd_is_pod() { [ "${etcd_runs%.service}" = "$etcd_runs" ]; }
 
+# Prints the user of a unit; nothing if there is no such unit. While it runs, that is a number, since the name of a
+# DynamicUser is unknown to other programs unless nss-systemd is installed.
+unit_user() {
+  etcd_name=$(systemctl show -p LoadState -p User -p UID -- "$1" 2>/dev/null) || return 0
+  case $etcd_name in *LoadState=loaded*) ;; *) return 0 ;; esac
+  case $etcd_name in *UID=[0-9]*) etcd_key=UID ;; *) etcd_key=User ;; esac
+  etcd_name=$(printf '%s\n' "$etcd_name" | sed -n "s/^$etcd_key=//p")
+  case $etcd_name in '' | root) echo 0 ;; *) echo "$etcd_name" ;; esac
+}
+
 # Prints the user that the unit or the manifest runs etcd as; nothing if there is none of them.
 etcd_user() {
-  if etcd_is_pod; then
-    [ -e "$(etcd_manifest)" ] || return 0
-    etcd_name=$(sed -n 's/^ *runAsUser: *\([0-9]*\) *$/\1/p' "$(etcd_manifest)" | tail -n 1)
-  else
-    etcd_name=$(systemctl show -p LoadState -p User -- "$etcd_runs" 2>/dev/null) || return 0
-    case $etcd_name in *LoadState=loaded*) ;; *) return 0 ;; esac
-    etcd_name=$(printf '%s\n' "$etcd_name" | sed -n 's/^User=//p')
-  fi
-  case $etcd_name in '' | root) echo 0 ;; *) echo "$etcd_name" ;; esac
+  if ! etcd_is_pod; then unit_user "$etcd_runs"; return; fi
+  [ -e "$(etcd_manifest)" ] || return 0
+  etcd_name=$(sed -n 's/^ *runAsUser: *\([0-9]*\) *$/\1/p' "$(etcd_manifest)" | tail -n 1)
+  echo "${etcd_name:-0}"
+}
+
+# Arguments: settings of the unit. Prints those that have a value, one a line, as in a unit file; nothing for a pod.
+etcd_unit_settings() {
+  etcd_is_pod || for etcd_key; do systemctl show -p "$etcd_key" -- "$etcd_runs"; done | sed '/=$/d; s/=!/=-/'
+}
+
+# Prints the numbers of the groups that the unit gives to a user, separated by commas.
+etcd_groups() {
+  {
+    id -G -- "$1" 2>/dev/null | tr ' ' '\n'
+    etcd_unit_settings Group SupplementaryGroups | cut -d = -f 2 | tr ' ' '\n' | while read -r etcd_group; do
+      getent group "$etcd_group" | cut -d : -f 3
+    done
+  } | paste -s -d , -
 }
 
 # Replaces the function of privileges.sh. If etcd runs as root, its files are root's, whoever owns their directory; that
@@ -28,8 +48,8 @@ working_user() (
 )
 
 # Prints a file with the rights of etcd, which may have chosen its name, or replaced it with a link. A path below the root
-# of the running member is read with that process's groups. The unit's user counts first: the process can be any
-# program by now, also one with the setuid bit.
+# of the running member is read with that process's groups, any other with the unit's.
+# The unit's user counts first: the process can be any program by now, also one with the setuid bit.
 read_as_member() (
   user=$(etcd_user) path=$1 root=/proc/${etcd_pid:-0}/root
   case $path in
@@ -39,12 +59,14 @@ read_as_member() (
         "${root%/*}/status")
       user=${user:?}:${groups:?} path=/proc/self/fd/6${path#"$root"}
       exec 6<"$root" ;;
+    *) [ "${user:-0}" = 0 ] || user=$user:$(etcd_groups "$user") ;;
   esac
   as_user "${user:-0}" timeout 10 head -c 1048576 -- "$path" </dev/null
 )
 
 # Reads words, one a line: variables, `--flag=value` or `--flag value`. Prints all settings as ETCD_NAME=value. If there
-# is a configuration file, etcd uses nothing else; the argument, if any, is the root directory that its path is for.
+# is a configuration file, etcd uses nothing else; the arguments, if any, are the root and the working directory that
+# its path is for.
 etcd_settings() {
   etcd_all=$(awk '
     /^ETCD_[A-Z0-9_]+=/ { print; next }
@@ -59,7 +81,8 @@ etcd_settings() {
     END { if (name) print name "=true" }')
   etcd_conf=$(printf '%s\n' "$etcd_all" | sed -n 's/^ETCD_CONFIG_FILE=//p' | tail -n 1)
   if [ -z "$etcd_conf" ]; then printf '%s\n' "$etcd_all"; return 0; fi
-  read_as_member "${1:+$1/}$etcd_conf" | awk '
+  case $etcd_conf in /*) ;; *) etcd_conf=${2-}/$etcd_conf ;; esac
+  read_as_member "${1-}$etcd_conf" | awk '
     { sub(/[ \t]+#.*/, "") }
     /^[a-z]/ { section = /^peer-transport-security:/ ? "PEER_" : "" }
     /^ *[a-z-]+: *[^ ]/ {
@@ -98,7 +121,7 @@ etcd_find() {
     [ "/proc/$etcd_pid/ns/net" -ef /proc/self/ns/net ] || continue
     etcd_is_member "$etcd_pid" || continue
     etcd_used=$(cat "/proc/$etcd_pid/environ" "/proc/$etcd_pid/cmdline" | tr '\000' '\n' \
-      | etcd_settings "/proc/$etcd_pid/root")
+      | etcd_settings "/proc/$etcd_pid/root" "$(readlink "/proc/$etcd_pid/cwd")")
     ! printf '%s\n' "$etcd_used" | grep -qE "_CLIENT_URLS=.*:$etcd_port(,|\$)" || return 0
   done 2>/dev/null
   etcd_pid=0 etcd_used=
@@ -145,16 +168,29 @@ etcd_manifest() {
 # A file that a setting of the running etcd names; otherwise the second argument. Read it with read_as_member.
 etcd_file() {
   etcd_name=$(etcd_setting "$1")
-  if [ -n "$etcd_name" ]; then echo "/proc/$etcd_pid/root/${etcd_name#/}"; else echo "${2-}"; fi
+  case $etcd_name in
+    '') printf '%s\n' "${2-}" ;;
+    /*) printf '%s\n' "/proc/$etcd_pid/root$etcd_name" ;;
+    *) printf '%s\n' "/proc/$etcd_pid/root$(readlink "/proc/$etcd_pid/cwd")/$etcd_name" ;;
+  esac
 }
 
-# Prints the files that these settings name.
+# Prints the files that these settings name, if they are set.
 read_etcd_files() {
-  for etcd_variable; do read_as_member "$(etcd_file "$etcd_variable")" && echo || return; done
+  for etcd_variable; do
+    etcd_name=$(etcd_file "$etcd_variable")
+    [ -z "$etcd_name" ] || { read_as_member "$etcd_name" && echo; } || return
+  done
 }
 
-# etcdctl with the certificate of the running member, which etcd itself also uses as a client. It gets copies, which
-# have no name, and are never on a disk.
+# Argument: ETCD or ETCD_PEER. Prints the certificate and the key with which the member is a client of that port.
+read_etcd_key_pair() {
+  [ -z "$(etcd_setting "$1_CLIENT_CERT_FILE")" ] || set -- "$1_CLIENT"
+  read_etcd_files "$1_CERT_FILE" "$1_KEY_FILE"
+}
+
+# etcdctl with the certificate that the running member itself uses as a client. It gets copies, which have no name, and
+# are never on a disk. It also trusts the server's certificate as such: the CA is for clients, and there may be none.
 member_etcdctl() (
   etcd_find
   if [ "$etcd_pid" = 0 ]; then echo "etcd is not running" >&2; return 1; fi
@@ -166,8 +202,8 @@ member_etcdctl() (
   copies=$(mktemp -d /dev/shm/etcd-flows-XXXXXXXXXX) || return
   exec 4>"$copies/ca" 5>"$copies/pair"
   rm -r -- "$copies"
-  read_etcd_files ETCD_TRUSTED_CA_FILE >&4 4>&- 5>&- || return
-  read_etcd_files ETCD_CERT_FILE ETCD_KEY_FILE >&5 4>&- 5>&- || return
+  read_etcd_files ETCD_TRUSTED_CA_FILE ETCD_CERT_FILE >&4 4>&- 5>&- || return
+  read_etcd_key_pair ETCD >&5 4>&- 5>&- || return
   run_trusted "$etcd_ctl" --cacert=/proc/self/fd/4 --cert=/proc/self/fd/5 --key=/proc/self/fd/5 "$@"
 )
 
@@ -225,7 +261,8 @@ etcd_given() {
   systemctl show -p EnvironmentFiles --value "$etcd_runs" | sed 's/ (ignore_errors=.*//' | while IFS= read -r etcd_file; do
     [ ! -f "$etcd_file" ] || head -c 1048576 -- "$etcd_file"
     echo
-  done | etcd_unit_words "$(systemctl show -p Environment --value "$etcd_runs")" "$etcd_name" | etcd_settings
+  done | etcd_unit_words "$(systemctl show -p Environment --value "$etcd_runs")" "$etcd_name" |
+    etcd_settings '' "$(etcd_unit_settings WorkingDirectory | sed 's/^[^=]*=-*//')"
 }
 
 # A member that joins needs other settings than its unit or manifest has, until it has data. So a program of our own
@@ -234,8 +271,11 @@ etcd_join() {
   systemctl reset-failed "$etcd_runs" 2>/dev/null || :  # or the member would count as failed
   etcd_given >"${etcd_state%/*}/join.env"
   grep ^ETCD_ "$etcd_state" >>"${etcd_state%/*}/join.env"
-  systemd-run -q --collect --unit=etcd-flows-join -p User="$(etcd_user)" \
-    -p EnvironmentFile="${etcd_state%/*}/join.env" "$etcd_bin/etcd"
+  set -- -p User="$(etcd_user)" -p EnvironmentFile="${etcd_state%/*}/join.env"
+  etcd_unit_settings Group SupplementaryGroups WorkingDirectory | {
+    while IFS= read -r etcd_name; do set -- "$@" -p "$etcd_name"; done
+    systemd-run -q --collect --unit=etcd-flows-join "$@" "$etcd_bin/etcd"
+  }
 }
 
 etcd_end_join() { systemctl stop etcd-flows-join 2>/dev/null || :; }

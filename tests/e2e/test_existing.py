@@ -216,7 +216,9 @@ def test_the_external_etcd_of_kubeadm_is_restored_without_changing_its_setup(
 
 @pytest.mark.extended  # the next test restores a single member
 @pytest.mark.parametrize(
-    "layout", [other_units.KUBESPRAY, other_units.DEBIAN, other_units.BY_HAND], ids=["kubespray", "Debian", "by hand"]
+    "layout",
+    [other_units.KUBESPRAY, other_units.DEBIAN, other_units.BY_HAND, other_units.WITH_GROUP],
+    ids=["kubespray", "Debian", "by hand", "with a group"],
 )
 def test_an_existing_unit_is_restored_and_repaired_without_changing_its_setup(
     layout: other_units.Layout, lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]

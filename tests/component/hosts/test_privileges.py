@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from deployments.cli import discover
 from tasks.config.cluster import Host
 from tasks.config.ownership import describe_foreign_control
 from tasks.errors import CommandFailed, EtcdFlowsError
@@ -36,6 +37,8 @@ from tasks.ssh.shell import FileWrite, Shell
 from tasks.ssh.transfer import pull_file
 from tasks.timelines.record import StateFile
 from tests.support.config import etcd_specs
+from tests.support.existing_clusters.etcdadm import EtcdadmAuthority
+from tests.support.ports import free_port
 from tests.support.restore.sources import NUMBER, make_restored_data
 from tests.support.skips import NOT_RUN
 
@@ -515,3 +518,59 @@ def test_a_file_that_was_moved_away_in_a_shared_directory_is_not_trusted(tmp_pat
     shared.mkdir()
     shared.chmod(0o1777)
     assert describe_foreign_control(shared / "x.yaml")
+
+
+#: Settings of a member, in addition to its certificate; they name files in its working directory.
+TLS_SETTINGS = {
+    "no CA for clients": {},
+    "relative paths": {"ETCD_TRUSTED_CA_FILE": "ca.crt"},
+    "a certificate of its own as a client": {
+        "ETCD_TRUSTED_CA_FILE": "other-ca.crt",
+        "ETCD_CLIENT_CERT_FILE": "client.crt",
+        "ETCD_CLIENT_KEY_FILE": "client.key",
+    },
+}
+
+
+@pytest.mark.parametrize("setup", TLS_SETTINGS)
+def test_etcdctl_reaches_a_member_that_reads_its_keys_through_a_group(
+    machine: Machine, etcd_binaries: Callable[[], Path], setup: str
+) -> None:
+    ca, other_ca, url = EtcdadmAuthority(), EtcdadmAuthority(), f"https://127.0.0.1:{free_port()}"
+    names = ("ca.crt", "other-ca.crt", "server.crt", "server.key", "client.crt", "client.key")
+    pems = (ca.cert, other_ca.cert, *ca.leaf("server", "a", "127.0.0.1"), *other_ca.leaf("peer", "a", "127.0.0.1"))
+    for name, pem in zip(names, pems, strict=True):
+        put(machine.data / name, pem, 0o640)
+        shutil.chown(machine.data / name, "root", "bin")
+    for name in ("etcd", "etcdctl"):
+        shutil.copy(etcd_binaries() / name, machine.host.paths.install_dir)
+    settings = {"ETCD_CERT_FILE": "server.crt", "ETCD_KEY_FILE": "server.key", **TLS_SETTINGS[setup]}
+    if setup != "relative paths":
+        settings = {name: str(machine.data / file) for name, file in settings.items()}
+    settings |= dict.fromkeys(("ETCD_LISTEN_CLIENT_URLS", "ETCD_ADVERTISE_CLIENT_URLS"), url)
+    settings["ETCD_LISTEN_PEER_URLS"] = f"http://127.0.0.1:{free_port()}"
+    shell = Shell(replace(machine.existing, client_port=int(url.rpartition(":")[2])))
+    with subprocess.Popen(
+        [f"{machine.host.paths.install_dir}/etcd"], env=settings, cwd=machine.data, stderr=subprocess.PIPE,
+        user=USER, group=USER, extra_groups=["bin"],
+    ) as process:  # fmt: skip
+        try:
+            assert any(b"serving client traffic" in line for line in process.stderr or ())
+            script = f"{define_unit_with_main_process(process.pid)}member_etcdctl --endpoints={url} put a b"
+            assert shell.run(script).text == "OK"
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("key_mode", [0o644, 0o600])
+def test_init_takes_a_client_certificate_whole_or_not_at_all(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, key_mode: int
+) -> None:
+    """The CA's file has two certificates, and no file ends with a newline."""
+    contents = {"ca.crt": "BEGIN old\nBEGIN new", "client.crt": "BEGIN certificate", "client.key": "BEGIN key"}
+    for name, content in contents.items():
+        put(machine.secrets / name, content, key_mode if name == "client.key" else 0o644)
+    with run_impostor(machine, ETCD_TRUSTED_CA_FILE=str(machine.secrets / "ca.crt")) as (pid, _):
+        monkeypatch.setattr(discover, "_FIND_ETCD_SCRIPT", f'etcd_is_member() {{ [ "$1" = {pid} ]; }}; etcd_find\n')
+        pems = discover.fetch_existing_client_cert(machine.host)
+    assert pems == (tuple(f"{content}\n" for content in contents.values()) if key_mode == 0o644 else ())

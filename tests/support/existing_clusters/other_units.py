@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.lab.hosts import LabHost
@@ -19,6 +19,7 @@ class Layout:
     Args:
         certificates: Names below ``pki`` by those that etcdadm has for them; keys end with ``-key.pem``.
         files: Content by path; the first is the unit.
+        key_group: If set, the keys belong to root and this group, which only the unit gives to the user.
     """
 
     pki: str
@@ -27,6 +28,7 @@ class Layout:
     data: str
     files: Mapping[str, str]
     user: str = "root"
+    key_group: str = ""
 
     @property
     def unit(self) -> str:
@@ -185,6 +187,18 @@ peer-transport-security:
     },
 )
 
+#: The same with relative paths, and with keys that etcd can only read because of a group in its unit.
+WITH_GROUP = replace(
+    BY_HAND,
+    key_group="backup",
+    files={
+        path: text.replace("User=etcd", "User=etcd\nSupplementaryGroups=mail backup\nWorkingDirectory=-/srv")
+        .replace("/srv/db.yml", "db.yml")
+        .replace("/srv/tls", "tls")
+        for path, text in BY_HAND.files.items()
+    },
+)
+
 
 def install_cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.EtcdadmAuthority:
     """Install and start all members at the same time; returns their CA."""
@@ -201,7 +215,8 @@ def install_cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etc
             stem = f"{layout.pki}/{name.format(name=host.name)}"
             host.write(f"{stem}.pem", cert.decode())
             host.write(f"{stem}-key.pem", key.decode(), 0o600)
-        host.exec(f"chown -R {layout.user}: {layout.pki}")
+        owner = f"root:{layout.key_group}" if layout.key_group else f"{layout.user}:"
+        host.exec(f"chown -R {owner} {layout.pki}" + (f"; chmod -R g+r {layout.pki}" if layout.key_group else ""))
         for path, text in layout.files.items():
             host.write(path, text.format(name=host.name, address=host.address, initial=initial))
         host.exec(f"systemctl daemon-reload; systemctl enable {layout.unit}; systemctl start --no-block {layout.unit}")
