@@ -48,8 +48,8 @@ working_user() (
 )
 
 # Prints a file with the rights of etcd, which may have chosen its name, or replaced it with a link. A path below the root
-# of the running member is read with that process's groups, any other with the unit's.
-# The unit's user counts first: the process can be any program by now, also one with the setuid bit.
+# of the running member is read with that process's groups, any other with the unit's. The unit's user counts first: the
+# process can be any program by now, also one with the setuid bit.
 read_as_member() (
   user=$(etcd_user) path=$1 root=/proc/${etcd_pid:-0}/root
   case $path in

@@ -12,11 +12,13 @@ import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
@@ -33,7 +35,7 @@ from tasks.config.load import load_cluster
 from tasks.errors import CommandFailed, EtcdFlowsError, raise_if_errors, replace_control_chars, to_single_line
 from tasks.etcd.members import get_hash_via_etcdctl, get_status_via_etcdctl, get_view_via_etcdctl
 from tasks.etcd.releases import fetch_etcd_releases
-from tasks.hosts.facts import HostFacts
+from tasks.hosts.facts import HostFacts, record_copy_name
 from tasks.hosts.gather import read_host_facts
 from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
 from tasks.output.blocks import Block
@@ -58,14 +60,20 @@ pytestmark = [pytest.mark.component, pytest.mark.timeout(900)]
 PATH_IS_SET = "export PATH\n"
 #: The host whose reports are changed.
 BAD = NAMES[1]
-#: Creates the file $P if a shell runs it: unquoted, or in quotes of either kind. Also moves a terminal's cursor.
-EVIL = "$(:>$P)`:>$P`';:>$P;'\";:>$P;\"\x1b[2J\u202e"
+#: Creates the file $P if a shell runs it: unquoted, or in quotes of either kind. It is a valid name of a file.
+SHELL_CODE = "$(:>$P)';:>$P;'\";:>$P;\""
+#: Also moves a terminal's cursor. Most values are refused because of that, so this alone would test no quoting.
+EVIL = f"{SHELL_CODE}`:>$P`\x1b[2J\u202e"
 TEXTS = (EVIL, "\n:>$P\n:", "", "-1", "9" * 5000, "nan", "\0", "../../x")
 #: What a person would paste: the text between backticks, or the rest of a line from the name of a program on.
 _COMMAND = re.compile(
     r"(?<=`)[a-z][^`\n]*(?=`)|(?<!`)\b(?:etcd-flows|systemctl|journalctl|chown|chmod|rm|mv|mount|kill) -*[a-z/][^`\n]*"
 )
 OTHERS: tuple[Any, ...] = (-1, 1 << 70, 1.5, None, [], {}, [[]], [{}], True)
+
+
+def replacements(value: object) -> tuple[str, ...]:
+    return (f"{value}{SHELL_CODE}", f"{value}{EVIL}", *TEXTS)
 
 
 def changed(text: str) -> Iterator[str]:
@@ -88,7 +96,7 @@ def _document(text: str) -> Any:
 
 def _in_json(document: Any) -> Iterator[Any]:
     for key, value in list(document.items() if isinstance(document, dict) else enumerate(document)):
-        for new in _in_json(value) if isinstance(value, dict | list) else (f"{value}{EVIL}", *TEXTS, *OTHERS):
+        for new in _in_json(value) if isinstance(value, dict | list) else (*replacements(value), *OTHERS):
             other = document.copy()
             other[key] = new
             yield other
@@ -105,11 +113,11 @@ def _in_line(line: str) -> Iterator[str]:
             news = islice(_in_field(field_text), 0, None, 41 if key == "content" else 1)  # of files, a part is enough
             yield from ("\t".join([key, *fields[:number], new, *fields[number + 1 :]]) for new in news)
     elif equals:
-        yield from (f"{name}={new}" for new in (value + EVIL, *TEXTS))
+        yield from (f"{name}={new}" for new in replacements(value))
     else:
         words = line.split(" ")
         for number, word in enumerate(words):
-            yield from (" ".join([*words[:number], new, *words[number + 1 :]]) for new in (word + EVIL, *TEXTS))
+            yield from (" ".join([*words[:number], new, *words[number + 1 :]]) for new in replacements(word))
 
 
 def _in_field(text: str) -> Iterator[str]:
@@ -120,7 +128,7 @@ def _in_field(text: str) -> Iterator[str]:
     if len(inner) > 2 and (inner.isprintable() or "\n" in inner):
         yield from (base64.b64encode(new.encode()).decode() for new in changed(inner))
     else:
-        yield from (text + EVIL, *TEXTS)
+        yield from replacements(text)
 
 
 class Sent(NamedTuple):
@@ -149,14 +157,14 @@ class Wire:
         sent._source = iter(pieces)
         script = b"".join(pieces).split(b"\n", 2)[2].decode(errors="replace")
         key = Sent(shell.host.name, re.sub(r"[0-9a-f]{32}|\d{9,}", "N", script))
+        if ":>$P" in script:
+            self.suspects.add(script)
         if not self.replay:
             real_result = self.real(shell, entry, command, sent, timeout)
             self.recorded[key] = ProcessResult(
                 real_result.code, real_result.stdout.split(mark, 2)[2], real_result.stderr
             )
             return real_result
-        if ":>$P" in script:
-            self.suspects.add(script)
         result = self.recorded.get(key, ProcessResult(self.otherwise, b"", b""))
         stdout = self.lie[1].encode() if self.lie and self.lie[0] == key else result.stdout
         return ProcessResult(result.code, mark * 2 + stdout, result.stderr)
@@ -165,7 +173,7 @@ class Wire:
         """Replace one value in the reports of the bad host each time.
 
         Args:
-            step: Leave out others. There are nine or more ways to replace a value: up to 7, each is replaced.
+            step: Leave out others. There are ten or more ways to replace a value: up to 7, each is replaced.
         """
         self.replay = True
         reports = [(sent, result.stdout.decode()) for sent, result in self.recorded.items() if sent.host == BAD]
@@ -351,7 +359,7 @@ def test_no_flow_executes_or_prints_hostile_text(
         flow(str(file), options)
     assert published_plans or isinstance(options, clusters.CheckCluster)
     commands = set[str]()
-    for _ in wire.lies(9):
+    for _ in wire.lies(17):
         printed = list[str]()
         published_plans.clear()
         wire.otherwise = 1
@@ -368,6 +376,38 @@ def test_no_flow_executes_or_prints_hostile_text(
             printed.append(str(error))
         assert not foreign, wire.lie
         assert all(replace_control_chars(text) == text for text in printed), wire.lie
-        commands.update(command for text in printed for command in _COMMAND.findall(text) if ":>$P" in command)
-    assert executed(wire.suspects) == []
-    assert executed(PATH_IS_SET + command for command in commands) == []
+        commands |= find_suspect_commands(printed)
+    assert executed(wire.suspects | commands) == []
+
+
+def find_suspect_commands(texts: Iterable[str]) -> set[str]:
+    """The commands with hostile text that a person would paste, as scripts."""
+    return {PATH_IS_SET + command for text in texts for command in _COMMAND.findall(text) if ":>$P" in command}
+
+
+def test_the_name_of_a_directory_reaches_scripts_and_advice_only_quoted(members: LoopbackCluster, wire: Wire) -> None:
+    """The advice for a healthy cluster has no text of a host. Here, one host has the data of a later restore."""
+    paths = members.cluster.host(BAD).paths
+    current = max(Path(paths.data_dir).glob("[0-9]*"))
+    planted = Path(shutil.copytree(current, f"{current}{SHELL_CODE}"))
+    record = json.loads((planted / "timeline.json").read_text())
+    content = json.dumps(record | {"number": int(f"{datetime.now(UTC):%Y%m%d%H%M%S}"), "etcd_id": "1"}).encode()
+    (planted / "timeline.json").write_bytes(content)
+    Path(paths.timelines_dir, record_copy_name(content)).write_bytes(content)
+    printed = list[str]()
+    try:
+        for options in (FLOWS[0], *FLOWS[-2:]):
+            module = options.flow.module_name
+            try:
+                report = getattr(import_module(f"flows.{module}"), module)(str(members.file), options)
+                printed += [str(report), format_plain(report.render_details())]
+            except FlowFailed as failure:
+                printed += [str(failure.report), format_plain(failure.report.render_details())]
+            except EtcdFlowsError as error:
+                printed.append(str(error))
+    finally:
+        shutil.rmtree(planted)
+    commands = find_suspect_commands(printed)
+    assert commands, printed
+    assert wire.suspects
+    assert executed(wire.suspects | commands) == []

@@ -1,0 +1,101 @@
+"""A host below a directory of this machine, whose data belongs to a hostile user."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from tasks.config.cluster import Host
+from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, make_plan
+from tasks.ssh.shell import Shell
+from tests.support.config import etcd_specs
+
+USER, SECRET = "daemon", b"only root may read this"
+OLD = "20200101000000"
+
+
+def put(path: Path, content: str | bytes = "", mode: int = 0o644) -> None:
+    """Write a file, and create its directory."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content.encode() if isinstance(content, str) else content)
+    path.chmod(mode)
+
+
+def give_to_user(path: Path) -> None:
+    """Give a file or a tree to the hostile user."""
+    subprocess.run(["chown", "-hR", f"{USER}:", path], check=True)
+
+
+@dataclass
+class Machine:
+    """A host below a directory: root's programs and secrets, and data that belongs to the hostile user."""
+
+    root: Path
+    host: Host
+
+    @property
+    def data(self) -> Path:
+        return Path(self.host.paths.data_dir)
+
+    @property
+    def secrets(self) -> Path:
+        return self.root / "secrets"
+
+    def reset(self) -> None:
+        """Create the data anew, and root's directory, which has all the names that scripts might look for."""
+        for directory in (self.data.parent, self.secrets, Path(self.host.paths.record_dir)):
+            shutil.rmtree(directory, ignore_errors=True)
+        for name in ("member/wal/0.wal", "member/snap/db", "prepared.json", "start-empty"):
+            put(self.data / OLD / name, name)
+        give_to_user(self.data.parent)
+        for name in ("file", "db", "snap/db", "wal/0.wal", "data/file", "member/wal/0.wal", "member/snap/db"):
+            put(self.secrets / name, SECRET, 0o600)
+            put(self.secrets / OLD / name, SECRET, 0o600)
+        put(self.secrets / "prepared.json", SECRET, 0o600)
+        put(Path(self.host.paths.state_file), f"TIMELINE={OLD}\nHELD=\nETCD_DATA_DIR={self.data / OLD}\n")
+
+    def plant(self, name: str, target: Path) -> None:
+        """Replace a name in the data directory with a link of the user."""
+        link = self.data / name
+        link.parent.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["rm", "-rf", link], check=True)
+        link.symlink_to(target)
+        give_to_user(self.data.parent)
+
+    def describe_secrets(self) -> list[tuple[Path, int, int, int, int]]:
+        statuses = {path: path.lstat() for path in (self.secrets, *self.secrets.rglob("*"))}
+        return sorted((path, s.st_uid, s.st_mode, s.st_size, s.st_mtime_ns) for path, s in statuses.items())
+
+    def apply(self, action: HostAction, host: Host | None = None) -> None:
+        host = host or self.host
+        cluster = etcd_specs.cluster(host)
+        cluster = replace(cluster, etcd=cluster.etcd.model_copy(update={"user": USER}))
+        plan = make_plan("test", cluster.name, [])
+        action.apply(Shell(host), host, RunContext(cluster, NoLock(plan), Outcome(plan)))
+
+    @property
+    def existing(self) -> Host:
+        return replace(self.host, existing="etcd-flows-test-none.service")
+
+    @property
+    def without_systemd(self) -> Host:
+        return replace(self.host, service="supervisor")
+
+
+@contextmanager
+def create_machine() -> Iterator[Machine]:
+    """Create a machine, and remove it when the block ends."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:  # the user can't enter tmp_path
+        root = Path(directory)
+        root.chmod(0o755)
+        paths = replace(etcd_specs.paths(directory), data_dir=f"{directory}/etcd/default")
+        ssh = etcd_specs.LOCAL.model_copy(update={"sudo": "none"})
+        machine = Machine(root, etcd_specs.host(paths=paths, ssh=ssh))
+        Path(paths.install_dir).mkdir(parents=True)
+        machine.reset()
+        yield machine
