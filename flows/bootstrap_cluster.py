@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
+from flows.bootstrap_control_plane import bootstrap_control_plane
 from flows.bootstrap_from_snapshot import bootstrap_from_snapshot, build_snapshot_request
 from flows.declarations.clusters import BootstrapCluster
 from flows.reports.bootstrap import BootstrapReport, report_bootstrap, report_bootstrap_plan
@@ -32,6 +33,9 @@ from tasks.plans.render import publish_plan
 from tasks.preflight.checks import validate_waiver_names
 from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.restore.checks import is_created_from_snapshot
+from tasks.restore.control_plane import check_endpoint_can_be_set, is_control_plane_lost
+from tasks.restore.control_plane_phases import replace_lost_nodes
+from tasks.restore.control_plane_record import find_unfinished_nodes
 from tasks.restore.hooks import pending_hook_names, plan_post_verification_hooks
 from tasks.restore.previous_data import plan_rest_of_interrupted_restore
 from tasks.run import TaskCall
@@ -48,6 +52,10 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     file_version = state.cluster.release.version
     # Members keep their version: only upgrade-cluster changes it.
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
+    if snapshot_request and is_control_plane_lost(state):
+        checks.check_all_hosts_reachable(state, waived_checks)
+        return bootstrap_control_plane(state, snapshot_request.owner, snapshot_request.request, options.api_endpoint)
+    check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
     if snapshot_request:
         checks.check_all_hosts_reachable(state, waived_checks)
@@ -109,6 +117,7 @@ def plan_bootstrap(
         *phases.reclaim_space_if_full(state, accept),
         plan_post_verification_hooks(state.cluster, pending_hook_names(state.facts, state.cluster)),  # of a restore
         *plan_api_repair(state.cluster, state.facts, failing_api_servers),
+        *replace_lost_nodes(find_unfinished_nodes(state)),  # of a restore of the control plane
         *plan_rest_of_interrupted_restore(state, accept),  # store the previous data, back up
     ]
     return make_plan(FLOW, state.cluster.name, parts, changes.notes, changes.certificates.authority)

@@ -7,6 +7,9 @@ read and write a key, and note the time that it took.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from flows.declarations.backups import RestoreDrill
@@ -15,6 +18,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.drill import publish_drill_errors, publish_drill_result
 from tasks.config.cluster import Cluster
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
+from tasks.kubernetes.stored_keys import verify_stored_keys
 from tasks.output.progress import emit
 from tasks.run import TaskCall
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
@@ -46,8 +50,10 @@ def drill_selected_state(
     """Run a drill with the state that ``--snapshot`` selects; with the newest one if a random one needs an old key."""
     cluster, entry = repository.cluster, choose_drill_state(repository, selector)
     keys = load_decryption_keys(cluster.snapshots)
+    drill = Drill(entry, repository.stores[entry.store], keys, cluster.release, scratch_parent)
+    verify_keys = partial(verify_stored_keys, repository, entry.as_of) if cluster.snapshots.kubernetes_keys else None
     try:
-        return entry, run_drill(Drill(entry, repository.stores[entry.store], keys, cluster.release, scratch_parent))
+        return entry, run_drill(drill, verify_keys)
     except DecryptionError as error:
         if selector != "random":
             raise
@@ -55,20 +61,27 @@ def drill_selected_state(
         return drill_selected_state(repository, "latest", scratch_parent)
 
 
-def run_drill(drill: Drill) -> DrillOutcome:
+def run_drill(drill: Drill, verify_keys: Callable[[Path], str] | None = None) -> DrillOutcome:
     """Run the steps of a drill, each as a task. A damaged snapshot is a result of the drill, not an error.
+
+    Args:
+        verify_keys: Verifies that the stored keys of Kubernetes fit a database, and says what it has verified.
 
     Raises:
         DecryptionError, InputError: The key is wrong or missing, which says nothing about the snapshot.
         StoreError: The store failed.
-        SnapshotError: There is not enough disk space or memory, or etcd does not start for another reason.
+        SnapshotError: There is not enough disk space or memory, or etcd does not start for another reason; or the
+            keys of Kubernetes do not fit. The snapshot stays valid, since they may be on the nodes.
     """
+    evidence = ""
     try:
         with drill:
             TaskCall("download-snapshot", "download snapshot", drill.download).run()
             TaskCall("restore-snapshot", "restore snapshot", drill.restore).run()
             TaskCall("start-temporary-member", "start temporary member", drill.start_member).run()
             TaskCall("verify-data", "verify data", drill.verify_data).run()
+            if verify_keys:
+                evidence = TaskCall("verify-keys", "verify keys", partial(verify_keys, drill.database)).run()
     except (StoreCorrupt, SnapshotDamaged) as damage:
         return drill.outcome(damage)
-    return drill.outcome()
+    return replace(drill.outcome(), kubernetes_keys=evidence)

@@ -31,6 +31,7 @@ nav:
       - Restores in detail: docs/restore-details.md
       - Undo a mistake: docs/point-in-time.md
       - Total loss: docs/total-loss.md
+      - Lost control plane: docs/kubernetes-total-loss.md
       - Kubernetes: docs/kubernetes.md
       - Patroni: docs/patroni.md
       - Monitoring: docs/monitoring.md
@@ -38,6 +39,7 @@ nav:
       - UI, schedules and API: docs/automation.md
       - Run it as a service: docs/operations.md
       - Containers: docs/containers.md
+      - Backups as a CronJob: docs/cronjob.md
       - Without internet access: docs/offline.md
       - Your own flows: docs/prefect.md
       - prefect deploy: deployments/README.md

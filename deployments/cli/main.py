@@ -180,6 +180,12 @@ def monitoring() -> None:
     metavar="PLACE",
     help="Directory, s3://BUCKET or azure://ACCOUNT/CONTAINER for snapshots. Default: ask.",
 )
+@click.option(
+    "--kubernetes-keys/--no-kubernetes-keys",
+    default=None,
+    help="With kubeadm: store its CAs and keys with each backup, encrypted with a new key, NAME-age.key. "
+    "Default: ask on a terminal, otherwise no.",
+)
 @delegate_to("cli.commands.init:run_init")
 def init() -> None:
     """Write a cluster file for hosts that ssh reaches.

@@ -130,6 +130,7 @@ snapshots:
     public_key: ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=  # example: pinned
     previous_keys: []                   # public keys that signed earlier backups
     private_key: file:/run/secrets/snapshot-signing.key  # example; default: made in pki.state_dir
+  kubernetes_keys: false                # with kubeadm: also store its CAs and keys, encrypted
   verify: stored                        # or opened
   verify_schedule: "H H * * *"          # when stored snapshots are opened; cron, UTC
   continuous: {interval: 10s, keep: 7d} # example: changes between snapshots; default: none are stored

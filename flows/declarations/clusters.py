@@ -43,7 +43,7 @@ class BootstrapCluster(FlowOptions):
 
     Turns plain Linux hosts into a healthy etcd cluster with mutual TLS. Run it again at any time: it changes only what
     differs from the cluster file. With --from-snapshot, the new cluster
-    starts with the data of a snapshot.
+    starts with the data of a snapshot; for kubeadm, this restores the whole control plane.
     """
 
     flow = FlowInfo(
@@ -73,6 +73,12 @@ class BootstrapCluster(FlowOptions):
     store: str = store_option()
     clone: bool = option(
         "Create a separate cluster from the snapshot, with its own identity and the snapshot's revision numbers.", False
+    )
+    api_endpoint: str = option(
+        "When a lost kubeadm control plane is restored: where nodes and clients reach its API. Default: as before; the "
+        "first host if that was the address of a lost node.",
+        "",
+        metavar="HOST:PORT",
     )
     accept: tuple[str, ...] = accept_option(
         Override.OTHER_CLUSTER,

@@ -30,6 +30,8 @@ class DrillReport(Report):
     hash: int | None
     key_count: NamedKeys[int | None]
     keys_read: int | None
+    kubernetes_keys: str
+    """What was verified about the stored keys of Kubernetes; empty without snapshots.kubernetes_keys."""
     seconds: Seconds
     phases: list[PhaseTiming]
     recorded: bool
@@ -66,6 +68,7 @@ class DrillReport(Report):
             hash=contents.hash if contents else None,
             key_count=contents.keys if contents else None,
             keys_read=outcome.keys_read,
+            kubernetes_keys=outcome.kubernetes_keys,
             seconds=outcome.seconds,
             phases=[PhaseTiming(phase=name, seconds=seconds) for name, seconds in outcome.phases],
             recorded=recorded,
@@ -93,6 +96,8 @@ class DrillReport(Report):
         yield Table.of(("phase", "took"), [(timing.phase, format_duration(timing.seconds)) for timing in self.phases])
         keys = f"{plural(self.key_count or 0, 'key')}, {self.keys_read} of them read with their values"
         yield Text(f"revision {self.revision}, hash {self.hash}; {keys}", indent=2)
+        if self.kubernetes_keys:
+            yield Text(self.kubernetes_keys, indent=2)
         if self.rto_seconds is not None:
             limit = f"the {format_duration(self.rto_seconds)} that a restore may take"
             if self.seconds <= self.rto_seconds:

@@ -86,6 +86,8 @@ class RestoreReport(PlannedReport):
     """Why hooks that start the clients have failed, by name."""
     api_servers_failed: dict[str, str] = Field(default_factory=dict)
     """With kubeadm: why API servers do not work with the restored data, by the name of their host."""
+    api_endpoint: str = ""
+    """Where nodes and clients reach Kubernetes, if a lost control plane was restored."""
     missing: list[str] = Field(default_factory=list)
     """Hosts that stopped responding, and lack the data."""
     apply_command: RenderOnly[str] = ""
@@ -134,6 +136,7 @@ class RestoreReport(PlannedReport):
         yield Headline(headline, "warning" if self.exit_code else "ok")
         yield render_members(self.members)
         yield render_timings(self.phases)
+        yield from render_api_endpoint(self.api_endpoint)
         if self.lost:
             yield Text(self.lost)
         yield from render_failed_hooks(self.hooks_failed)
@@ -157,6 +160,15 @@ class RestoreReport(PlannedReport):
             yield Notes([f"{name}: {reason}" for name, reason in self.api_servers_failed.items()], tone="error")
             purpose = f"correct what the API server's log reports ({API_SERVER_LOG}), then restart it with"
             yield Command(format_command("bootstrap-cluster"), purpose)
+
+
+def render_api_endpoint(endpoint: str) -> Iterator[Block]:
+    """Yield where a restored control plane is reached; nothing if the endpoint is empty."""
+    if endpoint:
+        yield Text(
+            f"Kubernetes works at https://{endpoint}. If it had another endpoint, set this one as the server in your "
+            "kubeconfigs, and in /etc/kubernetes/kubelet.conf on each worker; then restart their kubelets"
+        )
 
 
 def render_failed_hooks(failed_hooks: Mapping[str, str]) -> Iterator[Block]:
@@ -186,7 +198,7 @@ def report_completed_restore(state: ClusterState, timeline: Timeline) -> Restore
     )
 
 
-def report_restore(restore: Restore, outcome: Outcome | None) -> RestoreReport:
+def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str = "") -> RestoreReport:
     """The report of a restore whose plan was applied, with the members' current status."""
     assert outcome is not None, "the plan of a restore is never empty"  # noqa: S101
     replaces_data = not restore.request.creates_cluster
@@ -207,6 +219,7 @@ def report_restore(restore: Restore, outcome: Outcome | None) -> RestoreReport:
         undo=_format_undo_command(restore, outcome.safety_snapshot),
         hooks_failed=outcome.failed_hooks,
         api_servers_failed=outcome.failed_api_servers,
+        api_endpoint=api_endpoint,
         missing=list(outcome.lost_hosts),
     )
 

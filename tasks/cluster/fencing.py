@@ -70,12 +70,13 @@ def check_old_members_fenced(cluster: Cluster, members: Iterable[ManifestMember]
     """
     others = members_outside_cluster_file(cluster, members)
     if responding_urls := find_responding_urls([url for member in others for url in member.client_urls], ca):
+        clone = cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--clone", "--plan")
         raise Refused(
             f"members of this cluster are running elsewhere ({', '.join(responding_urls)}): there would be "
             "two clusters with the "
             "same identity",
-            remedy="switch them off permanently; to create a separate copy: "
-            f"{cluster.command('bootstrap-cluster', '--from-snapshot', 'latest', '--clone', '--plan')}",
+            remedy="switch them off permanently"
+            + ("" if cluster.is_externally_managed else f"; to create a separate copy: {clone}"),
         )
     if others and not fenced:
         raise unfenced_members_error(", ".join(member.name for member in others))

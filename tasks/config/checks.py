@@ -209,6 +209,8 @@ def _report_version_problems(context: ConfigCheckContext) -> None:
 def _report_snapshot_problems(context: ConfigCheckContext) -> None:
     snapshots = context.cluster.snapshots
     _report_duplicate_names(context, ("snapshots", "stores"), "store", snapshots.stores)
+    if snapshots.kubernetes_keys:
+        _report_kubernetes_keys_problems(context)
     store_by_location: dict[tuple[str, ...], str] = {}
     for index, store in enumerate(snapshots.stores):
         path: KeyPath = ("snapshots", "stores", index)
@@ -218,6 +220,15 @@ def _report_snapshot_problems(context: ConfigCheckContext) -> None:
         if location and store_by_location.setdefault(location, store.name) != store.name:
             message = f"the same place as the store {store_by_location[location]}: one copy would count as two"
             context.add_problem(path, message, "use another place, or leave it out")
+
+
+def _report_kubernetes_keys_problems(context: ConfigCheckContext) -> None:
+    path = ("snapshots", "kubernetes_keys")
+    if not context.file.snapshots.encryption.enabled:
+        context.add_problem(path, "these keys are never stored unencrypted", "set snapshots.encryption.recipients")
+    if not (context.file.hosts and (context.file.etcd.existing or "").startswith("/")):
+        hint = "set `hosts`, and etcd.existing: /etc/kubernetes/manifests/etcd.yaml"
+        context.add_problem(path, "these keys are read over SSH from kubeadm's nodes", hint)
 
 
 def _store_location(store: StoreSettings) -> tuple[str, ...]:

@@ -373,6 +373,13 @@ class SnapshotSettings(ConfigSection):
     signing: SigningSettings = config_section(
         "Signatures of manifests.", {"private_key": "file:/run/secrets/snapshot-signing.key"}
     )
+    kubernetes_keys: bool = config_field(
+        False,
+        "With kubeadm, SSH and `encryption`: store the CAs, the service account key, the EncryptionConfiguration and "
+        "the configuration of the control plane with each backup. Default: false; new nodes then can't use the data "
+        "unless you have a copy of /etc/kubernetes.",
+        True,
+    )
     verify: Literal["stored", "opened"] = config_field(
         "stored",
         "How thoroughly to verify each new backup. `stored`: compare the checksum of what the store has; `opened`: "

@@ -44,6 +44,7 @@ def config_fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
         pending_hooks_path(host),
         unstored_data_path(host),
         previous_setup_path(host),
+        *([control_plane_record_path(host)] if host.service == "static-pod" else []),
     }
     pod_manifests = {KUBEADM_MANIFEST_PATH} if host.service == "systemd" else set()
     return frozenset({*pod_manifests, *(directory.path for directory in member_config_dirs(host))}), frozenset(contents)
@@ -62,6 +63,11 @@ def pending_hooks_path(host: Host) -> str:
 def unstored_data_path(host: Host) -> str:
     """A file with the paths of the data directories that still have to be stored after a restore."""
     return f"{host.paths.record_dir}/unstored"
+
+
+def control_plane_record_path(host: Host) -> str:
+    """A file that exists while the restore of a lost control plane is unfinished on this host."""
+    return f"{host.paths.record_dir}/control-plane.json"
 
 
 def bootstrap_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[EtcdFlowsError, ...]:

@@ -209,6 +209,9 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
     if host.existing and not facts.service.known:
         message = f"there is no {host.existing}, which etcd.existing names"
         remedy = "correct that key; or set up this host again with the tool that manages etcd there"
+        if cluster.snapshots.kubernetes_keys:
+            restore = cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--plan")
+            remedy += f". If all nodes are lost, do not run kubeadm, but: {restore}"
         return (Refused(message, host=host.name, remedy=remedy),)
     if host.service == "supervisor" or has_managed_etcd(facts):
         return ()

@@ -154,7 +154,8 @@ def check_source_allowed(state: ClusterState, fetched: FetchedSource, request: R
     if not request.clone:
         # Hosts of an existing cluster know the members that matter; check_restore_allowed has asked about those.
         fenced = not request.creates_cluster or Override.OLD_MEMBERS_OFF in request.accept
-        check_old_members_fenced(cluster, fetched.members, client_cert_paths(cluster.pki).ca, fenced=fenced)
+        ca = (cluster.client_certificate or client_cert_paths(cluster.pki)).ca
+        check_old_members_fenced(cluster, fetched.members, ca, fenced=fenced)
 
 
 def check_hosts_can_restore(restore: Restore) -> None:

@@ -14,13 +14,12 @@ from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab import kubernetes
 from tests.lab.kubernetes import Release, run_kubectl
 from tests.lab.lab import Lab
-from tests.lab.releases import ReleaseUnavailable
-from tests.lab.system import outside, wait_until
+from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import CLI, KILLED
 from tests.support.cli.docs_runner import ROOT, blocks
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters.external_cluster import LOSE_DATA, ExternalCluster, describe_files
-from tests.support.skips import NOT_RUN
+from tests.support.kubernetes.releases import require_release
 
 # In `make test`, test_existing.py has a stand-in for the kubelet.
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
@@ -28,16 +27,9 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
 RESTORE = ("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
 
 
-def release(version: str, etcd: str) -> Release:
-    try:
-        return outside(lambda: kubernetes.release(version, NEWEST_ETCD_VERSIONS[etcd]))
-    except (kubernetes.KubernetesUnavailable, ReleaseUnavailable) as error:
-        pytest.skip(f"{NOT_RUN}{error}")
-
-
 @pytest.fixture(scope="module")
 def first_release() -> Release:
-    return release("1.33.4", "3.5")
+    return require_release("1.33.4", "3.5")
 
 
 @pytest.fixture(scope="module")
@@ -159,7 +151,7 @@ def test_kubeadm_upgrades_a_restored_cluster_which_is_restored_again(
     kubernetes.control_plane(hosts, first_release)
     node = ExternalCluster.discover(make_product(), hosts, "", "/etc/kubernetes")
     assert_restores(node, "first", lambda: node.product.must(*RESTORE))
-    kubernetes.upgrade(host, release("1.34.3", "3.6"))
+    kubernetes.upgrade(host, require_release("1.34.3", "3.6"))
     node.before = [describe_files(host, *node.setup)]
     assert run_kubectl(host, "get configmap first-before")
     assert_restores(node, "upgraded", lambda: node.product.must(*RESTORE))

@@ -6,12 +6,13 @@ must not change it: they limit no resources, and run no kube-proxy.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import io
 import json
 import re
 import tarfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -29,6 +30,7 @@ KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf"
 _REPOSITORY = "images.invalid"
 #: An image that every node has; it does nothing.
 PAUSE = f"{_REPOSITORY}/pause:3.10"
+_UNCHECKED = "--ignore-preflight-errors=SystemVerification,Swap"
 _SLEEP = Path("/bin/sleep")
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 
@@ -110,12 +112,20 @@ def release(version: str, etcd: str) -> Release:
     return Release(version, etcd, {path.name: path for path in programs})
 
 
-def control_plane(hosts: list[LabHost], release: Release, api_server_flags: Mapping[str, str] | None = None) -> None:
-    """``kubeadm init`` on the first host, and ``kubeadm join --control-plane`` on the others."""
+def control_plane(
+    hosts: list[LabHost],
+    release: Release,
+    api_server_flags: Mapping[str, str] | None = None,
+    settings: Mapping[str, object] | None = None,
+) -> None:
+    """``kubeadm init`` on the first host, and ``kubeadm join --control-plane`` on the others.
+
+    Args:
+        settings: Further keys of the ClusterConfiguration.
+    """
     first, *others = hosts
     for host in hosts:
-        _prepare(host)
-        _install(host, release)
+        install_node(host, release)
     cluster = {
         "kubernetesVersion": release.version,
         "controlPlaneEndpoint": first.address,
@@ -126,6 +136,7 @@ def control_plane(hosts: list[LabHost], release: Release, api_server_flags: Mapp
         },
         "dns": {"disabled": True},
         "proxy": {"disabled": True},
+        **(settings or {}),
     }
     kubelet = {
         "cgroupDriver": "cgroupfs",
@@ -142,12 +153,11 @@ def control_plane(hosts: list[LabHost], release: Release, api_server_flags: Mapp
         {"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration", **kubelet},
     ]
     first.write("/root/kubeadm.yaml", yaml.safe_dump_all(documents))
-    unchecked = "--ignore-preflight-errors=SystemVerification,Swap"
-    output = first.exec(f"kubeadm init --config /root/kubeadm.yaml --upload-certs {unchecked}", timeout=600)
+    output = first.exec(f"kubeadm init --config /root/kubeadm.yaml --upload-certs {_UNCHECKED}", timeout=600)
     join = re.search(r"kubeadm join .*?--certificate-key \w+", output, re.DOTALL)
     assert join, output
     for host in others:
-        host.exec(f"{join[0]} {unchecked}", timeout=600)
+        host.exec(f"{join[0]} {_UNCHECKED}", timeout=600)
     first.exec(f"{KUBECTL} taint nodes --all node-role.kubernetes.io/control-plane-")
 
 
@@ -155,6 +165,14 @@ def run_kubectl(host: LabHost, command: str) -> str:
     """kubectl with the host's own API server, as soon as that is ready."""
     kubectl = f"{KUBECTL} --server https://{host.address}:6443"
     return host.exec(f"until {kubectl} get --raw /readyz >&2; do sleep 1; done; {kubectl} {command}", timeout=400)
+
+
+def join_worker(host: LabHost, control_plane_node: LabHost, release: Release) -> None:
+    """``kubeadm join`` on a host."""
+    _prepare(host)
+    _install_programs(host, release)
+    join = control_plane_node.exec("kubeadm token create --print-join-command").strip()
+    host.exec(f"{join} {_UNCHECKED}", timeout=600)
 
 
 def upgrade(host: LabHost, release: Release) -> None:
@@ -166,11 +184,18 @@ def upgrade(host: LabHost, release: Release) -> None:
     host.exec(f"kubeadm upgrade apply --yes {release.version} {unchecked} && systemctl restart kubelet", timeout=900)
 
 
+def install_node(host: LabHost, release: Release) -> None:
+    """Give a host what ``kubeadm init`` and ``kubeadm join`` need."""
+    _prepare(host)
+    _install(host, release)
+
+
 def _prepare(host: LabHost) -> None:
     host.exec("systemctl stop containerd")
     host.small_disk(8192, "/var/lib/containerd")  # the host's own disk is an overlay, which can't be below another
     host.write("/etc/containerd/config.toml", _CONTAINERD)
-    network = {"type": "bridge", "ipam": {"type": "host-local", "subnet": f"10.244.{host.number}.0/24"}}
+    addresses = {"type": "host-local", "subnet": f"10.244.{host.number}.0/24"}
+    network = {"type": "bridge", "isDefaultGateway": True, "ipam": addresses}
     host.write("/etc/cni/net.d/10-pods.conf", json.dumps({"cniVersion": "0.4.0", "name": "pods", **network}))
     host.write("/etc/systemd/system/kubelet.service", _KUBELET)
     for name, value in _KERNEL.items():
@@ -178,31 +203,61 @@ def _prepare(host: LabHost) -> None:
     host.write("/etc/fstab", "".join(f"/etc/kernel-settings/{name} /proc/sys/{name} none bind\n" for name in _KERNEL))
     host.exec("ip route add default via 198.18.0.1 && systemctl start containerd && systemctl enable kubelet")
     inside(host.namespace, lambda: Path("/proc/sys/net/ipv4/ip_forward").write_text("1"))
-    _import_image(host, PAUSE, [_SLEEP], "sleep", "infinity")
+    _import_programs(host, PAUSE, [_SLEEP], "sleep", "infinity")
     host.exec(f"ctr -n k8s.io images tag {PAUSE} {PAUSE}.1")  # kubeadm 1.34 looks for this one
 
 
-def _install(host: LabHost, release: Release) -> None:
+def _install_programs(host: LabHost, release: Release) -> None:
     for name in ("kubeadm", "kubelet", "kubectl"):
         run("install", release.programs[name], host.root / "usr/local/bin")
+
+
+def _install(host: LabHost, release: Release) -> None:
+    _install_programs(host, release)
     for name in _CONTROL_PLANE:
-        _import_image(host, f"{_REPOSITORY}/{name}:v{release.version}", [release.programs[name]])
-    _import_image(host, f"{_REPOSITORY}/etcd:{release.etcd}-0", [release.programs[name] for name in releases.BINARIES])
+        _import_programs(host, f"{_REPOSITORY}/{name}:v{release.version}", [release.programs[name]])
+    _import_programs(
+        host, f"{_REPOSITORY}/etcd:{release.etcd}-0", [release.programs[name] for name in releases.BINARIES]
+    )
 
 
-def _import_image(host: LabHost, name: str, programs: list[Path], *command: str) -> None:
-    """Give containerd an image with nothing but these programs and their libraries, in the format of `docker save`."""
-    layer = io.BytesIO()
-    with tarfile.open(fileobj=layer, mode="w", dereference=True) as files:
+def _import_programs(host: LabHost, name: str, programs: list[Path], *command: str) -> None:
+    import_image(host, _build_cached_image(name, tuple(programs), *command))
+
+
+def import_image(host: LabHost, image: bytes) -> None:
+    """Give containerd an image from :func:`build_image`."""
+    (host.root / "root/image.tar").write_bytes(image)
+    host.exec("ctr -n k8s.io images import /root/image.tar && rm /root/image.tar", timeout=300)
+
+
+def build_image(
+    name: str,
+    programs: Sequence[Path],
+    *command: str,
+    files: Mapping[str, Path] | None = None,
+    environment: Sequence[str] = ("PATH=/usr/local/bin",),
+) -> bytes:
+    """Return an image with nothing but these programs and their libraries, in the format of `docker save`.
+
+    Args:
+        files: Further files and directories, by their paths in the image.
+        environment: Variables, as ``NAME=value``.
+    """
+    layer, files = io.BytesIO(), files or {}
+    modules = [module for path in files.values() for module in path.rglob("*.so")]
+    with tarfile.open(fileobj=layer, mode="w", dereference=True) as layer_files:
         for program in programs:
-            files.add(program, f"usr/local/bin/{program.name}")
+            layer_files.add(program, f"usr/local/bin/{program.name}")
+        for path_in_image, source in files.items():
+            layer_files.add(source, path_in_image)
         # ldd does not name the loader of a program that needs no library.
-        for library in set(re.findall(r"(/\S+) \(0x", run("ldd", _SLEEP, *programs, check=False))):
-            files.add(library)
+        for library in set(re.findall(r"(/\S+) \(0x", run("ldd", _SLEEP, *programs, *modules, check=False))):
+            layer_files.add(library)
     config = {
         "architecture": releases.arch(),
         "os": "linux",
-        "config": {"Env": ["PATH=/usr/local/bin"], "Entrypoint": command},
+        "config": {"Env": environment, "Entrypoint": command},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getbuffer()).hexdigest()}"]},
     }
     parts = {
@@ -210,9 +265,13 @@ def _import_image(host: LabHost, name: str, programs: list[Path], *command: str)
         "config.json": json.dumps(config).encode(),
         "manifest.json": json.dumps([{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]).encode(),
     }
-    with tarfile.open(host.root / "root/image.tar", "w") as archive:
+    image = io.BytesIO()
+    with tarfile.open(fileobj=image, mode="w") as archive:
         for path, content in parts.items():
             entry = tarfile.TarInfo(path)
             entry.size = len(content)
             archive.addfile(entry, io.BytesIO(content))
-    host.exec("ctr -n k8s.io images import /root/image.tar && rm /root/image.tar", timeout=300)
+    return image.getvalue()
+
+
+_build_cached_image = functools.lru_cache(maxsize=5)(build_image)  # those of one release

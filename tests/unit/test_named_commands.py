@@ -30,7 +30,7 @@ OTHERS = """
 --keys-only --type --etcd-prefix --fail-with-body --cluster --no-pager --mark-compacted --force-new-cluster --no-block
 --comment --etcd-servers --max-request-bytes --quota-backend-bytes --heartbeat-interval --election-timeout
 --initial-cluster --initial-advertise-peer-urls --cluster-init --job-mode --reuid --regid --clear-groups
---no-new-privs
+--no-new-privs --kubeconfig --request-timeout --ignore-preflight-errors --ignore-not-found --wait
 """
 #: Words that are built like the name of a command, and are none.
 NO_COMMANDS = {

@@ -8,23 +8,27 @@ from __future__ import annotations
 import ipaddress
 import os
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 import click
+import pyrage
 
 from deployments.cli.discover import DiscoveredEtcd, discover_etcd, fetch_existing_client_cert
 from deployments.cli.output import print_message, print_report
 from tasks.config.cluster import Host
 from tasks.config.command_line import format_cli_command
 from tasks.config.load import parse_cluster
+from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.config.snapshots import parse_store_location
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import HostError, InputError
-from tasks.output.blocks import Block, Command, Headline
+from tasks.output.blocks import Block, Command, Headline, Text
 from tasks.output.report import Report
 from tasks.pki.state_dir import write_file_atomically
+from tasks.snapshots.format.age_keys import DecryptionKeys
 
 
 def _run_openssh(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
@@ -91,9 +95,16 @@ class InitReport(Report):
 
     file: Path
     is_existing_cluster: bool
+    age_key: Path | None = None
 
     def render(self) -> Iterator[Block]:
         """Yield the file, and the command to run next."""
+        if self.age_key:
+            yield Text(
+                f"Backups are encrypted with {self.age_key}. Without it, none can be restored: keep a copy outside "
+                "your data centre.",
+                "warning",
+            )
         if self.is_existing_cluster:
             yield Headline(f"wrote {self.file} for the etcd that runs there. Its setup stays as it is. Next:")
             yield Command(format_cli_command("check-cluster", str(self.file)), indent=2)
@@ -102,11 +113,12 @@ class InitReport(Report):
             yield Command(format_cli_command("bootstrap-cluster", str(self.file), "--plan"), indent=2)
 
 
-def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
+def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: bool | None = None) -> int:
     """Write ``NAME.yaml``, and print the command to run next; returns the exit code.
 
     Args:
         backups: Directory, ``s3://BUCKET`` or ``azure://ACCOUNT/CONTAINER`` for snapshots; empty to ask.
+        kubernetes_keys: With kubeadm, whether to store its keys with the backups; None to ask.
 
     Raises:
         InputError: The file exists, or a value is invalid in a cluster file. Nothing was written.
@@ -125,20 +137,48 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str) -> int:
         click.confirm(f"The directory {directory} does not exist. Create it?", abort=True, err=True)
         directory.mkdir(mode=0o700, parents=True)
     running = {host: _discover_or_warn(cluster_host) for host, cluster_host in zip(logins, cluster.hosts, strict=True)}
-    if not any(running.values()):
+    existing = {host: etcd for host, etcd in running.items() if etcd}
+    if kubernetes_keys and not _is_kubeadm(existing):
+        raise InputError("these hosts are not control-plane nodes of kubeadm", remedy="omit --kubernetes-keys")
+    if not existing:
         write_file_atomically(file, render_cluster_file(name, logins, backups).encode(), 0o644)
         return print_report(InitReport(file=file, is_existing_cluster=False), as_json=False)
-    existing = {host: etcd for host, etcd in running.items() if etcd}
     if lacking := [host for host in hosts if host not in existing]:
         message = f"etcd was found on {', '.join(existing)}, but not on {', '.join(lacking)}"
         raise InputError(message, remedy="start it there, or correct the login")
     pems = fetch_existing_client_cert(cluster.hosts[0])
-    text = render_cluster_file(name, logins, backups, existing, certificate=bool(pems))
+    age_key_file = Path(f"{name}-age.key")
+    recipient = _ensure_age_key(age_key_file) if _ask_to_store_kubernetes_keys(existing, kubernetes_keys) else ""
+    text = render_cluster_file(name, logins, backups, existing, certificate=bool(pems), recipient=recipient)
     parse_cluster(text.encode(), file, os.environ)
     for part, pem in zip(_CERTIFICATE_FILES.values(), pems, strict=False):
         write_file_atomically(Path(f"{name}-{part}"), pem.encode(), 0o600)
     write_file_atomically(file, text.encode(), 0o644)
-    return print_report(InitReport(file=file, is_existing_cluster=True), as_json=False)
+    report = InitReport(file=file, is_existing_cluster=True, age_key=age_key_file if recipient else None)
+    return print_report(report, as_json=False)
+
+
+def _ask_to_store_kubernetes_keys(existing: Mapping[str, DiscoveredEtcd], answer: bool | None) -> bool:
+    """Whether backups get the keys of a kubeadm control plane; without an answer or a terminal, they don't."""
+    if not _is_kubeadm(existing):
+        return False
+    if answer is None and sys.stdin.isatty():
+        print_message(
+            "A snapshot alone can't restore a lost control plane: that also needs its CAs, its service account key "
+            "and its EncryptionConfiguration.",
+            stderr=True,
+        )
+        return click.confirm(
+            "Store them with each backup, and encrypt backups with an age key?", default=True, err=True
+        )
+    return bool(answer)
+
+
+def _ensure_age_key(file: Path) -> str:
+    """Create an age key unless the file exists, since it may decrypt earlier backups; returns the public key."""
+    if not os.path.lexists(file):
+        write_file_atomically(file, f"{pyrage.x25519.Identity.generate()}\n".encode(), 0o600)
+    return DecryptionKeys(resolve_secret(SecretRef("file", str(file)))).public_keys[0]
 
 
 #: Files of a client certificate: keys in the cluster file, and ends of their names.
@@ -161,12 +201,14 @@ def render_cluster_file(
     existing: Mapping[str, DiscoveredEtcd] | None = None,
     *,
     certificate: bool = False,
+    recipient: str = "",
 ) -> str:
     """Return the text of the cluster file.
 
     Args:
         existing: The etcd that another tool has set up, by host.
         certificate: Whether a client certificate of it is next to the file.
+        recipient: Public key of ``NAME-age.key``, to encrypt backups and store Kubernetes' keys; empty for neither.
     """
     lines = [f"name: {name}"]
     if existing and not all(etcd.is_manageable for etcd in existing.values()):
@@ -188,11 +230,27 @@ def render_cluster_file(
             "snapshots:",
             f'  schedule: "H H/6 * * *"{"":16}# every six hours, while `{format_cli_command("serve")}` runs',
             f"  stores: [{store}]",
-            "  # Snapshots contain all secrets. To encrypt them: `age-keygen -o age.key`, then",
-            "  # encryption: {recipients: [age1...], identity: file:age.key}",
+            *_render_encryption(name, recipient, is_kubeadm=_is_kubeadm(existing or {})),
             "",
         )
     )
+
+
+def _render_encryption(name: str, recipient: str, *, is_kubeadm: bool) -> Iterator[str]:
+    """The lines of the section ``snapshots`` about encryption; comments if there is no recipient."""
+    keys = "kubernetes_keys: true".ljust(39) + "# the CAs and keys that a lost control plane needs"
+    if recipient:
+        yield f"  encryption: {{recipients: [{recipient}], identity: file:{name}-age.key}}"
+        yield f"  {keys}"
+        return
+    yield "  # Snapshots contain all secrets. To encrypt them: `age-keygen -o age.key`, then"
+    yield "  # encryption: {recipients: [age1...], identity: file:age.key}"
+    if is_kubeadm:
+        yield f"  # {keys}"
+
+
+def _is_kubeadm(existing: Mapping[str, DiscoveredEtcd]) -> bool:
+    return bool(existing) and all(etcd.is_manageable and etcd.manager == etcd.manifest for etcd in existing.values())
 
 
 def _render_host_sections(

@@ -21,6 +21,7 @@ from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.overrides import Override
 from tasks.snapshots.catalog.recovery_bundle import (
+    CLIENT_CERTIFICATE_FILES,
     BackupLocation,
     RecoveryBundle,
     extract_recovery_bundle,
@@ -52,6 +53,8 @@ class BundleReport(Report):
     """References in the cluster file; the secrets themselves are not in the bundle."""
     files: list[str]
     directory: Path
+    has_kubernetes_keys: bool
+    """Whether the bundle has the CAs and keys of a kubeadm control plane; they are not written to the directory."""
     has_ca_key: RenderOnly[bool]
     has_new_hosts: RenderOnly[bool]
 
@@ -59,9 +62,10 @@ class BundleReport(Report):
         """Yield the files, what the bundle lacks, and the steps to a new cluster."""
         yield Headline(f"{self.cluster}: bundle of {self.snapshot}, made {self.made}, unpacked into {self.directory}")
         yield Notes([f"  {name}" for name in self.files])
-        yield Text(f"etcd {self.etcd_version} from {self.etcd_source}; the cluster's UUID is {self.cluster_uuid}")
+        uuid = f"; the cluster's UUID is {self.cluster_uuid}" if self.cluster_uuid else ""
+        yield Text(f"etcd {self.etcd_version} from {self.etcd_source}{uuid}")
         yield Text(f"secrets of the cluster file, which are not in the bundle: {', '.join(self.secrets) or 'none'}")
-        if not self.has_ca_key:
+        if not (self.has_ca_key or self.has_kubernetes_keys):
             yield Text(_MISSING_CA_KEY, "warning")
         file = str(self.directory / "cluster.yaml")
         edit = "review" if self.has_new_hosts else "put the new hosts into"
@@ -70,7 +74,8 @@ class BundleReport(Report):
             f"1. {edit} {file}; `{format_cli_command('validate', file)}`",
             "2. make sure that the old hosts are switched off permanently",
             f"3. {format_cli_command('bootstrap-cluster', file, *options)}",
-            "4. the same without --plan; README.txt lists what else is needed (Kubernetes' encryption keys)",
+            "4. the same without --plan; README.txt lists what else is needed"
+            + ("" if self.has_kubernetes_keys else " (Kubernetes' encryption keys)"),
         ]
         yield Notes(steps, title="next steps:")
 
@@ -105,11 +110,18 @@ def run_snapshots_bundle(
     if original_file is None:
         raise InputError(f"the bundle of {entry.id} contains no cluster file", remedy="use another one: --snapshot")
     header = _format_file_header(bundle, has_new_hosts=bool(new_hosts))
-    cluster_file = render_recovered_cluster_file(original_file, location, new_hosts, header)
+    cluster_file = render_recovered_cluster_file(
+        original_file,
+        location,
+        new_hosts,
+        header,
+        has_client_certificate=CLIENT_CERTIFICATE_FILES["key"] in bundle.files,
+    )
     report = BundleReport(
         **bundle.facts,
         files=list(extract_recovery_bundle(bundle, destination, cluster_file)),
         directory=destination,
+        has_kubernetes_keys=entry.manifest.has_kubernetes_keys,
         has_ca_key="ca.key" in bundle.files,
         has_new_hosts=bool(new_hosts),
     )

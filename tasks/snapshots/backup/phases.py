@@ -113,6 +113,8 @@ class Backup:
     def later_failures(self) -> list[str]:
         """What has failed although the snapshot is stored, one sentence each."""
         failures = list(self.snapshot.lost_snapshot_warnings)
+        if self.snapshot.kubernetes_keys_problem:
+            failures.append(self.snapshot.kubernetes_keys_problem)
         if heads := self.comparison.missing_heads:
             check_command, confirmation = (
                 self.cluster.command("check-cluster"),

@@ -19,6 +19,7 @@ from tasks.output.units import format_duration, format_size
 from tasks.pki.client import ClientCertPaths
 from tasks.run import current_run, task
 from tasks.snapshots.backup.comparison import warn_if_backup_lacks_data
+from tasks.snapshots.backup.control_plane import read_control_plane_backup
 from tasks.snapshots.backup.pipeline import UploadProgress
 from tasks.snapshots.backup.source_member import (
     SnapshotSources,
@@ -140,6 +141,7 @@ def capture_to_stores(
     progress = BackupProgressReporter(cluster.name)
     target = UploadTarget.from_cluster(cluster, stores, progress)
     target.on_stored = on_stored
+    target.control_plane = read_control_plane_backup(cluster, request.kind, sources)
     trusted_keys, warnings = load_trusted_public_keys(cluster), dict[str, str]()
 
     def warn_if_emptied(store: SnapshotStore) -> None:
@@ -152,7 +154,9 @@ def capture_to_stores(
     progress.done()
     store_names = ", ".join(backup.manifests)
     emit("done", f"snapshot {backup.manifest.id} is in {store_names}", seconds=backup.transferred.seconds)
-    return replace(backup, lost_snapshot_warnings=tuple(warnings.values()))
+    return replace(
+        backup, lost_snapshot_warnings=tuple(warnings.values()), kubernetes_keys_problem=target.control_plane.problem
+    )
 
 
 def describe_emptied_store(store: SnapshotStore, trusted_keys: str | None) -> str:

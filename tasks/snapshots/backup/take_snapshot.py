@@ -30,6 +30,7 @@ from tasks.snapshots.backup.capture import (
     capture_snapshot_over_grpc,
     capture_snapshot_over_ssh,
 )
+from tasks.snapshots.backup.control_plane import ControlPlaneBackup
 from tasks.snapshots.backup.fanout import DeferredUpload, all_stores_failed_error
 from tasks.snapshots.backup.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
 from tasks.snapshots.backup.source_member import RankedSourceMember, SnapshotSources
@@ -100,10 +101,12 @@ class CompletedBackup(StoredSnapshot):
     Args:
         source: The member that it was read from, and why.
         lost_snapshot_warnings: One for each store that has lost its earlier snapshots.
+        kubernetes_keys_problem: Why the keys of Kubernetes could not be read; empty if they were, or are not wanted.
     """
 
     source: RankedSourceMember
     lost_snapshot_warnings: tuple[str, ...] = ()
+    kubernetes_keys_problem: str = ""
 
 
 class UploadTarget:
@@ -116,6 +119,7 @@ class UploadTarget:
     Attributes:
         before_upload: Called for each store in its own thread, before anything is written to it.
         on_stored: Called with the results so far when the first store has the snapshot, and again for further stores.
+        control_plane: The files of Kubernetes for the recovery bundle.
     """
 
     def __init__(
@@ -131,6 +135,7 @@ class UploadTarget:
         self.on_progress = on_progress
         self.before_upload: Callable[[SnapshotStore], object] = lambda _store: None
         self.on_stored: Callable[[StoredSnapshot], object] = lambda _snapshot: None
+        self.control_plane = ControlPlaneBackup()
 
     @classmethod
     def from_cluster(
@@ -293,7 +298,8 @@ class _ManifestWriter:
     def _write(self, store: SnapshotStore, manifest: Manifest, bundle: bytes) -> Manifest:
         if bundle:
             store.put(recovery_bundle_key(self.snapshot_id), bundle)
-            manifest = replace(manifest, bundle_sha256=sha256(bundle).hexdigest())
+            has_keys = self.target.control_plane.files is not None
+            manifest = replace(manifest, bundle_sha256=sha256(bundle).hexdigest(), has_kubernetes_keys=has_keys)
         document = sign_manifest(manifest, self.target.signing_key)
         with suppress(StoreConflict):  # ids are unique, so this snapshot was copied there in the meantime
             store.put(manifest_key(self.snapshot_id), document, only_new=True)
@@ -312,10 +318,12 @@ class _ManifestWriter:
                 etcd_version=facts.etcd_version,
                 tool_version=installed_version("etcd-flows"),
                 now=datetime.now(UTC),
+                control_plane=self.target.control_plane.files,
             )
         except EtcdFlowsError as error:  # that does not fail the backup
             return _RecoveryBundle(notes=(f"there is no recovery bundle: {error.message}",))
-        return _RecoveryBundle(content)
+        problem = self.target.control_plane.problem
+        return _RecoveryBundle(content, (problem,) if problem else ())
 
     def _make_manifest(self, facts: SnapshotSourceFacts, transferred: TransferStats, proof: str) -> Manifest:
         request, codec = self.request, self.codec

@@ -217,7 +217,8 @@ RESTORE_BY_ID_ONLY_REASONS = {
 #: What to do on a machine that does not know the trusted key.
 NO_TRUSTED_KEY_REMEDY = (
     "the public key that verifies snapshots is unknown here, so none is trusted: set snapshots.signing.public_key in "
-    "the cluster file (for `snapshots bundle --from`: --signer KEY), or copy the state directory (pki.state_dir) here"
+    "the cluster file (for `snapshots bundle --from`: --signer KEY) or snapshots.signing.private_key, or copy the "
+    "state directory (pki.state_dir) here"
 )
 
 

@@ -6,6 +6,8 @@ It is a tar archive in the format of age, so that ``age -d -i KEY bundles/ID.age
 * ``cluster.yaml``: the cluster file as it was read. It contains references to secrets, not the secrets.
 * ``ca.crt`` and, if the state directory has it, ``ca.key``: unchanged, so with ``pki.passphrase`` the key is encrypted
   twice. It leaves the state directory only inside age; without encryption there is no bundle.
+* With ``snapshots.kubernetes_keys``: ``kubernetes/``, see :mod:`tasks.hosts.control_plane_files`; and the
+  client certificate, since its files are lost with this machine.
 * ``bundle.json``: see :attr:`RecoveryBundle.facts`.
 
 The snapshot's signed manifest has the SHA-256 of the bundle: anyone who can write to a store can also encrypt for a
@@ -25,7 +27,7 @@ import io
 import json
 import os
 import tarfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -40,6 +42,7 @@ from tasks.config.cluster import Cluster, find_secret_references
 from tasks.config.command_line import format_cli_command
 from tasks.config.yaml_reader import YamlLoader
 from tasks.errors import InputError, ManifestError, Refused, SnapshotError, StoreMissing
+from tasks.hosts.control_plane_files import ControlPlaneFiles
 from tasks.pki import state_dir
 from tasks.snapshots.catalog.find import find_newer_ignored_manifest, find_snapshot
 from tasks.snapshots.catalog.inventory import list_stored_copies
@@ -50,7 +53,9 @@ from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt, de
 
 BUNDLE_FACTS_FILE = "bundle.json"
 BUNDLE_README_FILE = "README.txt"
-#: Maximum bytes of a bundle. A cluster file has at most 1 MiB.
+#: Names of the files of ``client_certificate``, by their keys.
+CLIENT_CERTIFICATE_FILES = {"ca": "client-ca.crt", "cert": "client.crt", "key": "client.key"}
+#: Maximum bytes of a bundle. A cluster file has at most 1 MiB, the files of Kubernetes 5 MiB.
 MAX_BUNDLE_BYTES = 8 << 20
 
 
@@ -79,6 +84,7 @@ def make_recovery_bundle(
     etcd_version: str,
     tool_version: str,
     now: datetime,
+    control_plane: ControlPlaneFiles | None = None,
 ) -> bytes:
     """Create the encrypted bundle of a snapshot.
 
@@ -110,12 +116,14 @@ def make_recovery_bundle(
         "secrets": sorted({str(reference) for _, reference in find_secret_references(cluster)}),
     }
     files = _collect_files(cluster)
-    steps = (
-        _recovery_steps_for_external_cluster(snapshot_id)
-        if cluster.is_externally_managed
-        else _recovery_steps(snapshot_id, "ca.key" in files)
-    )
-    files[BUNDLE_README_FILE] = _render_readme(facts, steps).encode()
+    if control_plane:
+        files |= control_plane.to_bundle()
+        steps = _recovery_steps_for_control_plane(snapshot_id)
+    elif cluster.is_externally_managed:
+        steps = _recovery_steps_for_external_cluster(snapshot_id)
+    else:
+        steps = _recovery_steps(snapshot_id, "ca.key" in files)
+    files[BUNDLE_README_FILE] = _render_readme(facts, steps, has_kubernetes_keys=bool(control_plane)).encode()
     files[BUNDLE_FACTS_FILE] = f"{json.dumps(facts, indent=2)}\n".encode()
     return compress_and_encrypt(_pack_tar(files, now), SnapshotCodec("none", encryption_keys))
 
@@ -166,12 +174,15 @@ def _collect_files(cluster: Cluster) -> dict[str, bytes]:
             content = state_dir.read_local_file(cluster.pki.state_dir / name, private=private)
             if content is not None:
                 files[name] = content
+    if cluster.snapshots.kubernetes_keys and (certificate := cluster.client_certificate):
+        with suppress(OSError):  # backups work without it, over SSH
+            files |= {name: getattr(certificate, key).read_bytes() for key, name in CLIENT_CERTIFICATE_FILES.items()}
     return files
 
 
 def _pack_tar(files: dict[str, bytes], now: datetime) -> bytes:
     buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode="w", format=tarfile.USTAR_FORMAT) as archive:
+    with tarfile.open(fileobj=buffer, mode="w", format=tarfile.PAX_FORMAT) as archive:
         for name in sorted(files):
             entry = tarfile.TarInfo(name)
             entry.size, entry.mode, entry.mtime = len(files[name]), 0o600, int(now.timestamp())
@@ -212,7 +223,26 @@ def _recovery_steps_for_external_cluster(snapshot_id: str) -> str:
  3. Restore that file with the tool that manages the cluster, or with `etcdutl snapshot restore` on each member."""
 
 
-def _render_readme(facts: dict[str, Any], steps: str) -> str:
+def _recovery_steps_for_control_plane(snapshot_id: str) -> str:
+    restore = format_cli_command("bootstrap-cluster", "cluster.yaml", "--from-snapshot", snapshot_id)
+    return f"""\
+ 1. Install a container runtime, kubeadm, kubelet and kubectl on new machines. Do not run kubeadm.
+ 2. Install etcd-flows on a machine that can reach them and the store.
+ 3. Put cluster.yaml there; set the new hosts in it, and the paths of the client certificate in this bundle.
+ 4. Restore the control plane with this snapshot, or `latest`: {restore}
+
+That command reads the CAs and keys of Kubernetes from the store. For a recovery by hand, they are in the directory
+kubernetes of the bundle: age -d -i KEY {recovery_bundle_key(snapshot_id)} | tar xv"""
+
+
+_MISSING_KUBERNETES_KEYS = """\
+ - Kubernetes: the EncryptionConfiguration of the kube-apiservers with its keys, or access to their KMS. Without it
+   the Secrets in this etcd can't be read by anyone. Also the cluster's own CA and service account keys
+   (/etc/kubernetes/pki)."""
+_MISSING_KUBERNETES_PARTS = " - Kubernetes: a KMS and its plugin, other static pods, and the load balancer of the API."
+
+
+def _render_readme(facts: dict[str, Any], steps: str, *, has_kubernetes_keys: bool) -> str:
     secrets = "\n".join(f"    {reference}" for reference in facts["secrets"]) or "    (none)"
     pinned = f", SHA-256 {facts['etcd_sha256']}" if facts["etcd_sha256"] else ""
     return f"""\
@@ -233,9 +263,7 @@ What is NOT in this bundle and must come from elsewhere:
 {secrets}
  - The key that signs manifests. For the restore, pin the public key above (snapshots.signing.public_key); afterwards
    move it to snapshots.signing.previous_keys, and the next backup makes a new key.
- - Kubernetes: the EncryptionConfiguration of the kube-apiservers with its keys, or access to their KMS. Without it
-   the Secrets in this etcd can't be read by anyone. Also the cluster's own CA and service account keys
-   (/etc/kubernetes/pki).
+{_MISSING_KUBERNETES_PARTS if has_kubernetes_keys else _MISSING_KUBERNETES_KEYS}
  - The hosts' operating systems, and the SSH keys to log in to them.
 """
 
@@ -297,11 +325,8 @@ def find_recovery_bundle(
         key=lambda entry: entry.taken_at,
         reverse=True,
     )
-    for entry in (selected, *older):
-        if entry.manifest.bundle_sha256:
-            with suppress(StoreMissing):
-                data = repository.stores[entry.store].get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
-                return entry, open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
+    if opened := open_first_bundle(repository, keys, (selected, *older)):
+        return opened
     raise InputError(
         f"neither {selected.id} nor an older snapshot has a recovery bundle",
         remedy="only encrypted backups have bundles; take the cluster file and CA from your other backups, then create "
@@ -309,8 +334,29 @@ def find_recovery_bundle(
     )
 
 
+def open_first_bundle(
+    repository: SnapshotRepository, keys: DecryptionKeys | None, entries: Iterable[CatalogEntry]
+) -> tuple[CatalogEntry, RecoveryBundle] | None:
+    """Open the bundle of the first of these snapshots that has one; None if none has.
+
+    Raises:
+        DecryptionError, ManifestError: See :func:`open_recovery_bundle`.
+    """
+    for entry in entries:
+        if entry.manifest.bundle_sha256:
+            with suppress(StoreMissing):
+                data = repository.stores[entry.store].get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
+                return entry, open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
+    return None
+
+
 def render_recovered_cluster_file(
-    content: bytes, location: BackupLocation | None, hosts: Sequence[tuple[str, str]], header: str
+    content: bytes,
+    location: BackupLocation | None,
+    hosts: Sequence[tuple[str, str]],
+    header: str,
+    *,
+    has_client_certificate: bool = False,
 ) -> bytes:
     """Create the cluster file for the new hosts: the old one with the new settings. Pure.
 
@@ -319,6 +365,7 @@ def render_recovered_cluster_file(
         location: Location and keys of the backups; None to keep the old settings.
         hosts: Name and address of each new host; if empty, the lost hosts are kept, to be replaced.
         header: Text for a comment at the top of the file.
+        has_client_certificate: Whether the bundle has the files of ``client_certificate``.
 
     Raises:
         InputError: The old cluster file is not valid YAML.
@@ -335,6 +382,8 @@ def render_recovered_cluster_file(
     document["pki"] = {**(document.get("pki") or {}), "state_dir": f"./{RECOVERED_STATE_DIR}"}
     if hosts:
         document["hosts"] = [{"name": name, "address": address} for name, address in hosts]
+    if has_client_certificate:
+        document["client_certificate"] = CLIENT_CERTIFICATE_FILES
     if location is not None:
         document["snapshots"] = _merge_snapshots_section(document.get("snapshots") or {}, location)
     comment = "".join(f"# {line}".rstrip() + "\n" for line in header.splitlines())
@@ -365,7 +414,7 @@ def _is_same_store(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
 
 
 def extract_recovery_bundle(bundle: RecoveryBundle, directory: Path, cluster_file: bytes) -> tuple[str, ...]:
-    """Write all files to a new directory; returns their names.
+    """Write all files but those of Kubernetes, which a restore reads itself, to a new directory; returns their names.
 
     Raises:
         InputError: The directory is not empty.

@@ -235,15 +235,16 @@ def ensure_backup_signing_key(cluster: Cluster, stores: Mapping[str, SnapshotSto
             raise InputError(
                 f"the key that signs this cluster's backups is not in {cluster.pki.state_dir}, but store "
                 f"{ignored[0].store} has backups ({ignored[0].key}: {ignored[0].reason})",
-                remedy=f"{_GET_KEYS_REMEDY}; only if the key is lost, add it to snapshots.signing.previous_keys: a "
-                "new one is then created",
+                remedy=f"{_GET_KEYS_REMEDY}; only if the key is lost, add its public key to "
+                "snapshots.signing.previous_keys: a new one is then created",
             )
     return ensure_signing_key(cluster)
 
 
 _GET_KEYS_REMEDY = (
-    "set `shared: true` below `pki` in the cluster file, and check the cluster once on the machine that takes the "
-    "backups, which shares its keys; or copy that machine's state directory here"
+    f"set snapshots.signing.private_key to a copy of {SIGNING_KEY_FILE} from the state directory of the machine that "
+    "takes the backups; or, with Prefect, set `shared: true` below `pki` in the cluster file, and check the cluster "
+    "once on that machine, which shares its keys"
 )
 
 

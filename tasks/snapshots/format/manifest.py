@@ -105,6 +105,7 @@ class Manifest:
         for_changes: Whether continuous-backup took it, as the start of the changes that it stores.
         bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.snapshots.catalog.recovery_bundle`); empty if there
             is none.
+        has_kubernetes_keys: Whether that bundle has the files of a control plane.
     """
 
     id: str
@@ -147,6 +148,7 @@ class Manifest:
     is_confirmed: bool = False
     for_changes: bool = False
     bundle_sha256: str = ""
+    has_kubernetes_keys: bool = False
 
     @property
     def started_at(self) -> datetime:

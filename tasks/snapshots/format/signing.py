@@ -204,6 +204,12 @@ def _read_key_file(path: Path) -> SigningKey | None:
     return _parse_private_key(pem, str(path)) if pem is not None else None
 
 
+_SHARING_HINT = (
+    "; in a container, or for backups from several machines, set snapshots.signing.private_key, or `shared: true` "
+    "below `pki`"
+)
+
+
 def _read_or_create_key_file(path: Path, pinned_public_key: str | None, *, shared: bool) -> SigningKey:
     state_dir.ensure_state_dir(path.parent)
     with state_dir.lock_directory(path.parent):
@@ -218,7 +224,7 @@ def _read_or_create_key_file(path: Path, pinned_public_key: str | None, *, share
             )
         key = SigningKey(Ed25519PrivateKey.generate())
         state_dir.write_file_atomically(path, private_key_to_pem(key.private, None), 0o600)
-    sharing_hint = "" if shared else "; for backups from several machines, set `shared: true` below `pki`"
+    sharing_hint = "" if shared else _SHARING_HINT
     emit(
         "warning",
         f"created a key in {path.parent} to sign snapshots{sharing_hint}. After a total loss, you need its public key: "

@@ -62,10 +62,12 @@ class DrillOutcome(VerificationResult):
     Args:
         keys_read: Number of keys that were read with their values; None if the member did not start.
         phases: Name and seconds of each phase, in order.
+        kubernetes_keys: What was verified about the stored keys of Kubernetes; empty if there are none.
     """
 
     keys_read: int | None
     phases: tuple[tuple[str, float], ...]
+    kubernetes_keys: str = ""
 
 
 class Drill:
@@ -114,6 +116,11 @@ class Drill:
     ) -> None:
         self._resources.__exit__(error_type, error, traceback)
 
+    @property
+    def database(self) -> Path:
+        """The decrypted snapshot, once it is downloaded."""
+        return self._scratch_dir / "snapshot.db"
+
     def download(self) -> None:
         """Fetch etcd's programs and the snapshot; for a point in time, also apply the stored changes to it."""
         with self._timed("fetch etcd's programs"):
@@ -121,13 +128,13 @@ class Drill:
                 release_for_snapshot(self._release, self._manifest.etcd_version)
             )
         with self._timed("fetch and decrypt the snapshot"):
-            rebuilt = download_snapshot(self._entry, self._store, self._keys, self._scratch_dir / "snapshot.db").rebuilt
+            rebuilt = download_snapshot(self._entry, self._store, self._keys, self.database).rebuilt
         if rebuilt:
             self._manifest = manifest_at_revision(self._manifest, rebuilt.revision)
 
     def restore(self) -> None:
         """Check all pages of the database, and create a data directory from it."""
-        database, data_dir = self._scratch_dir / "snapshot.db", self._scratch_dir / "member"
+        database, data_dir = self.database, self._scratch_dir / "member"
         with self._timed("check all pages"):
             self._status = check_database_pages(database, self._binaries)
         with self._timed("restore"):

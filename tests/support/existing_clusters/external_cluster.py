@@ -19,7 +19,7 @@ def describe_files(host: LabHost, *paths: str) -> str:
     )
 
 
-def init_cluster_file(product: ClusterCli, hosts: list[LabHost]) -> None:
+def init_cluster_file(product: ClusterCli, hosts: list[LabHost], *options: str) -> None:
     """Have ``init`` write the cluster file, for someone whose SSH configuration has the lab's key."""
     home = product.directory
     program = install_cli_wrapper(home).with_name("ssh")
@@ -35,7 +35,7 @@ def init_cluster_file(product: ClusterCli, hosts: list[LabHost]) -> None:
         "docs/existing-clusters.md", "tests/support/existing_clusters/external_cluster.py", home, environ
     )
     reader.replace("kube-prod", "prod-a")
-    reader.replace("cp-1 cp-2 cp-3", " ".join(host.address for host in hosts))
+    reader.replace("cp-1 cp-2 cp-3", " ".join([*(host.address for host in hosts), *options]))
     reader.replace("/srv/backups", str(product.backups))
     reader.follow("Restore and repair with SSH")
     assert reader.skipped_commands() == []

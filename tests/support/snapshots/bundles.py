@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
+from tasks.hosts.control_plane_files import ControlPlaneFiles
 from tasks.pki.authority import create_ca
 from tasks.snapshots.catalog.recovery_bundle import make_recovery_bundle
 from tasks.snapshots.format.age_keys import EncryptionKeys
@@ -30,7 +31,9 @@ def cluster_with_ca(base: Path) -> Cluster:
     return replace(cluster, source=base / "prod-a.yaml", release=mirror)
 
 
-def bundle(cluster: Cluster, locks: EncryptionKeys | None = LOCKS) -> bytes:
+def bundle(
+    cluster: Cluster, locks: EncryptionKeys | None = LOCKS, control_plane: ControlPlaneFiles | None = None
+) -> bytes:
     """Return the cluster's recovery bundle, encrypted to ``locks``."""
     return make_recovery_bundle(
         cluster,
@@ -41,4 +44,5 @@ def bundle(cluster: Cluster, locks: EncryptionKeys | None = LOCKS) -> bytes:
         etcd_version="3.6.16",
         tool_version="0.1.0",
         now=NOW,
+        control_plane=control_plane,
     )

@@ -101,12 +101,12 @@ def run_garage(programs: Path, home: Path) -> Iterator[RunningS3Server]:
 
 @contextmanager
 def run_rclone(
-    programs: Path, home: Path, remote: str = "", environ: Mapping[str, str] | None = None
+    programs: Path, home: Path, remote: str = "", environ: Mapping[str, str] | None = None, address: str = "127.0.0.1"
 ) -> Iterator[RunningS3Server]:
     """``rclone serve s3`` in front of a remote; by default, of a directory."""
     (port,) = free_ports(1)
     (home / "data").mkdir()
-    options = ("--addr", f"127.0.0.1:{port}")
+    options = ("--addr", f"{address}:{port}")
     environ = {"RCLONE_AUTH_KEY": f'"{OWNER.access_key},{OWNER.secret_key}"', **(environ or {})}
     with run_server([programs / "rclone", "serve", "s3", *options, remote or home / "data"], home, port, environ):
         yield RunningS3Server(port)

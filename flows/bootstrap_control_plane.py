@@ -1,0 +1,96 @@
+"""``bootstrap-cluster --from-snapshot`` for kubeadm: restore a lost control plane on new hosts.
+
+Manual equivalent: copy the CAs, ``sa.key`` and the EncryptionConfiguration to each host, let kubeadm issue the node's
+certificates, restore etcd, start the static pods, and replace the lost nodes in the cluster's data. No API server
+starts before etcd has that data: the kubelets of surviving workers would see an empty cluster, and delete their pods.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from flows.declarations.clusters import BootstrapCluster
+from flows.reports.common import PlanModel
+from flows.reports.restore import RestoreReport, report_restore
+from flows.runtime.apply import apply_plan
+from tasks.cluster.data_dir_reader import restore_scratch_dir
+from tasks.cluster.inspect import refresh_state
+from tasks.cluster.locking import cluster_lock
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.hosts.facts import HostFacts
+from tasks.plans.executor import stop_with_state
+from tasks.plans.model import Plan, Stage, make_plan
+from tasks.plans.render import publish_plan
+from tasks.restore import control_plane_phases as nodes
+from tasks.restore import phases
+from tasks.restore.checks import check_hosts_can_restore
+from tasks.restore.control_plane import (
+    LostControlPlane,
+    check_control_plane_request,
+    check_hosts_can_become_nodes,
+    fetch_lost_control_plane,
+)
+from tasks.restore.model import Restore, RestoreRequest
+from tasks.restore.notes import restore_notes
+from tasks.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
+
+FLOW = BootstrapCluster.flow.name
+
+
+def bootstrap_control_plane(
+    state: ClusterState, owner: Cluster, request: RestoreRequest, endpoint: str
+) -> RestoreReport:
+    """Restore the control plane on hosts that have kubeadm and a container runtime, but are not nodes.
+
+    Args:
+        owner: The cluster in whose stores the snapshot is.
+        endpoint: Of the API, as the operator has given it; empty to choose one.
+
+    Raises:
+        Refused: A check of the snapshot or a host has failed.
+        SnapshotError: The stored keys can't decrypt the snapshot.
+    """
+    cluster = state.cluster
+    check_control_plane_request(request, endpoint)
+    with restore_scratch_dir(cluster) as scratch:
+        source = fetch_source_of(owner, cluster, request, scratch)
+        control_plane = fetch_lost_control_plane(owner, cluster, source, request.choice.store, endpoint)
+        check_hosts_can_become_nodes(cluster, control_plane)
+        state = refresh_state(state, control_plane.add_manifests(cluster, state.facts))
+        restore = prepare_restore(state, source, request, scratch)
+        plan = plan_control_plane_restore(restore, control_plane)
+        publish_plan(plan)
+        if request.plan_only:
+            return RestoreReport(plan=PlanModel.from_plan(plan), applied=False)
+
+        def plan_again(facts: Mapping[str, HostFacts]) -> Plan:
+            check_hosts_can_become_nodes(cluster, control_plane)
+            current_restore = refresh_restore(restore, control_plane.add_manifests(cluster, facts))
+            return plan_control_plane_restore(current_restore, control_plane)
+
+        outcome = apply_plan(restore.cluster, plan, cluster_lock(restore.cluster, FLOW), plan_again, exact=True)
+    return report_restore(restore, outcome, control_plane.record.endpoint)
+
+
+def plan_control_plane_restore(restore: Restore, control_plane: LostControlPlane) -> Plan:
+    """The phases, in order. Raises ``Refused`` if a host can't get the data."""
+    check_hosts_can_restore(restore)
+    cluster = restore.cluster
+    stages = [
+        Stage(
+            nodes.set_up_nodes(cluster, control_plane),
+            phases.install_and_configure(restore),
+            phases.copy_and_unpack(restore, meanwhile=phases.trial_start(restore)),
+            on_failure=stop_with_state("no member and no API server was started"),
+        ),
+        Stage(
+            *(phases.switch_and_start_member(restore, host) for host in restore.start_order),
+            phases.verify_restored_data(restore, restore.start_order),
+            nodes.start_kubernetes(restore),
+            phases.verify_kubernetes(restore),
+            *nodes.replace_lost_nodes({host.name: control_plane.record for host in cluster.hosts}),
+            on_failure=stop_with_state("the restored data may be in use; the same command resumes the restore"),
+        ),
+    ]
+    return make_plan(FLOW, cluster.name, stages, (*control_plane.notes, *restore_notes(restore)))

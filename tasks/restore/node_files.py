@@ -1,0 +1,121 @@
+"""The files of a new control-plane node: those of a lost one, with the new name and address. Pure."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+from urllib.parse import urlsplit
+
+import yaml
+
+from tasks.config.cluster import Cluster, Host, bracket_ipv6
+from tasks.hosts.control_plane_files import (
+    ETCD_POD,
+    KUBELET_CONFIG_PATH,
+    POD_NAMES,
+    ControlPlaneFiles,
+    manifest_path,
+    parse_kubernetes_yaml,
+)
+from tasks.hosts.static_pods import API_SERVER_POD
+from tasks.ssh.shell import FileWrite
+
+
+def kubeadm_config_path(host: Host) -> str:
+    """Return the path of the configuration with which kubeadm sets up a new node."""
+    return f"{host.paths.record_dir}/kubeadm.yaml"
+
+
+def get_stored_endpoint(stored: ControlPlaneFiles) -> str:
+    """Return ``HOST:PORT`` at which nodes and clients reached the lost API."""
+    node_address = bracket_ipv6(stored.address)
+    return with_api_port(stored.settings.get("controlPlaneEndpoint") or node_address, stored)
+
+
+def with_api_port(endpoint: str, stored: ControlPlaneFiles) -> str:
+    """Return ``HOST:PORT``; as for kubeadm, an endpoint without a port has that of the API servers."""
+    return endpoint if urlsplit(f"//{endpoint}").port else f"{endpoint}:{stored.api_port}"
+
+
+def choose_endpoint(stored: ControlPlaneFiles, lost_nodes: Collection[str], cluster: Cluster) -> str:
+    """Return the endpoint of the restored API: the same as before, unless that was a lost node; then the first host.
+
+    Args:
+        lost_nodes: Names and addresses of the nodes that the hosts replace.
+    """
+    endpoint = get_stored_endpoint(stored)
+    if urlsplit(f"//{endpoint}").hostname in lost_nodes:
+        return f"{bracket_ipv6(cluster.hosts[0].address)}:{stored.api_port}"
+    return endpoint
+
+
+def render_node_files(stored: ControlPlaneFiles, cluster: Cluster, host: Host, endpoint: str) -> Iterator[FileWrite]:
+    """Yield all files of a new node."""
+    yield FileWrite(kubeadm_config_path(host), _render_kubeadm_config(stored, host, endpoint), 0o600)
+    rendered_paths = {KUBELET_CONFIG_PATH, *map(manifest_path, POD_NAMES)}
+    for path, content in stored.files.items():
+        if path not in rendered_paths:
+            yield FileWrite(path, content, 0o644 if path.endswith(".crt") else 0o600)
+    yield from render_manifests(stored, cluster, host)
+
+
+def render_manifests(stored: ControlPlaneFiles, cluster: Cluster, host: Host) -> Iterator[FileWrite]:
+    """Yield the manifests of a new node, in the directory of stopped pods: none may start before etcd has its data."""
+    for name in POD_NAMES:
+        manifest = _parse_for_host(stored, stored.files[manifest_path(name)], host)
+        if name == ETCD_POD:
+            _configure_etcd(manifest, cluster, host)
+        elif name == API_SERVER_POD:
+            _set_flags(manifest, {"etcd-servers": f"https://127.0.0.1:{host.client_port}"})
+        path = f"{posixpath.dirname(host.existing)}-stopped/{name}.yaml"
+        yield FileWrite(path, yaml.safe_dump(manifest).encode(), 0o600)
+
+
+def _render_kubeadm_config(stored: ControlPlaneFiles, host: Host, endpoint: str) -> bytes:
+    node = {
+        "apiVersion": stored.settings["apiVersion"],
+        "kind": "InitConfiguration",
+        "localAPIEndpoint": {"advertiseAddress": host.address, "bindPort": stored.api_port},
+        "nodeRegistration": {"name": host.name, "taints": stored.taints},
+    }
+    kubelet = _parse_for_host(stored, stored.files[KUBELET_CONFIG_PATH], host)
+    kubelet.pop("providerID", None)  # of the lost machine
+    return yaml.safe_dump_all([node, stored.settings | {"controlPlaneEndpoint": endpoint}, kubelet]).encode()
+
+
+def _parse_for_host(stored: ControlPlaneFiles, content: bytes, host: Host) -> dict[str, Any]:
+    """Parse a file of the lost node, with the host's address wherever it had the node's."""
+    old_address = re.escape(stored.address)
+    text = re.sub(rf"(?<![\w.]){old_address}(?![\w.])", host.address, content.decode())
+    return parse_kubernetes_yaml(text.encode())
+
+
+def _configure_etcd(manifest: dict[str, Any], cluster: Cluster, host: Host) -> None:
+    flags = {
+        "name": host.name,
+        "data-dir": host.paths.data_dir,
+        "advertise-client-urls": host.client_url,
+        "listen-client-urls": f"https://127.0.0.1:{host.client_port},{host.client_url}",
+        "initial-advertise-peer-urls": host.peer_url,
+        "listen-peer-urls": host.peer_url,
+        "initial-cluster": cluster.initial_cluster,
+        "initial-cluster-state": "existing",  # a member that loses its data must not form a new cluster
+        "force-new-cluster": None,
+    }
+    _set_flags(manifest, flags)
+    for mount in manifest["spec"]["containers"][0]["volumeMounts"]:
+        if mount["name"] == "etcd-data":
+            mount["mountPath"] = host.paths.data_dir
+    for volume in manifest["spec"]["volumes"]:
+        if volume["name"] == "etcd-data":
+            volume["hostPath"]["path"] = host.paths.data_dir
+
+
+def _set_flags(manifest: dict[str, Any], flags: Mapping[str, str | None]) -> None:
+    """Replace flags of the form ``--name=value``, as kubeadm writes them; None removes one."""
+    container = manifest["spec"]["containers"][0]
+    command = [*container.get("command", ()), *container.pop("args", ())]
+    words = [word for word in command if word.lstrip("-").partition("=")[0] not in flags]
+    container["command"] = [*words, *(f"--{name}={value}" for name, value in flags.items() if value is not None)]

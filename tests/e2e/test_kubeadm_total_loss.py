@@ -1,0 +1,209 @@
+"""With only the store and two keys left, a control plane of the real kubeadm is restored on other machines."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.lab import kubernetes
+from tests.lab.hosts import LabHost
+from tests.lab.kubernetes import KUBECTL, PAUSE
+from tests.lab.lab import Lab
+from tests.lab.system import run
+from tests.support.cli.cluster_cli import CLI, KILLED, ClusterCli, leftovers
+from tests.support.cli.docs_runner import DocsRunner, install_cli_wrapper
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.existing_clusters.external_cluster import init_cluster_file
+from tests.support.kubernetes.releases import require_release
+
+# It takes minutes to set up Kubernetes.
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
+
+RESTORE = ("bootstrap-cluster", "--from-snapshot", "latest", "--accept", "old-members-off")
+ENCRYPTION_FILE = "/etc/kubernetes/extra/encryption.yaml"
+#: The API server sees the directory under another path, and does not start without both files.
+API_SERVER = {
+    "extraArgs": [
+        {"name": "encryption-provider-config", "value": "/extra/encryption.yaml"},
+        {"name": "audit-policy-file", "value": "/extra/audit.yaml"},
+    ],
+    "extraVolumes": [{"name": "extra", "hostPath": "/etc/kubernetes/extra", "mountPath": "/extra"}],
+}
+
+
+def make_encryption_config() -> str:
+    """With a new key that always has the same name."""
+    keys = [{"name": "key1", "secret": base64.b64encode(os.urandom(32)).decode()}]
+    resources = [{"resources": ["secrets"], "providers": [{"aescbc": {"keys": keys}}]}]
+    kind = {"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration"}
+    return yaml.safe_dump(kind | {"resources": resources})
+
+
+def kubectl(host: LabHost, command: str) -> str:
+    return host.exec(f"{KUBECTL} {command}", timeout=300).strip()
+
+
+@dataclass
+class Site:
+    """A cluster with a Secret and a token, and new machines for its control plane."""
+
+    operator: ClusterCli
+    nodes: list[LabHost]
+    new_nodes: list[LabHost]
+    token: str
+    admin_kubeconfig: str
+
+    @classmethod
+    def build(cls, operator: ClusterCli, nodes: list[LabHost], new_nodes: list[LabHost], endpoint: str) -> Site:
+        release, encryption_config = require_release("1.34.3", "3.6"), make_encryption_config()
+        audit_policy = {"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level": "None"}]}
+        for node in nodes:
+            node.write(ENCRYPTION_FILE, encryption_config, 0o600)
+            node.write("/etc/kubernetes/extra/audit.yaml", yaml.safe_dump(audit_policy))
+        settings = {"controlPlaneEndpoint": endpoint, "apiServer": API_SERVER}
+        kubernetes.control_plane(nodes, release, settings=settings)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda host: kubernetes.install_node(host, release), new_nodes))
+        first = nodes[0]
+        # kube-proxy has no image here, so only its objects exist.
+        options = f"--control-plane-endpoint {endpoint} --kubernetes-version {release.version}"
+        first.exec(f"kubeadm init phase addon kube-proxy {options} --image-repository images.invalid")
+        kubectl(first, "create secret generic password --from-literal value=swordfish")
+        kubectl(first, "create serviceaccount robot")
+        init_cluster_file(operator, nodes, "--kubernetes-keys")
+        token, admin_kubeconfig = kubectl(first, "create token robot"), first.read("/etc/kubernetes/admin.conf")
+        return cls(operator, nodes, new_nodes, token, admin_kubeconfig)
+
+    def lose_everything(self, new_operator: ClusterCli) -> DocsRunner:
+        """Keep only the store and the two keys; returns the reader of the page, on the new operator's machine."""
+        old, home = self.operator, new_operator.directory
+        signer = old.must("key", program=(*CLI, "snapshots"), as_json=False).stdout.split()[-1]
+        shutil.move(old.directory / "prod-a-age.key", home / "age.key")
+        for path in {*old.directory.iterdir()} - {old.backups}:
+            run("rm", "-r", path)
+        (home / ".ssh").mkdir()
+        (home / ".ssh/known_hosts").write_text("".join(host.known_hosts_lines() for host in self.new_nodes))
+        environ = new_operator.environment()
+        environ["PATH"] = f"{install_cli_wrapper(home).parent}:{environ['PATH']}"
+        reader = DocsRunner("docs/kubernetes-total-loss.md", "tests/e2e/test_kubeadm_total_loss.py", home, environ)
+        hosts = " ".join(f"--host {host.name}={host.address}" for host in self.new_nodes)
+        reader.replace("--host cp-11=10.1.0.21 --host cp-12=10.1.0.22 --host cp-13=10.1.0.23", hosts)
+        reader.replace("10.1.0.21", self.new_nodes[0].address)
+        reader.replace("kube-prod", "prod-a")
+        reader.replace("/mnt/backups", str(old.backups))
+        reader.replace("ed25519:11qY...", signer)
+        return reader
+
+    def assert_restored(self, endpoint: str, workers: list[LabHost]) -> None:
+        first = self.new_nodes[0]
+        first.write("/root/old.conf", self.admin_kubeconfig)
+        for host in self.new_nodes:
+            server = f"--server https://{host.address}:6443"
+            query = "get secret password -o jsonpath={.data.value}"
+            assert base64.b64decode(first.exec(f"kubectl --kubeconfig /root/old.conf {server} {query}")) == b"swordfish"
+            login = f"--certificate-authority /etc/kubernetes/pki/ca.crt --token {self.token}"
+            assert "system:serviceaccount:default:robot" in first.exec(f"kubectl {server} {login} auth whoami")
+            assert "kubelet-client-current.pem" in host.read("/etc/kubernetes/kubelet.conf")
+            assert leftovers(host) == []
+        nodes = kubectl(first, "get nodes -l node-role.kubernetes.io/control-plane -o name").split()
+        assert nodes == [f"node/{host.name}" for host in self.new_nodes]
+        for name in ("cluster-info -n kube-public", "kube-proxy -n kube-system", "kubeadm-config -n kube-system"):
+            assert f"{endpoint}:6443" in kubectl(first, f"get configmap {name} -o jsonpath={{.data}}")
+        pod = {"metadata": {"labels": {"app": "probe"}}, "spec": {"containers": [{"name": "probe", "image": PAUSE}]}}
+        everywhere = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "probe"}}
+        everywhere["spec"] = {"selector": {"matchLabels": {"app": "probe"}}, "template": pod}
+        first.exec(f"{KUBECTL} create -f -", stdin=json.dumps(everywhere))
+        count = len(self.new_nodes) + len(workers)  # the lost nodes had no taint either
+        kubectl(first, f"wait daemonset/probe --for jsonpath={{.status.numberReady}}={count} --timeout 200s")
+
+
+def follow_last_step(reader: DocsRunner, home: Path) -> None:
+    file = home / "found/cluster.yaml"
+    content = yaml.safe_load(file.read_text())
+    content["snapshots"]["signing"] = {"previous_keys": [content["snapshots"]["signing"]["public_key"]]}
+    file.write_text(yaml.safe_dump(content))
+    print(reader.follow("4."))
+    print(reader.type("etcd-flows check-cluster found/cluster.yaml"))
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_page_leads_to_a_working_cluster_whose_pods_keep_running(
+    lab: Lab, make_product: MakeProduct, count: int
+) -> None:
+    worker, *hosts = lab.fresh(2 * count + 1, [kubernetes.NODE])
+    first, new_first, operator = hosts[0], hosts[count], make_product()
+    site = Site.build(make_product(), hosts[:count], hosts[count:], first.address)
+    kubernetes.join_worker(worker, first, require_release("1.34.3", "3.6"))
+    placement = json.dumps({"spec": {"nodeName": worker.name}})
+    kubectl(first, f"run survivor --image {PAUSE} --overrides '{placement}'")
+    kubectl(first, "wait pod/survivor --for condition=Ready --timeout 200s")
+    processes = set(worker.exec("pidof sleep").split())
+    site.operator.must("snapshot-backup")
+    reader = site.lose_everything(operator)
+    for node in site.nodes:
+        node.power_cut()
+
+    print(reader.follow("2."))
+    (block,) = reader.chapter("3.")
+    worker.exec(reader.substitute(block.text))
+    site.assert_restored(new_first.address, [worker])
+    query = "get pod survivor -o jsonpath={.status.containerStatuses[0].restartCount}"
+    assert kubectl(new_first, query) == "0"
+    assert len(processes & set(worker.exec("pidof sleep").split())) >= 2, "its sandbox and its container"
+    follow_last_step(reader, operator.directory)
+    assert reader.skipped_commands() == []
+
+
+def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_product: MakeProduct) -> None:
+    """The endpoint is a name, and the cluster was restored before, so that its data has a timeline."""
+    node, new_node = hosts = lab.fresh(2, [kubernetes.NODE])
+    for host in hosts:
+        host.exec(f"echo {host.address} api.test >>/etc/hosts")
+    site, operator = Site.build(make_product(), [node], [new_node], "api.test"), make_product()
+    old = site.operator
+
+    encryption_config = node.read(ENCRYPTION_FILE)
+    node.write(ENCRYPTION_FILE, make_encryption_config(), 0o600)
+    unusable = old.must("snapshot-backup").json["snapshot"]
+    drill = old.run("restore-drill")
+    assert drill.code == 1, drill.output
+    assert "can't decrypt secrets (aescbc key1)" in drill.output
+    node.write(ENCRYPTION_FILE, encryption_config, 0o600)
+    node.exec("mv /etc/kubernetes/pki/sa.pub /root")
+    backup = old.run("snapshot-backup")
+    assert backup.code == 1, backup.output
+    assert "there is no /etc/kubernetes/pki/sa.pub" in backup.output
+    node.exec("mv /root/sa.pub /etc/kubernetes/pki")
+    old.must("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
+    assert "decrypt secrets (aescbc key1)" in old.must("restore-drill").json["kubernetes_keys"]
+    ca_key = node.read("/etc/kubernetes/pki/ca.key").splitlines()[1].encode()
+    assert not [path for path in old.directory.rglob("*") if path.is_file() and ca_key in path.read_bytes()]
+
+    reader = site.lose_everything(operator)
+    reader.type(reader.chapter("2.")[0].commands[0])
+    operator.file.symlink_to("found/cluster.yaml")
+    for name in ("client-ca.crt", "client.crt", "client.key", "state"):
+        (operator.directory / name).symlink_to(f"found/{name}")
+    refused = operator.run(*RESTORE)
+    assert (refused.code, f"running elsewhere (https://{node.address}:2379)" in refused.output) == (3, True), refused
+    node.power_cut()
+    refused = operator.run("bootstrap-cluster", "--from-snapshot", unusable, "--accept", "old-members-off")
+    print(refused.output)
+    assert new_node.exec("ls -A /etc/kubernetes /var/lib/etcd 2>/dev/null; true") == ""
+    for event in (f"start/{new_node.name}/switch", f"start/{new_node.name}/kubernetes", f"start/{new_node.name}/nodes"):
+        killed = operator.run(*RESTORE, program=(*KILLED, event))
+        assert killed.code < 0, killed.output
+        checked = operator.run("check-cluster")
+        print(checked.json["command"])
+        assert "the restore of the control plane is unfinished" in checked.output
+    operator.must(*RESTORE)
+    site.assert_restored("api.test", [])
+    assert operator.must(*RESTORE).json["plan"]["empty"]

@@ -1,0 +1,74 @@
+"""Which backup's keys of Kubernetes are used for a snapshot."""
+
+from __future__ import annotations
+
+import base64
+from datetime import timedelta
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from tasks.errors import SnapshotError
+from tasks.kubernetes.encryption import StoredValue
+from tasks.kubernetes.stored_keys import describe_samples, find_stored_keys
+from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
+from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
+from tasks.snapshots.stores.directory import DirectoryStore
+from tests.support.kubernetes.control_plane import make_control_plane_files
+from tests.support.snapshots.bundles import bundle
+from tests.support.snapshots.encryption import KEYS
+from tests.support.snapshots.samples import sample_cluster
+from tests.support.snapshots.store_builder import NOW, TRUSTED, add_stored_snapshot
+
+#: The key that each hourly backup has; the second one has none.
+SECRETS = (b"a" * 32, None, b"b" * 32, b"c" * 32)
+
+
+@pytest.fixture
+def repository(tmp_path: Path) -> SnapshotRepository:
+    (tmp_path / "backups").mkdir()
+    (tmp_path / "age.key").touch(0o600)
+    (tmp_path / "age.key").write_text(KEYS.identity.reveal())
+    store = DirectoryStore("local", tmp_path / "backups", "prod-a")
+    cluster = sample_cluster(tmp_path / "state", encryption={"identity": f"file:{tmp_path}/age.key"})
+    for hour, secret in enumerate(SECRETS):
+        key = f"{{name: one, secret: {base64.b64encode(secret or b'').decode()}}}"
+        config = f"resources: [{{resources: [secrets], providers: [{{aesgcm: {{keys: [{key}]}}}}]}}]"
+        content = bundle(cluster, control_plane=make_control_plane_files(config.encode()) if secret else None)
+        taken, checksum = NOW + timedelta(hours=hour), sha256(content).hexdigest()
+        manifest = add_stored_snapshot(store, taken, hour, bundle_sha256=checksum, has_kubernetes_keys=bool(secret))
+        store.put(recovery_bundle_key(manifest.id), content)
+    return read_repository(cluster, {"local": store}, TRUSTED)
+
+
+def encrypt_secret(secret: bytes) -> StoredValue:
+    key, nonce = b"/registry/secrets/default/a", b"n" * 12
+    value = b"k8s:enc:aesgcm:v1:one:" + nonce + AESGCM(secret).encrypt(nonce, b"k8s\0", key)
+    return StoredValue("secrets", "aesgcm one", key, value)
+
+
+@pytest.mark.parametrize(("hours", "backup"), [(0, 0), (1, 0), (1.5, 2), (2, 2), (-1, 0), (9, 3)])
+def test_the_keys_from_before_or_else_after_the_data_are_used(
+    repository: SnapshotRepository, hours: float, backup: int
+) -> None:
+    samples = [encrypt_secret(SECRETS[backup] or b"")]
+    keys = find_stored_keys(repository, NOW.timestamp() + 3600 * hours, samples)
+    assert keys is not None
+    assert keys.snapshot_id.endswith(f"{backup:08x}")
+    assert keys.evidence.endswith("decrypt secrets (aesgcm one)")
+
+
+def test_a_key_with_the_same_name_is_not_enough(repository: SnapshotRepository) -> None:
+    with pytest.raises(SnapshotError, match=r"can't decrypt secrets \(aesgcm one\)"):
+        find_stored_keys(repository, NOW.timestamp(), [encrypt_secret(b"z" * 32)])
+
+
+@pytest.mark.parametrize(
+    ("label", "words"), [("identity", "no value is encrypted"), ("kms vault", "neither stored nor verified")]
+)
+def test_nothing_is_called_decrypted_that_was_not(label: str, words: str) -> None:
+    description = describe_samples([StoredValue("secrets", label, b"/registry/secrets/default/a", b"")])
+    assert words in description
+    assert "decrypt" not in description
