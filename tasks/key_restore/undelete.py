@@ -70,16 +70,19 @@ def open_state_before_deletion(
     """
     with connect_to_members(cluster) as members:
         current = members.current_keyspace().read_key(namespace.key)
-        for candidate in [source] if source.name else _iter_candidates(cluster, members, namespace, source):
+        exists = current is not None and not _is_terminating(current)
+        candidates = [source] if source.name else _iter_candidates(cluster, members, namespace, source, exists=exists)
+        for candidate in candidates:
             with ExitStack() as attempt:
                 try:
-                    opened, live = open_keyspaces(attempt, cluster, candidate)
+                    old, live = open_keyspaces(attempt, cluster, candidate)
                 except InputError as error:
                     if source.name or not candidate.is_recovery_target:
                         raise
                     emit("warning", f"{candidate.name} can't be read: {error.message}")
                     continue
-                old = opened if source.name or candidate.is_recovery_target else _rewind_snapshot(opened, namespace)
+                if not (source.name or candidate.is_recovery_target):
+                    old = _choose_snapshot_revision(old, namespace, current)
                 if not _is_before_deletion(old.read_key(namespace.key), current):
                     emit("info", f"{old.name} is not from before a deletion of the namespace")
                     continue
@@ -87,7 +90,7 @@ def open_state_before_deletion(
                     raise _still_terminating_error(cluster, namespace, ComparedKeyspaces(old, live))
                 stack.push(attempt.pop_all())
                 return ComparedKeyspaces(old, live)
-    raise _not_found_error(cluster, namespace, source, exists=current is not None and not _is_terminating(current))
+    raise _not_found_error(cluster, namespace, source, exists=exists)
 
 
 def _is_terminating(item: KeyValue | None) -> bool:
@@ -102,14 +105,18 @@ def _is_before_deletion(old: KeyValue | None, current: KeyValue | None) -> bool:
 
 
 def _iter_candidates(
-    cluster: Cluster, members: MemberClients, namespace: DeletedNamespace, source: KeySource
+    cluster: Cluster, members: MemberClients, namespace: DeletedNamespace, source: KeySource, *, exists: bool
 ) -> Iterator[KeySource]:
-    """Yield the revision before the newest known deletion, then the newest valid snapshots."""
+    """Yield the revision before the newest known deletion, then the newest valid snapshots.
+
+    Args:
+        exists: Whether the namespace exists now. If not, a deletion after which it has existed was not the last one.
+    """
     selection, revisions = KeySelection((single_key_range(namespace.key),)), set[int]()
     for since in (time.time() - _RECENT_SECONDS, 0.0):
         history = read_key_history(cluster, members, selection, RecoveryTarget(time=since), partial(emit, "warning"))
         for deletion in find_namespace_deletions(history.versions, namespace.registry):
-            if deletion.first not in revisions:
+            if deletion.first not in revisions and (exists or not deletion.is_recreated):
                 revisions.add(deletion.first)
                 yield replace(source, name=f"revision {deletion.first - 1}", cluster_id=members.cluster_id)
     if not cluster.snapshots.stores:
@@ -122,17 +129,19 @@ def _iter_candidates(
         yield replace(source, name=snapshot_id)
 
 
-def _rewind_snapshot(snapshot: Keyspace, namespace: DeletedNamespace) -> Keyspace:
-    """The revision before the deletion, if the history in the snapshot has it; otherwise the snapshot, with a note."""
+def _choose_snapshot_revision(snapshot: Keyspace, namespace: DeletedNamespace, current: KeyValue | None) -> Keyspace:
+    """A snapshot from before the deletion gets a note. A later one may have the revision before it in its history."""
+    if _is_before_deletion(snapshot.read_key(namespace.key), current):
+        note = (
+            f"the namespace is restored as of snapshot {snapshot.name}, the last one that has it: the changes from "
+            "then until its deletion were not found"
+        )
+        return replace(snapshot, notes=(note, *snapshot.notes))
     oldest_revision, versions = read_member_history(snapshot.member, namespace.key) if snapshot.member else (0, [])
     for deletion in find_namespace_deletions(versions, namespace.registry):
         if deletion.first > oldest_revision:
             return replace(snapshot, name=f"{snapshot.name}@{deletion.first - 1}", revision=deletion.first - 1)
-    note = (
-        f"the namespace is restored as of snapshot {snapshot.name}, the last one that has it: the changes from then "
-        "until its deletion were not found"
-    )
-    return replace(snapshot, notes=(note, *snapshot.notes))
+    return snapshot
 
 
 def _not_found_error(cluster: Cluster, namespace: DeletedNamespace, source: KeySource, *, exists: bool) -> InputError:

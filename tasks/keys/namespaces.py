@@ -27,7 +27,8 @@ class NamespaceDeletion:
     first: int  # revision; if earlier changes are unknown, the deletion may have started before it
     last: int | None = None  # revision at which the namespace was gone; None while it is terminating
     uid: str = ""  # empty if it is unknown
-    is_undone: bool = False  # whether that same namespace exists again
+    is_recreated: bool = False  # whether a namespace of that name has existed since
+    is_undone: bool = False  # whether it is that same one, with its UID
 
     def overlaps(self, first: int, last: int) -> bool:
         """Whether one of these revisions was written during the deletion."""
@@ -48,10 +49,11 @@ def find_namespace_deletions(versions: Iterable[KeyVersion], registry: str) -> l
             continue
         deletion, uid = deletions.get(object_name.name), parse_kubernetes_metadata(version.value).uid
         if version.what in ("terminating", "deleted"):
-            if deletion is None or deletion.last or deletion.is_undone:
+            if deletion is None or deletion.last:
                 deletion = deletions[object_name.name] = NamespaceDeletion(object_name.name, version.revision, uid=uid)
             deletion.last = version.revision if version.what == "deleted" else None
         elif deletion:
+            deletion.is_recreated = True
             deletion.is_undone = bool(uid) and uid == deletion.uid
             deletion.last = deletion.last or version.revision
     return sorted(deletions.values(), key=lambda deletion: deletion.first, reverse=True)

@@ -23,6 +23,7 @@ from tasks.keys.selection import build_key_selection, select_all_keys
 from tasks.keys.undo import read_changes_to_undo
 from tests.support.cli.outputs import invoke
 from tests.support.etcd.members import raw
+from tests.support.keys.key_spaces import protobuf_object
 from tests.support.keys.seeded_cluster import SeededCluster, create_seeded_cluster, followed
 from tests.support.snapshots.etcd_tools import save
 
@@ -224,3 +225,21 @@ def test_a_deeply_nested_value_is_listed_shown_and_restored(seeded: SeededCluste
         )
         run("restore-keys", file, "--apply", planned["plan"], "--confirm", "prod-a")
         assert [item.value for item in client.get_prefix(key.encode())] == [good]
+
+
+@pytest.mark.extended  # like the tests with a real API server, in which a namespace is deleted only once
+def test_a_namespace_that_was_deleted_twice_is_restored_as_it_was_last(seeded: SeededCluster) -> None:
+    """Only the first deletion is in the stored changes, and in the history that the snapshot has."""
+    file, key = str(seeded.file), b"/registry/namespaces/twice"
+    with seeded.client() as client:
+        with followed(seeded):
+            client.put(key, protobuf_object("twice", "first"))
+            raw(client).delete(key)
+            client.put(key, protobuf_object("twice", "second"))
+        seeded.back_up()
+        raw(client).delete(key)
+        seeded.member.etcdctl("compact", str(client.put(b"/later", b"")))
+        run("restore-keys", file, "--undelete", "twice", "--confirm", "prod-a")
+        assert [item.value for item in client.get_prefix(key)] == [protobuf_object("twice", "second")]
+    for name, reason in (("shop", "no deletion of it was found"), ("typo", "neither in the known changes")):
+        assert reason in invoke(["restore-keys", file, "--undelete", name]).output
