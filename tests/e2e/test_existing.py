@@ -14,11 +14,14 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tasks.config.load import load_cluster
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
+from tasks.keys.apply import connect_to_members
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import KILLED
 from tests.support.cli.fixtures import MakeProduct
+from tests.support.etcd.members import raw
 from tests.support.existing_clusters import etcdadm, kubeadm, other_units
 from tests.support.existing_clusters.external_cluster import (
     LOSE_DATA,
@@ -82,7 +85,7 @@ def test_a_restore_of_static_pods_needs_no_override(pods: ExternalCluster) -> No
 
 
 @pytest.mark.extended  # like tests/component/test_endpoint_maintenance.py, which has no hosts to lock
-def test_members_are_defragmented_without_a_restart(pods: ExternalCluster) -> None:
+def test_members_are_defragmented_and_accept_writes_again_without_a_restart(pods: ExternalCluster) -> None:
     pids = [host.exec("pidof etcd") for host in pods.hosts]
     pods.hosts[0].exec("head -c 1000000 /dev/urandom > /root/large")
     for command in (*["put large < /root/large"] * 5, "del large"):
@@ -90,6 +93,13 @@ def test_members_are_defragmented_without_a_restart(pods: ExternalCluster) -> No
     pods.etcdctl(pods.hosts[0], f"compact --physical {revision}")
     databases = pods.product.must("maintain-cluster", "--all").json["databases"]
     assert [size["bytes_before"] - size["bytes_after"] > 4_000_000 for size in databases] == [True] * 3
+
+    with connect_to_members(load_cluster(pods.product.file).cluster) as members:
+        client = members.by_name[pods.hosts[0].name]
+        raw(client).create_alarm(int(client.status().member_id, 16))  # NOSPACE
+    assert "maintain-cluster" in pods.product.run("check-cluster").json["command"]
+    pods.product.must("maintain-cluster")
+    pods.etcdctl(pods.hosts[0], "put accepted again")
     assert [host.exec("pidof etcd") for host in pods.hosts] == pids
     pods.assert_as_before()
 
