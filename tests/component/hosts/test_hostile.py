@@ -381,8 +381,18 @@ def test_no_flow_executes_or_prints_hostile_text(
 
 
 def find_suspect_commands(texts: Iterable[str]) -> set[str]:
-    """The commands with hostile text that a person would paste, as scripts."""
-    return {PATH_IS_SET + command for text in texts for command in _COMMAND.findall(text) if ":>$P" in command}
+    """The commands that a person would paste, as scripts; each ends with its first word that has hostile text.
+
+    The sentence may go on, and with an apostrophe in it, a shell would run nothing of the line.
+    """
+    commands = (command for text in texts for command in _COMMAND.findall(text))
+    return {PATH_IS_SET + match[0] for command in commands if (match := re.match(r".*?:>\$P\S*", command))}
+
+
+def test_unquoted_text_is_found_in_the_middle_of_a_sentence() -> None:
+    sentence = "To restore it: etcd-flows disaster-restore --from-data-dir {} --plan. If the cluster's data is right"
+    assert executed(find_suspect_commands([sentence.format(SHELL_CODE)]))
+    assert not executed(find_suspect_commands([sentence.format(shlex.quote(SHELL_CODE))]))
 
 
 def test_the_name_of_a_directory_reaches_scripts_and_advice_only_quoted(members: LoopbackCluster, wire: Wire) -> None:
