@@ -35,14 +35,11 @@ from tasks.plans.render import publish_plan
 from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 
 
-def join_member(
-    cluster: Cluster, options: AddMember | ReplaceMember, *, waived: Collection[str] = (), accept: Collection[str] = ()
-) -> JoinReport:
+def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived: Collection[str] = ()) -> JoinReport:
     """Add or replace a member, or resume an interrupted run that does.
 
     Args:
         waived: The preflight checks of add-member whose errors are ignored.
-        accept: The safety checks of replace-member that are overridden.
     """
     flow = options.flow.name
     host = find_host(cluster, options.member)
@@ -57,7 +54,7 @@ def join_member(
 
     def plan_from(state: ClusterState) -> Plan:
         if join := prepare_join(flow, state, host, load_ca_without_key(reachable), identity):
-            return plan_join(join, accept)
+            return plan_join(join, options.accept)
         phases.check_api_server_works(state, host)
         note = f"{host.name} is a healthy member with the same data as the others: there is nothing to do"
         return make_plan(flow, cluster.name, [], [note])
@@ -67,7 +64,7 @@ def join_member(
     if not plan.empty and isinstance(options, AddMember):
         findings = run_join_preflight(reachable, state.facts, waived)
     elif not plan.empty:
-        check_member_network(reachable, host, state.facts, accept)
+        check_member_network(reachable, host, state.facts, options.accept)
     plan = add_waiver_notes(plan, findings)
     publish_plan(plan)
     if options.plan_only or plan.empty:

@@ -14,4 +14,4 @@ from tasks.config.cluster import Cluster
 
 @cluster_flow(ReplaceMember)
 def replace_member(cluster: Cluster, options: ReplaceMember) -> JoinReport:
-    return join_member(cluster, options, accept=options.accept)
+    return join_member(cluster, options)

@@ -158,6 +158,7 @@ class AddMember(FlowOptions):
     member: str = option("Name of the new member, as in the cluster file.", argument=True)
     confirm: str = confirm_option()
     waive: tuple[str, ...] = waive_option()
+    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
     requested_by: str = requested_by_option("record of the addition")
     reason: str = reason_option("record of the addition")

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.advice import NewestBackup
 from tasks.cluster.advice_model import Advice
+from tasks.cluster.fault_advice import with_required_store
 from tasks.cluster.inspect import summarize_backups
 from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
 from tasks.config.cluster import Cluster
@@ -40,11 +41,13 @@ def check_backups(inspection: HealthInspection) -> BackupCheck:
     findings = [newest_backup_finding(cluster, backup)]
     for lost_keys in list_reported_lost_keys(catalogs):
         findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
-    heads = _find_missing_heads(inspection, catalogs)
-    if not heads:
-        return BackupCheck(findings, inspection.advice)
-    advice = advise_on_missing_heads(cluster, heads, inspection.advice)
-    return BackupCheck([Finding("error", "backups", describe_missing_heads(heads)), *findings], advice)
+    advice = inspection.advice
+    if heads := _find_missing_heads(inspection, catalogs):
+        findings.insert(0, Finding("error", "backups", describe_missing_heads(heads)))
+        advice = advise_on_missing_heads(cluster, heads, advice)
+    if backup and inspection.state and all(catalog.state == "missing" for catalog in catalogs):
+        advice = with_required_store(inspection.state, advice, backup.problem)
+    return BackupCheck(findings, advice)
 
 
 def _read_backups(inspection: HealthInspection) -> tuple[NewestBackup | None, Sequence[Catalog]]:

@@ -251,6 +251,14 @@ def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
     if not unreachable:
         count = len(cluster.hosts)
         return Advice("none", f"healthy ({count}/{plural(count, 'member')})")
+    if _were_never_listed(state, unreachable):
+        add_command = cluster.member_change_command("add-member", unreachable[0])
+        headline = (
+            f"{_join(unreachable)} unreachable; the cluster was created or restored without them, and serves clients. "
+            "Machines that were members before must stay wiped or fenced. "
+            f"Put a new machine in the place of {unreachable[0]}, and run: {add_command}"
+        )
+        return Advice("respond", headline, members=unreachable, alternatives=(add_command,))
     if state.quorum and (split_warning := _describe_split_cluster(state)):
         headline = (
             f"{split_warning}. {_join(unreachable)} unreachable: stop their etcd before they can reach the "
@@ -286,6 +294,14 @@ def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
         alternatives = (cluster.command("disaster-restore", *dead_host_args(unreachable), "--plan"),)
         headline += f" Only if that is impossible, run: {alternatives[0]}"
     return Advice("respond", with_quorum_prefix(state, headline), members=unreachable, alternatives=alternatives)
+
+
+def _were_never_listed(state: ClusterState, names: Iterable[str]) -> bool:
+    """Whether a quorum serves, and neither its member list nor the record of its timeline has any of these hosts."""
+    timeline = state.find_timeline(state.current_timeline_number)
+    if state.quorum is None or timeline is None:
+        return False
+    return {*state.quorum.membership_by_host, *dict(timeline.members)}.isdisjoint(names)
 
 
 def _describe_split_cluster(state: ClusterState) -> str:

@@ -188,6 +188,20 @@ def with_restore_options(state: ClusterState, advice: Advice, unreadable_reason:
     return replace(advice, headline=f"{advice.headline} {warning}", alternatives=(without_store,))
 
 
+def with_required_store(state: ClusterState, advice: Advice, reason: str) -> Advice:
+    """Return the advice while no store can be used; if its commands store the data that they replace, with that first.
+
+    Args:
+        reason: Why no store can be used.
+    """
+    data_dirs = [state.facts[name].data_dir for name in advice.members if name in state.facts]
+    replaces_data = bool(advice.alternatives) or any(data_dir.has_wal for data_dir in data_dirs)
+    if advice.action not in ("replace", "choose", "finish") or (advice.action == "replace" and not replaces_data):
+        return advice
+    warning = f"First bring the store back, since the data that is replaced is stored there: {reason.rstrip('.')}."
+    return replace(advice, headline=f"{advice.headline.rstrip('.')}. {warning}")
+
+
 def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
     """Return the advice; if its command has just failed, with what has to be corrected first."""
     run = state.last_failure_of(advice.flow)

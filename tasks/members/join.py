@@ -24,6 +24,7 @@ from tasks.etcd.members import MemberListEntry, cluster_with_running_settings
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.members.bootstrap import ClusterIdentity, current_or_adopted_timeline, plan_first_timeline
+from tasks.members.certificates import select_hosts_with_certificates
 from tasks.members.checks import joining_host_errors, membership_change_errors, quorum_loss_errors
 from tasks.members.plan import format_fault_tolerance
 from tasks.output.units import plural
@@ -182,7 +183,11 @@ def _plan_join_certificates(state: ClusterState, host: Host, authority: Certific
     """Plan the certificates of the host, and new peer certificates for members whose current ones it refuses."""
     cluster = state.cluster.with_only_hosts(state.facts)
     pki = plan_certificates(cluster, state.facts, authority, now=datetime.now(UTC))
-    steps = tuple(step for step in pki.steps if step.host == host.name or is_issuing_peer_cert(step))
+    # Another new machine has no user for the files yet, and gets them when it joins.
+    peers = {peer.name for peer in select_hosts_with_certificates(state).hosts}
+    steps = tuple(
+        step for step in pki.steps if step.host == host.name or (step.host in peers and is_issuing_peer_cert(step))
+    )
     return replace(pki, steps=steps)
 
 

@@ -14,6 +14,7 @@ import pytest
 from tasks.cluster.advice import NewestBackup, advise_next_step
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.failed_runs import FailedRun
+from tasks.cluster.fault_advice import with_required_store
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
@@ -197,6 +198,37 @@ def test_a_command_that_has_just_failed_is_advised_only_with_what_to_correct() -
     assert next_step.headline.endswith(
         "ago: etcd-03: its unit is masked. Make sure first that this is corrected (unmask it)."
     )
+
+
+@pytest.mark.parametrize(
+    ("conditions", "needs_store"),
+    [
+        ("runs runs removed", True),
+        ("alone alone stopped", True),
+        ("runs runs emptied", False),
+        ("runs runs stopped", False),
+    ],
+)
+def test_a_missing_store_is_named_first_if_the_advised_command_stores_data(conditions: str, needs_store: bool) -> None:
+    state = make_cluster_state(*conditions.split())  # type: ignore[arg-type]
+    advice = with_required_store(state, advise_next_step(state), "/backups does not exist")
+    assert ("First bring the store back" in advice.headline) == needs_store
+
+
+@pytest.mark.parametrize(("recorded_count", "is_split"), [(1, False), (3, True)])
+def test_a_member_that_was_restored_alone_is_not_taken_for_a_second_cluster(
+    recorded_count: int, is_split: bool
+) -> None:
+    state = make_cluster_state("alone", "off", "off")
+    facts = {"etcd-01": member(HOSTS[0], timeline=replace(NOW, members=NOW.members[:recorded_count]))}
+    advice = advise_next_step(build_cluster_state(CLUSTER, facts, state.host_errors, state.views))
+    assert ("TWO CLUSTERS" in advice.headline) == is_split
+    assert advice.alternatives == (() if is_split else ("etcd-flows add-member prod-a etcd-02 --confirm prod-a",))
+
+
+def test_a_joining_member_leaves_another_new_machine_alone() -> None:
+    plan = plan_join_of(make_cluster_state("alone", "new", "new"), "etcd-02", "add-member")
+    assert "etcd-03" not in plan.hosts
 
 
 def test_a_host_that_differs_from_the_cluster_file_is_repaired_before_its_data_is_blamed() -> None:
