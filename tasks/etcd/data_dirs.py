@@ -281,11 +281,14 @@ program=$(readlink "/proc/$pid/exe")
 [ "${program##*/}" = etcd ] && [ "$program" -ef "/proc/$pid/exe" ] && run_trusted "$program" --version
 """
 
+# On a busy host, the service manager may take longer than the timer to signal etcd. A member that is killed while it
+# serves has its last writes only in its log, not marked as committed, and a snapshot of its directory lacks them. After
+# SIGTERM it accepts no writes, and commits its database within 100 ms (etcd's backend batch interval).
 _START_KILL_TIMER_SCRIPT = """
 set -- $(status)
 pid=$2 killer=
 if killable "$(running_version 2>/dev/null)"; then
-  (sleep "$seconds"; kill -KILL "$pid") >/dev/null 2>&1 &
+  (sleep "$half_time"; kill -TERM "$pid"; sleep "$half_time"; kill -KILL "$pid") >/dev/null 2>&1 &
   killer=$!
 fi
 """
@@ -306,7 +309,7 @@ def stop_held_member_script(host: Host, kill_after: float | None = None) -> str:
         # For systemd a unit whose process was killed has failed.
         reset_failed = f"systemctl reset-failed {host.unit} 2>/dev/null || :\n" if host.service == "systemd" else ""
         status = shell_function("status", services.status())
-        seconds = shell_assignments(seconds=str(kill_after))
+        seconds = shell_assignments(half_time=str(kill_after / 2))
         version = "etcd_find; etcd_version" if host.service == "static-pod" else _RUNNING_VERSION_SCRIPT
         return (
             status
