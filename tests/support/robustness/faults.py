@@ -81,6 +81,11 @@ def change_addresses(site: Site, hosts: list[LabHost]) -> None:
         run("ip", "-n", host.namespace, "-4", "address", "flush", "dev", "eth0")
         run("ip", "-n", host.namespace, "route", "replace", "198.18.0.0/24", "dev", "eth1")  # to those that stay
         site.addresses[host.name] = host.address2
+    for other in site.hosts:
+        if site.addresses[other.name] == other.address:
+            # etcd refuses a peer that connects from an address which is not in its certificate.
+            for host in hosts:
+                run("ip", "-n", other.namespace, "route", "replace", host.address2, "dev", "eth1", "src", other.address)
     site.edit_cluster_file(
         lambda content: [entry.update(address=site.addresses[entry["name"]]) for entry in content["hosts"]]
     )
