@@ -27,12 +27,17 @@ def get_member_hashes(
         statuses: The members' status, if it was just read.
     """
     hashes: HashesByMember = {}
+    previous_revision = 0
     for attempt in range(_MAX_ATTEMPTS):
         if attempt:
             time.sleep(_RETRY_SECONDS)
         if attempt or statuses is None:
             statuses = run_task_on_hosts(hosts, lambda host: get_member_status.submit(host), "querying the members")
         revision = min(status.revision for status in statuses.values())
+        # For a revision that it has compacted, a member answers with the hash from before that, unless it has started
+        # since (source: hashStorage.HashByRev). An idle cluster stays at that revision; 0 asks for a new hash of it.
+        is_idle = all(status.revision == previous_revision for status in statuses.values())
+        previous_revision, revision = revision, 0 if is_idle else revision
         timeout = hashkv_timeout(max(status.db_bytes for status in statuses.values()))
         groups = [[host] for host in hosts] if attempt < _SEQUENTIAL_ATTEMPTS else [hosts]
         hashes = {

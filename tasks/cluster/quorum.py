@@ -157,10 +157,10 @@ HashesByMember = Mapping[str, HashKV | None]
 
 def can_compare_hashes(member_hashes: HashesByMember) -> bool:
     """Whether the hashes can be compared."""
-    return (
-        None not in member_hashes.values()
-        and len({member_hash.compact_revision for member_hash in member_hashes.values() if member_hash}) == 1
-    )
+    ranges = {
+        member_hash and (member_hash.compact_revision, member_hash.revision) for member_hash in member_hashes.values()
+    }
+    return None not in ranges and len(ranges) == 1
 
 
 def has_equal_hashes(member_hashes: HashesByMember) -> bool:
