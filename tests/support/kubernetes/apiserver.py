@@ -17,7 +17,7 @@ import httpx
 import pytest
 
 from tests.lab import kubernetes
-from tests.lab.system import wait_until
+from tests.lab.system import outside, wait_until
 from tests.support.etcd.loopback import CLI, LoopbackCluster
 from tests.support.ports import free_port
 from tests.support.skips import NOT_RUN
@@ -32,7 +32,7 @@ VERSION = "1.34.3"
 def kubernetes_program(name: str) -> Path:
     """Return the path of a program of Kubernetes; the test is not run if it can't be downloaded."""
     try:
-        return kubernetes.install_release(VERSION) / name
+        return outside(lambda: kubernetes.install_release(VERSION)) / name
     except kubernetes.KubernetesUnavailable as error:
         pytest.skip(f"{NOT_RUN}{error}")
 
@@ -142,6 +142,7 @@ def run_api_server(options: Sequence[str], directory: Path) -> Iterator[ApiServe
     argv += ["--service-account-issuer=https://test", f"--service-account-signing-key-file={key}"]
     argv += [f"--service-account-key-file={key}", "--authorization-mode=AlwaysAllow", f"--token-auth-file={tokens}"]
     argv += ["--service-cluster-ip-range=10.0.0.0/24", "--disable-admission-plugins=ServiceAccount"]
+    argv += ["--advertise-address=192.0.2.1"]  # unused; without it, it needs a default route, which the lab lacks
     with (directory / "apiserver.log").open("wb") as log:
         server = subprocess.Popen(argv, stdout=log, stderr=log)
     try:
