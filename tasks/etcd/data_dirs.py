@@ -108,8 +108,8 @@ class RecordTimeline(PlainAction):
     timeline: Timeline
 
     def fingerprint(self) -> str:
-        """See :class:`tasks.plans.model.Action`."""
-        return fingerprint("record", self.path)
+        """See :class:`tasks.plans.model.Action`. The path may have the time of the plan, so it does not count."""
+        return fingerprint("record")
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the file into the data directory."""

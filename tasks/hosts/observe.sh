@@ -255,6 +255,8 @@ report_systemd() {
 
 report_pod() {
   states=$(pod_status)
+  # As for a unit: a pod in a crash loop is reported as between two rounds.
+  case $states in active*) ! ends_soon "${etcd_pid?}" || states='activating 0 0' ;; esac
   blob service_pod "$states"
   report_force_new_cluster "$(etcd_manifest)"
   case $states in

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
+from tasks.config.cluster import Host
 from tasks.etcd import unmanaged
 from tasks.etcd.data_dirs import CreateEmptyDataDir, RecordTimeline, WriteStateFile, build_state_file
 from tasks.etcd.removal import StopMember
@@ -64,7 +65,7 @@ def plan_data_dir_assignment(state: ClusterState, identity: ClusterIdentity) -> 
         return DataDirAssignment(_plan_empty_cluster(state, identity), state.observed)
     adoption = list[Phase]()
     if not state.cluster.is_externally_managed:  # otherwise, only restores and replacements record a timeline
-        adoption = plan_first_timeline(state, current_or_adopted_timeline(state, identity)).phases
+        adoption = plan_first_timeline(state, current_or_adopted_timeline(state, identity), identity.number).phases
     rule_steps, after_start = rules.sequence(state.observed, rules.next_start_step)
     stops, writes = list[Step](), list[Step]()
     for rule_step in rule_steps:
@@ -120,22 +121,28 @@ class FirstTimeline(NamedTuple):
     state_files: dict[str, StateFile]
 
 
-def plan_first_timeline(state: ClusterState, timeline: Timeline, excluded_host: str = "") -> FirstTimeline:
+def plan_first_timeline(state: ClusterState, timeline: Timeline, now: int, excluded_host: str = "") -> FirstTimeline:
     """Plan to record a timeline on all hosts that have data of another tool.
 
     Args:
+        now: Time of the run, as a number like those of timelines.
         excluded_host: Name of a host that is left out, since it gets other data.
     """
     records, writes, state_files = [], [], dict[str, StateFile]()
     for host in state.cluster.with_only_hosts(state.facts).hosts:
         facts = state.facts[host.name]
-        if host.name == excluded_host or not unmanaged.has_unmanaged_etcd(host, facts) or not facts.data_dir.has_wal:
+        if host.name == excluded_host:
             continue
-        path = facts.data_dir.path
-        if host.existing and path == host.paths.data_dir:
-            path = timeline_data_dir(host, timeline.number)
-        record = RecordTimeline(path, timeline.for_member(host.name))
-        records.append(Step(host.name, "timeline", "record the cluster's first timeline", record, "it has none"))
+        if unmanaged.has_unmanaged_etcd(host, facts) and facts.data_dir.has_wal:
+            path, summary, why = facts.data_dir.path, "record the cluster's first timeline", "it has none"
+            if host.existing and path == host.paths.data_dir:
+                path = timeline_data_dir(host, timeline.number)
+        elif _has_rejoined(state, host):
+            path, summary = timeline_data_dir(host, timeline.number, now), "record the timeline of its data"
+            why = "it has joined the cluster again without etcd-flows"
+        else:
+            continue
+        records.append(Step(host.name, "timeline", summary, RecordTimeline(path, timeline.for_member(host.name)), why))
         state_files[host.name] = build_state_file(host, facts, timeline, path)
         write = WriteStateFile(state_files[host.name], facts.state)
         writes.append(Step(host.name, "state", f"note that the member uses {path}", write))
@@ -144,6 +151,20 @@ def plan_first_timeline(state: ClusterState, timeline: Timeline, excluded_host: 
         host_phase("assign-data", "write the state files", writes),
     ]
     return FirstTimeline(phases, state_files)
+
+
+def _has_rejoined(state: ClusterState, host: Host) -> bool:
+    """Whether a member serves the cluster from data that has no record, as after `kubeadm reset` and `kubeadm join`.
+
+    Only while it serves does anything show that this data is current, so it is recorded before members are stopped.
+    """
+    facts, member = state.facts[host.name], state.member(host.name)
+    has_unrecorded_data = any(
+        directory.path == host.paths.data_dir and directory.log and not directory.record
+        for directory in facts.data_dir.all
+    )
+    is_serving = host.name in state.serving_members and member.etcd == state.current_timeline_number
+    return bool(host.existing and facts.state) and has_unrecorded_data and is_serving
 
 
 def _plan_state_file_write(state: ClusterState, rule_step: rules.TimelineStep) -> Step:

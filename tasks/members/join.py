@@ -133,7 +133,7 @@ def prepare_join(
     pki = _plan_join_certificates(state, host, authority)
     preparation = _plan_preparation_steps(cluster, host, facts, pki)
     timeline = current_or_adopted_timeline(state, identity)
-    first_timeline_phases, new_state_files = plan_first_timeline(state, timeline, host.name)
+    first_timeline_phases, new_state_files = plan_first_timeline(state, timeline, identity.number, host.name)
     raise_if_errors(bootstrap.bootstrap_errors(cluster.with_only_hosts(new_state_files), state.facts))
     new_data_dir = timeline_data_dir(host, timeline.number, identity.number)
     return MemberJoin(

@@ -241,13 +241,11 @@ class Restore:
     def first_timeline(self) -> FirstTimeline:
         """How the current data is recorded, if another tool has created it; its number is just below the new one."""
         identity = ClusterIdentity(self.data.timeline_number - 1, self.data.timeline.uuid, "")
-        return plan_first_timeline(self.state, current_or_adopted_timeline(self.state, identity))
+        return plan_first_timeline(self.state, current_or_adopted_timeline(self.state, identity), identity.number)
 
     @cached_property
     def previous_state_files(self) -> dict[str, StateFile]:
         """The state file that each host has when the members are stopped, by name; hosts without data have none."""
-        state_files = dict(self.first_timeline.state_files)
-        for name, facts in self.state.facts.items():
-            if state_file := get_state_file(facts):
-                state_files[name] = state_file
-        return state_files
+        state_files = {name: get_state_file(facts) for name, facts in self.state.facts.items()}
+        current = {name: state_file for name, state_file in state_files.items() if state_file}
+        return current | self.first_timeline.state_files

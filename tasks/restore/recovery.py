@@ -66,7 +66,9 @@ def _start_on_previous_data(restore: Restore, context: RunContext) -> str:
     context = context.with_only_hosts(facts)
     starts = list(_lift_holds(facts))
     can_have_quorum = restore.state.quorum is not None and len(facts) > len(host_errors)
-    hosts_to_wait_for = context.cluster.hosts if starts and can_have_quorum else ()
+    hosts_to_wait_for = (
+        context.cluster.with_only_hosts(restore.state.serving_members).hosts if starts and can_have_quorum else ()
+    )
     checks = [plan_readiness_check(context.cluster, host) for host in hosts_to_wait_for]
     rollback: list[Phase] = [
         host_phase("restart-member", "start the members", starts),
@@ -91,7 +93,9 @@ def _lift_holds(facts: Mapping[str, HostFacts]) -> Iterator[Step]:
             yield Step(
                 name, "state", "lift its hold", WriteStateFile(replace(state_file, held=False), host_facts.state)
             )
-            yield Step(name, "start", "start etcd", StartMember(restart=False))
+            # One without data can't start, which must not keep the clients of the others stopped.
+            if any(directory.log or directory.start_empty for directory in host_facts.data_dir.all):
+                yield Step(name, "start", "start etcd", StartMember(restart=False))
 
 
 def finish_with_majority(restore: Restore) -> Recovery:

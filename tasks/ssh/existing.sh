@@ -290,6 +290,8 @@ etcd_place() {
   if [ "$HELD" = yes ]; then echo "this member is held for a restore; check-cluster shows how to continue" >&2; exit 1; fi
   if ! ls "$ETCD_DATA_DIR"/member/wal/*.wal >/dev/null 2>&1; then
     if [ ! -e "$ETCD_DATA_DIR/start-empty" ]; then
+      # A rollback: its own setup has given it other data since, and it continues with that.
+      [ -L "$etcd_base/member" ] || [ ! -d "$etcd_base/member/wal" ] || return 0
       echo "the data of timeline $TIMELINE is missing; check-cluster shows how to repair it" >&2
       exit 1
     fi
