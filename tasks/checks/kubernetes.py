@@ -10,7 +10,7 @@ from tasks.cluster.advice_model import Advice
 from tasks.cluster.inspect import advise_if_locked
 from tasks.config.cluster import Cluster
 from tasks.findings import Finding
-from tasks.kubernetes.api_server import API_SERVER_LOG, ApiServerStatus, probe_api_servers, select_failures
+from tasks.kubernetes.api_server import API_SERVER_LOG, ApiServerStatus, find_missing_api_servers, probe_api_servers
 
 
 class ApiServerCheck(NamedTuple):
@@ -27,8 +27,9 @@ def check_api_servers(inspection: HealthInspection) -> ApiServerCheck:
         return ApiServerCheck([], advice)
     serving_facts = {name: state.facts[name] for name in state.serving_members}
     statuses = probe_api_servers(state.cluster, serving_facts, state.serving_members)
-    if advice.action == "none" and (failures := select_failures(statuses)):
-        advice = advise_if_locked(state) or advise_on_api_servers(state.cluster, failures)
+    statuses |= find_missing_api_servers(state.cluster, serving_facts)
+    if advice.action == "none" and (api_advice := advise_on_api_servers(state.cluster, statuses)):
+        advice = advise_if_locked(state) or api_advice
     return ApiServerCheck([api_server_finding(name, status) for name, status in statuses.items()], advice)
 
 
@@ -41,13 +42,16 @@ def api_server_finding(host_name: str, status: ApiServerStatus) -> Finding:
     return Finding("error", "kubernetes", f"the API server does not work: {status.reason}", host_name)
 
 
-def advise_on_api_servers(cluster: Cluster, failures: Mapping[str, str]) -> Advice:
-    """Advise on a healthy etcd whose API servers do not work; ``failures`` has the reasons, by host."""
-    names = tuple(failures)
-    prefix = "KUBERNETES IS DOWN: " if len(names) == len(cluster.hosts) else ""
-    headline = (
-        f"{prefix}etcd is healthy, but the API server does not work on {', '.join(names)}: "
-        f"{failures[names[0]].rstrip('.')}. If its log ({API_SERVER_LOG}) shows a cause on the host, correct "
-        "that. Then restart it."
-    )
+def advise_on_api_servers(cluster: Cluster, statuses: Mapping[str, ApiServerStatus]) -> Advice | None:
+    """Advise on the API servers of a healthy etcd; None unless one is known not to work."""
+    missing = tuple(name for name, status in statuses.items() if status.state == "missing")
+    failing = tuple(name for name, status in statuses.items() if status.state == "failing")
+    if not (names := failing or missing):
+        return None
+    prefix = "KUBERNETES IS DOWN: " if len(failing) + len(missing) == len(cluster.hosts) else ""
+    reason = statuses[names[0]].reason.rstrip(".")
+    problem = f"{prefix}etcd is healthy, but the API server does not work on {', '.join(names)}: {reason}."
+    if not failing:
+        return Advice("fix", f"{problem} Put that file back.", members=names)
+    headline = f"{problem} If its log ({API_SERVER_LOG}) shows a cause on the host, correct that. Then restart it."
     return Advice("fix", headline, cluster.command("bootstrap-cluster"), names)

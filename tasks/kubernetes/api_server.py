@@ -37,9 +37,12 @@ API_SERVER_LOG = "/var/log/pods/kube-system_kube-apiserver-*"
 
 @dataclass(frozen=True)
 class ApiServerStatus:
-    """The result of asking an API server; ``reason`` says why it is failing, or why that is unknown."""
+    """The result of asking an API server; ``reason`` says why it does not work, or why that is unknown.
 
-    state: Literal["working", "failing", "unknown"]
+    It is ``missing`` if a control-plane node has no manifest for it, so that no flow can start it.
+    """
+
+    state: Literal["working", "failing", "missing", "unknown"]
     reason: str = ""
 
 
@@ -50,14 +53,15 @@ def find_api_servers(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[s
     return {name: pod for name, pod in pods.items() if pod}
 
 
-def format_api_server_url(host: Host, pod: StaticPod) -> str:
+def format_api_server_url(host: Host, pod: StaticPod | None) -> str:
     """Return the URL at which kubeadm has the kubelet probe an API server; its certificate is valid for that."""
-    address = pod.flags.get("advertise-address") or host.address
-    return f"https://{f'[{address}]' if ':' in address else address}:{pod.flags.get('secure-port', '6443')}"
+    flags = pod.flags if pod else {}
+    address = flags.get("advertise-address") or host.address
+    return f"https://{f'[{address}]' if ':' in address else address}:{flags.get('secure-port', '6443')}"
 
 
-def probe_api_server(shell: Shell, pod: StaticPod) -> ApiServerStatus:
-    """Ask the host's API server for one Secret and for ``/readyz``.
+def probe_api_server(shell: Shell, pod: StaticPod | None) -> ApiServerStatus:
+    """Ask the host's API server for one Secret and for ``/readyz``; without a manifest, at the usual port.
 
     Raises:
         HostError: The host has failed.
@@ -99,6 +103,17 @@ def probe_api_servers(
     results, errors = collect_task_results(pending)
     results |= {name: ApiServerStatus("unknown", error.message) for name, error in errors.items()}
     return dict(sorted((statuses | results).items()))
+
+
+def find_missing_api_servers(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, ApiServerStatus]:
+    """Return the control-plane nodes whose API server was stopped by hand. Hosts of an external etcd have no
+    ``admin.conf``, so they are not among them.
+    """
+    hosts = cluster.with_only_hosts(facts.keys() - find_api_servers(cluster, facts).keys()).hosts
+    static_pod_hosts = [host for host in hosts if host.service == "static-pod"]
+    statuses, _ = collect_task_results({host.name: _probe.submit(host, None) for host in static_pod_hosts})
+    missing = ApiServerStatus("missing", f"the kubelet's directory has no valid {API_SERVER_POD}.yaml")
+    return {name: missing for name, status in statuses.items() if status.state == "failing"}
 
 
 def select_failures(statuses: Mapping[str, ApiServerStatus]) -> dict[str, str]:

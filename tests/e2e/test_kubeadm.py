@@ -12,7 +12,7 @@ import yaml
 
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab import kubernetes
-from tests.lab.kubernetes import Release, run_kubectl
+from tests.lab.kubernetes import KUBECTL, Release, run_kubectl
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import CLI, KILLED
@@ -70,6 +70,9 @@ def documented_block(page: str, word: str) -> str:
 
 
 def test_the_documented_restore_without_ssh_works(nodes: ExternalCluster, first_release: Release) -> None:
+    def is_only_api_down() -> bool:
+        return "etcd is healthy" in nodes.product.run("check-cluster").json["headline"]
+
     def restore() -> None:
         product, page = nodes.product, "existing-clusters.md"
         product.must("fetch", "latest", "snapshot.db", program=(*CLI, "snapshots"))
@@ -83,9 +86,7 @@ def test_the_documented_restore_without_ssh_works(nodes: ExternalCluster, first_
             host.exec(command.replace("cp-", "etcd-0").replace("10.0.0.2", "198.18.0.1"))
             host.exec("mv /root/stopped/etcd.yaml /etc/kubernetes/manifests")
         confirm = ("snapshot-backup", "--accept", "current-data")
-        wait_until(
-            "the members are healthy", lambda: product.run(*confirm).code == product.run("check-cluster").code == 0, 120
-        )
+        wait_until("the members are healthy", lambda: product.run(*confirm).code == 0 and is_only_api_down(), 120)
         for host in nodes.hosts:
             host.exec("mv /root/stopped/* /etc/kubernetes/manifests")
 
@@ -108,8 +109,12 @@ def test_an_emptied_node_is_rebuilt(nodes: ExternalCluster) -> None:
     """The manifest of the first node lists no other member: its etcd forms a new cluster."""
     first = nodes.hosts[0]
     first.exec(LOSE_DATA)
+    # An API server that has started on the empty etcd keeps its empty caches.
+    first.exec("until pidof etcd; do sleep 1; done; kill -9 $(pidof kube-apiserver); sleep 1", timeout=200)
+    first.exec(f"until {KUBECTL} get configmaps 2>&1 | grep Forbidden; do sleep 1; done", timeout=200)
     (command,) = nodes.product.follow_advice()
     assert f"replace-member {nodes.product.file} {first.name}" in command
+    assert first.exec(f"{KUBECTL} get configmap kube-root-ca.crt")
     nodes.product.must("snapshot-backup", "--accept", "current-data")  # its API server may have written to that cluster
     assert_works(nodes)
 

@@ -19,6 +19,7 @@ from tests.support.kubernetes.releases import require_release
 # In `make test`, test_existing.py has a stand-in for the kubelet.
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
+VERSION = "1.34.3"
 #: In a directory that kubeadm mounts into the API server's pod.
 ENCRYPTION_CONFIG = "/etc/kubernetes/pki/encryption.yaml"
 PROVIDER_BY_RESOURCE = {"secrets": "aescbc", "configmaps": "aesgcm", "serviceaccounts": "secretbox"}
@@ -38,7 +39,7 @@ def write_keys(host: LabHost, *secrets: str) -> None:
 
 @pytest.fixture(scope="module")
 def node(lab: Lab, make_product: MakeProduct) -> ExternalCluster:
-    programs = require_release("1.34.3", "3.6")
+    programs = require_release(VERSION, "3.6")
     (host,) = hosts = lab.fresh(1, [kubernetes.NODE])
     write_keys(host, "a")
     kubernetes.control_plane(hosts, programs, api_server_flags={"encryption-provider-config": ENCRYPTION_CONFIG})
@@ -84,9 +85,7 @@ def test_data_whose_key_was_retired_is_refused_and_then_fails_until_the_key_is_b
     product.write(content)
     assert (result.code, list(result.json["api_servers_failed"])) == (1, [host.name]), result.output
     assert result.json["undo"]
-    print(result.json["api_servers_failed"])
     checked = product.run("check-cluster")
-    print(checked.json["headline"])
     assert (checked.code, checked.json["headline"].partition(":")[0]) == (1, "KUBERNETES IS DOWN")
 
     write_keys(host, "b", "a")
@@ -102,6 +101,16 @@ def test_a_copy_of_a_manifest_is_refused_until_it_is_moved(node: ExternalCluster
     headline = node.product.run("check-cluster").json["headline"]
     host.exec(headline.partition("run on the host: ")[2].removesuffix("."))
     assert_api_works_now(node)
+
+
+def test_an_api_server_whose_manifest_was_moved_away_is_reported(node: ExternalCluster) -> None:
+    (host,) = node.hosts
+    host.exec(f"mv {MANIFESTS}/kube-apiserver.yaml /root/; while kill -9 $(pidof kube-apiserver); do sleep 2; done")
+    checked = node.product.run("check-cluster")
+    host.exec(f"mv /root/kube-apiserver.yaml {MANIFESTS}/")
+    assert (checked.code, checked.json["command"]) == (1, "")
+    assert "has no valid kube-apiserver.yaml" in checked.json["headline"]
+    run_kubectl(host, "version")
 
 
 def test_data_that_a_manual_restore_has_moved_is_restored_where_the_pod_has_it(
@@ -128,3 +137,18 @@ def test_data_that_a_manual_restore_has_moved_is_restored_where_the_pod_has_it(
     product.must(*RESTORE, "latest")
     assert_api_works_now(node)
     assert "after-the-backup" not in run_kubectl(host, "get configmaps")
+
+
+def test_expired_certificates_are_renewed_as_advised(node: ExternalCluster) -> None:
+    (host,) = node.hosts
+    settings = {
+        "apiVersion": "kubeadm.k8s.io/v1beta4",
+        "kind": "ClusterConfiguration",
+        "certificateValidityPeriod": "1s",
+    }
+    host.write("/root/expired.yaml", yaml.safe_dump(settings | {"kubernetesVersion": VERSION}))
+    host.exec("kubeadm certs renew etcd-server --config /root/expired.yaml; sleep 2")
+    checked = node.product.run("check-cluster").json
+    assert not checked["command"], checked
+    host.exec(checked["headline"].split("`")[1], timeout=200)
+    assert_api_works_now(node)
