@@ -95,11 +95,13 @@ def test_data_whose_key_was_retired_is_refused_and_then_fails_until_the_key_is_b
 
 def test_a_copy_of_a_manifest_is_refused_until_it_is_moved(node: ExternalCluster) -> None:
     (host,) = node.hosts
+    host.exec("systemctl stop kubelet")  # it would replace etcd's pod twice, which takes minutes
     host.exec(f"cp {MANIFESTS}/etcd.yaml {MANIFESTS}/etcd.yaml.backup")
     assert "etcd.yaml.backup" in refusal_of_restore(node)["message"]
     node.product.must("snapshot-backup")
     headline = node.product.run("check-cluster").json["headline"]
     host.exec(headline.partition("run on the host: ")[2].removesuffix("."))
+    host.exec("systemctl start kubelet")
     assert_api_works_now(node)
 
 
@@ -118,10 +120,11 @@ def test_data_that_a_manual_restore_has_moved_is_restored_where_the_pod_has_it(
 ) -> None:
     """As most guides say, only the hostPath is changed: the pod still has --data-dir=/var/lib/etcd."""
     (host,), product, moved = node.hosts, node.product, "/var/lib/etcd-from-backup"
+    product.must("snapshot-backup")
     host.exec(
-        f"mv {MANIFESTS}/etcd.yaml /root/; while pidof etcd; do sleep 1; done; mkdir -m 700 {moved};"
+        f"mv {MANIFESTS}/etcd.yaml /root/; while kill -9 $(pidof etcd); do sleep 2; done; mkdir -m 700 {moved};"
         f"cp -aL /var/lib/etcd/member {moved}/; sed -i 's|path: /var/lib/etcd$|path: {moved}|' /root/etcd.yaml;"
-        f"mv /root/etcd.yaml {MANIFESTS}/",
+        f"mv /root/etcd.yaml {MANIFESTS}/; kill -9 $(pidof kube-apiserver); systemctl restart kubelet",
         timeout=120,
     )
     run_kubectl(host, "create configmap after-the-backup")
