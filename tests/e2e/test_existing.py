@@ -141,36 +141,6 @@ def test_an_emptied_host_is_rebuilt(pods: ExternalCluster) -> None:
     pods.assert_as_before()
 
 
-@pytest.mark.extended  # like the rollback of our own clusters
-def test_a_member_that_has_rejoined_counts_also_after_a_rollback(pods: ExternalCluster) -> None:
-    """Two members are emptied. The manifest of the third node lists all members, so that one joins again."""
-    product, (first, second, third) = pods.product, pods.hosts
-    for host in (second, third):
-        host.exec("kill -STOP $(pidof etcd)")
-    first.exec(f"until ! {pods.ctl.format(address=first.address)} endpoint health; do :; done; sleep 3")
-    for host in (second, third):
-        host.exec(LOSE_DATA)
-    pods.wait(third)
-    assert f"replace-member {product.file} {second.name}" in product.run("check-cluster").json["command"]
-
-    # The first hook makes the stop fail. After the second, the host is as if its member had rejoined during the run.
-    content = yaml.safe_load(product.file.read_text())
-    hooks = [
-        {"name": "disturb", "machine": first.name, "command": 'echo "# disturbed" >>"$etcd_state"'},
-        {"name": "forget", "machine": third.name, "command": "rm -r /var/lib/etcd/2*"},
-    ]
-    product.write(content | {"restore": {"before_stop": hooks}})
-    (error,) = product.run("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a").errors
-    product.write(content)
-    first.exec("sed -i /disturbed/d $(grep -rl disturbed /var/lib/etcd-flows)")
-    assert error["state"] == "the members run on their previous data", error
-    assert control_planes(pods.hosts) == [True] * 3
-
-    assert [command.split()[1] for command in product.follow_advice()] == ["replace-member"]
-    pods.assert_as_before()
-    assert third.exec("ls /var/lib/etcd/*/timeline.json"), "without a quorum, only that shows that its data is current"
-
-
 @pytest.mark.extended  # the refusals before a restore are tested with the real kubelet
 def test_a_member_that_is_started_on_other_data_is_noticed(pods: ExternalCluster) -> None:
     """The manifest changes after all checks."""
@@ -185,6 +155,37 @@ def test_a_member_that_is_started_on_other_data_is_noticed(pods: ExternalCluster
     host.exec(f"mv /root/etcd.yaml {manifest}; sleep 3; rm -r /var/lib/etcd/other")
     product.follow_advice()
     pods.assert_as_before()
+
+
+@pytest.mark.extended  # like the rollback of our own clusters
+def test_a_member_that_has_rejoined_counts_also_after_a_rollback(pods: ExternalCluster) -> None:
+    """Two members are emptied. The manifest of the third node lists all members, so that one joins again."""
+    product, (first, second, third) = pods.product, pods.hosts
+    for host in (second, third):
+        host.exec("kill -STOP $(pidof etcd)")
+    first.exec(f"until ! {pods.ctl.format(address=first.address)} endpoint health; do :; done; sleep 3")
+    second.exec("systemctl stop kubelet")  # a real one would soon wait minutes between two starts
+    for host in (second, third):
+        host.exec(LOSE_DATA)
+    pods.wait(third)
+    assert f"replace-member {product.file} {second.name}" in product.run("check-cluster").json["command"]
+
+    # The first hook makes the stop fail. After the second, the host is as if its member had rejoined during the run.
+    content = yaml.safe_load(product.file.read_text())
+    hooks = [
+        {"name": "disturb", "machine": first.name, "command": 'echo "# disturbed" >>"$etcd_state"'},
+        {"name": "forget", "machine": third.name, "command": "rm -r /var/lib/etcd/2*"},
+    ]
+    product.write(content | {"restore": {"before_stop": hooks}})
+    (error,) = product.run("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a").errors
+    product.write(content)
+    assert error["state"] == "the members run on their previous data", error
+    first.exec("sed -i /disturbed/d /var/lib/etcd-flows/timeline.env")
+    assert control_planes(pods.hosts) == [True] * 3
+
+    assert [command.split()[1] for command in product.follow_advice()] == ["replace-member"]
+    pods.assert_as_before()
+    assert third.exec("ls /var/lib/etcd/*/timeline.json"), "without a quorum, only that shows that its data is current"
 
 
 @pytest.mark.extended  # like the replacement of members of our own

@@ -1,0 +1,26 @@
+"""The next step if etcd is healthy, by the states of the API servers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tasks.checks.kubernetes import advise_on_api_servers
+from tasks.kubernetes.api_server import ApiServerStatus
+from tests.support.members.member_facts import CLUSTER
+
+
+@pytest.mark.parametrize(
+    ("states", "expected"),
+    [
+        (("working", "working", "unknown"), None),
+        (("working", "failing", "unknown"), (False, "bootstrap-cluster", ("etcd-02",))),
+        (("missing", "failing", "failing"), (True, "bootstrap-cluster", ("etcd-02", "etcd-03"))),
+        (("missing", "working", "working"), (False, "", ("etcd-01",))),
+    ],
+)
+def test_a_restart_is_advised_only_where_it_can_help(states: tuple[Any, ...], expected: object) -> None:
+    statuses = {host.name: ApiServerStatus(state) for host, state in zip(CLUSTER.hosts, states, strict=True)}
+    advice = advise_on_api_servers(CLUSTER, statuses)
+    assert (advice and (advice.headline.startswith("KUBERNETES IS DOWN"), advice.flow, advice.members)) == expected
