@@ -14,7 +14,7 @@ from tasks.errors import EtcdFlowsError, LockLost, MultipleErrors
 from tasks.etcd.actions import StartMember
 from tasks.etcd.bootstrap import plan_readiness_check
 from tasks.etcd.data_dirs import WriteStateFile
-from tasks.hosts.facts import HostFacts
+from tasks.hosts.facts import DataDir, HostFacts
 from tasks.members.bootstrap_phases import start_members_with_current_data
 from tasks.output.progress import emit
 from tasks.plans.executor import run_phases
@@ -94,8 +94,12 @@ def _lift_holds(facts: Mapping[str, HostFacts]) -> Iterator[Step]:
                 name, "state", "lift its hold", WriteStateFile(replace(state_file, held=False), host_facts.state)
             )
             # One without data can't start, which must not keep the clients of the others stopped.
-            if any(directory.log or directory.start_empty for directory in host_facts.data_dir.all):
+            if any(_can_start_on(directory) for directory in host_facts.data_dir.all):
                 yield Step(name, "start", "start etcd", StartMember(restart=False))
+
+
+def _can_start_on(directory: DataDir) -> bool:
+    return directory.start_empty or (directory.log and not directory.prepared)
 
 
 def finish_with_majority(restore: Restore) -> Recovery:

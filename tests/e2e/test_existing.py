@@ -145,6 +145,7 @@ def test_an_emptied_host_is_rebuilt(pods: ExternalCluster) -> None:
 def test_a_member_that_is_started_on_other_data_is_noticed(pods: ExternalCluster) -> None:
     """The manifest changes after all checks."""
     product, host, manifest = pods.product, pods.hosts[0], f"{kubeadm.MANIFESTS}/etcd.yaml"
+    product.must("snapshot-backup")
     content = yaml.safe_load(product.file.read_text())
     move = f"cp -p {manifest} /root/; sed -i 's|data-dir=/var/lib/etcd|&/other|' {manifest}"
     product.write(content | {"restore": {"before_stop": [{"name": "move", "machine": host.name, "command": move}]}})
@@ -173,7 +174,7 @@ def test_a_member_that_has_rejoined_counts_also_after_a_rollback(pods: ExternalC
     # The first hook makes the stop fail. After the second, the host is as if its member had rejoined during the run.
     content = yaml.safe_load(product.file.read_text())
     hooks = [
-        {"name": "disturb", "machine": first.name, "command": 'echo "# disturbed" >>"$etcd_state"'},
+        {"name": "disturb", "machine": first.name, "command": 'echo "# disturbed" >>/var/lib/etcd-flows/timeline.env'},
         {"name": "forget", "machine": third.name, "command": "rm -r /var/lib/etcd/2*"},
     ]
     product.write(content | {"restore": {"before_stop": hooks}})
