@@ -87,7 +87,7 @@ lint: $(VENV)/.dev
 test: MARKED = -m 'not extended'
 test-all: MARKED = --hypothesis-profile=thorough
 test test-all: $(VENV)/.dev test-tools lab-tools releases s3-server azurite prometheus
-	$(PYTEST) $(PARALLEL) $(MARKED) --durations=15 tests/e2e tests/component tests/unit
+	$(PYTEST) $(PARALLEL) $(MARKED) --durations=15 tests/e2e tests/component tests/bench tests/unit
 
 test-fast: $(VENV)/.dev test-tools s3-server azurite prometheus
 	$(PYTEST) $(PARALLEL) -m 'not extended' --durations=5 tests/component tests/unit
@@ -100,8 +100,11 @@ robustness: $(VENV)/.dev test-tools lab-tools releases
 	$(BIN)/python -m tests.support.robustness $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT)) \
 		$(if $(HISTORY),--history '$(HISTORY)')
 
-bench: $(VENV)/.dev lab-tools releases s3-server
-	$(PYTEST) -s tests/bench
+# Writes docs/performance.md. Faster: BENCH_RUNS=1, BENCH_MIB=256, or some of them, as with ONLY='restore and Kubernetes'.
+# The fleet's figures are in docs/sizes.md: ONLY=fleet.
+bench: ONLY ?= not fleet
+bench: $(VENV)/.dev test-tools lab-tools releases s3-server
+	BENCH_PAGE=docs/performance.md $(PYTEST) -s --durations=0 --durations-min=10 tests/bench -k '$(ONLY)'
 
 # --strict: a package that could not be looked up is not one without vulnerabilities.
 audit: build/audit/bin/pip-audit

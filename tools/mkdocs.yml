@@ -3,6 +3,7 @@ site_name: etcd-flows
 site_description: Prefect flows that bootstrap, monitor, back up and restore etcd
 docs_dir: site-source  # in build/, where site.py copies the pages and this file
 site_dir: site
+extra_css: [site.css]
 
 theme:
   font: false  # no requests to Google
@@ -13,6 +14,7 @@ theme:
 
 markdown_extensions:
   - tables
+  - sane_lists  # the design rules keep their numbers
   - toc: {permalink: true}
   - pymdownx.highlight
   - pymdownx.superfences:
@@ -72,6 +74,7 @@ nav:
       - Events: docs/events.md
       - JSON output: docs/json.md
       - Screenshots of the UI: docs/ui.md
+      - Performance: docs/performance.md
       - Sizes and limits: docs/sizes.md
       - Changelog: CHANGELOG.md
   - Explanation:

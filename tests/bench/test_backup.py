@@ -1,18 +1,17 @@
 """A backup of 1 GB to a real S3 server: ours, what people do instead, and what it can't be faster than.
 
-All on this machine, in one run, taking turns. Ours is the whole command line with everything that it does: Prefect,
+All on this machine, in one run, taking turns. Ours is the whole command line with everything that it does:
 lock, hash, signature, retention.
 """
 
 from __future__ import annotations
 
 import json
-import os
-import resource
 import subprocess
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -29,8 +28,9 @@ from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import locked, outside
-from tests.support.bench.measure import RUNS
-from tests.support.bench.values import MIB, json_value, random_value
+from tests.support.bench.figures import Figure, publish_figure
+from tests.support.bench.measure import MEASURING, MIB, RUNS
+from tests.support.bench.values import DATA_KINDS
 from tests.support.cli.cluster_cli import ROOT, ClusterCli
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.s3.fixtures import running_s3
@@ -39,6 +39,9 @@ from tests.support.s3.server import S3Server
 __all__ = ["running_s3"]
 
 FLOOR = (sys.executable, "-m", "tests.support.bench.backup_floor")
+OURS, ENCRYPTED = "`snapshot-backup`", "with encryption"
+STREAM, UPLOAD = "only read the snapshot, in Python", "only upload it, uncompressed"
+SAVE, PACK = "`etcdctl snapshot save`, `aws s3 cp`", "the same, with `zstd -3`"
 
 
 def aws() -> Path:
@@ -58,10 +61,11 @@ class BackupBenchmark:
     product: ClusterCli
     host: LabHost
     s3: S3Server
-    cli: Path
     tools: Path
     content: dict[str, Any]
-    figures: dict[str, list[tuple[float, float, float]]] = field(default_factory=dict)
+    seconds: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
+    held: list[float] = field(default_factory=list)
+    peak_mib: float = 0.0
     written: int = 0
     stall: float = 0.0
 
@@ -81,17 +85,15 @@ class BackupBenchmark:
         return self.product.environment(AWS_DEFAULT_REGION="us-east-1", **aws, **ours)
 
     def measure(self, name: str, *commands: list[str]) -> None:
-        """Run commands one after the other; keep wall clock, CPU seconds and the largest memory of any process."""
-        wall = cpu = rss = 0.0
+        """Run commands one after the other, and keep how long they took."""
+        wall = 0.0
         for argv in commands:
             began = time.monotonic()
             child = subprocess.Popen(argv, env=self.environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
             _, stderr = child.communicate()
             assert child.returncode == 0, (argv, stderr.decode()[-2000:])
             wall += time.monotonic() - began
-        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        cpu, rss = usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 1024
-        self.figures.setdefault(name, []).append((wall, cpu, rss))
+        self.seconds[name].append(wall)
 
     def ours(self, name: str, **snapshots: Any) -> None:
         keys = {"access_key": "env:KEY_ID", "secret_key": "env:KEY_SECRET"}
@@ -113,11 +115,9 @@ class BackupBenchmark:
         self.written += writer.count
         self.stall = max(self.stall, writer.stall)
         assert result.returncode == 0, result.stdout + result.stderr
-        peak = float(result.stderr.rsplit("peak ", 1)[1].split()[0])
-        report = json.loads(result.stdout)
-        held = float(report["held_seconds"])
-        codec = report["stores"]["s3"]["compression"]
-        self.figures.setdefault(f"{name} [{codec}]", []).append((wall, held, peak))
+        self.seconds[name].append(wall)
+        self.held.append(json.loads(result.stdout)["held_seconds"])
+        self.peak_mib = max(self.peak_mib, float(result.stderr.rsplit("peak ", 1)[1].split()[0]))
         self.s3.spare_memory()
 
     def bucket(self) -> str:
@@ -126,7 +126,7 @@ class BackupBenchmark:
 
     def aws(self, *words: str) -> list[str]:
         url, ca = self.s3.tls_endpoint, str(self.s3.ca)
-        return [str(self.cli), "--endpoint-url", url, "--ca-bundle", ca, "s3", *words]
+        return [str(outside(aws)), "--endpoint-url", url, "--ca-bundle", ca, "s3", *words]
 
     def etcdctl(self, file: Path) -> list[str]:
         ca, cert, key = self.certificate
@@ -165,45 +165,37 @@ class Writer:
             self._error = error
 
 
-@pytest.mark.parametrize(
-    ("kind", "make"), [("incompressible", random_value), ("Kubernetes-like", json_value)], ids=["random", "json"]
-)
+@pytest.mark.parametrize("kind", DATA_KINDS)
 def test_backup_time_is_compared_with_stock_tools(
-    lab: Lab,
-    make_product: MakeProduct,
-    running_s3: S3Server,
-    tmp_path: Path,
-    kind: str,
-    make: Callable[[int], bytes],
+    lab: Lab, make_product: MakeProduct, running_s3: S3Server, tmp_path: Path, kind: str
 ) -> None:
     product, (host,) = make_product(), lab.fresh(1)
     content = product.describe([host])
     product.bootstrap()
     tools = outside(lambda: releases.binaries(DEFAULT_ETCD_VERSION))
-    benchmark = BackupBenchmark(product, host, running_s3, outside(aws), tools, content)
-    _fill(benchmark, make)
+    benchmark = BackupBenchmark(product, host, running_s3, tools, content)
+    _fill(benchmark, DATA_KINDS[kind])
     file = tmp_path / "snapshot.db"
     identity = pyrage.x25519.Identity.generate()
     for _ in range(RUNS):
-        file.unlink(missing_ok=True)
-        benchmark.measure(
-            "etcdctl snapshot save; aws s3 cp", benchmark.etcdctl(file), benchmark.aws("cp", str(file), _url(benchmark))
-        )
-        size = file.stat().st_size
-        packed = tmp_path / "snapshot.db.zst"
-        pack = ["zstd", "-q", "-f", "-3", "-T0", str(file), "-o", str(packed)]
-        file2 = tmp_path / "again.db"
-        file2.unlink(missing_ok=True)
-        copy = benchmark.aws("cp", str(packed), _url(benchmark))
-        benchmark.measure("etcdctl snapshot save; zstd -3; aws s3 cp", benchmark.etcdctl(file2), pack, copy)
+        subprocess.run(benchmark.etcdctl(file), check=True, capture_output=True)
+        if MEASURING:
+            _measure_stock_tools(benchmark, tmp_path / "stock.db")
         stream = [*FLOOR, "stream", benchmark.endpoint, *benchmark.certificate]
-        benchmark.measure("floor: bare gRPC stream in Python", stream)
+        benchmark.measure(STREAM, stream)
         bucket = benchmark.bucket()  # first: it may start the server afresh, elsewhere
         upload = [*FLOOR, "upload", benchmark.s3.tls_endpoint, str(benchmark.s3.ca), bucket, str(file)]
-        benchmark.measure("floor: bare parallel upload of the same bytes", upload)
-        benchmark.ours("ours")
-        benchmark.ours("ours, encrypted", encryption={"recipients": [str(identity.to_public())]})
-    _print(benchmark, kind, size)
+        benchmark.measure(UPLOAD, upload)
+        benchmark.ours(OURS)
+        benchmark.ours(ENCRYPTED, encryption={"recipients": [str(identity.to_public())]})
+    _publish(benchmark, kind, file.stat().st_size)
+
+
+def _measure_stock_tools(benchmark: BackupBenchmark, file: Path) -> None:
+    benchmark.measure(SAVE, benchmark.etcdctl(file), benchmark.aws("cp", str(file), _url(benchmark)))
+    file.unlink()
+    pack = ["zstd", "-q", "-f", "--rm", "-3", "-T0", str(file)]
+    benchmark.measure(PACK, benchmark.etcdctl(file), pack, benchmark.aws("cp", f"{file}.zst", _url(benchmark)))
 
 
 def _url(benchmark: BackupBenchmark) -> str:
@@ -217,29 +209,14 @@ def _fill(benchmark: BackupBenchmark, make: Callable[[int], bytes]) -> None:
         list(pool.map(lambda number: client.put(b"/data/%d" % number, make(number)), range((MIB << 20) // size)))
 
 
-def _print(benchmark: BackupBenchmark, kind: str, size: int) -> None:
-    print(f"\nbackup of {size / 1e9:.2f} GB, {kind}; {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}")
-    walls = {}
-    for name, values in benchmark.figures.items():
-        walls[name] = median(wall for wall, _, _ in values)
-        spread = f"({min(v[0] for v in values):.1f} to {max(v[0] for v in values):.1f})"
-        more = (
-            f"member held {median(v[1] for v in values):.1f} s, peak RSS {max(v[2] for v in values):.0f} MB, staged 0"
-        )
-        print(f"  {name:<52} {walls[name]:6.1f} s {spread:<16} {more if name.startswith('ours') else ''}")
-    ours = next(wall for name, wall in walls.items() if name.startswith("ours ["))
-    locked_ = next(wall for name, wall in walls.items() if name.startswith("ours, encrypted"))
-    floor = max(wall for name, wall in walls.items() if name.startswith("floor"))
-    stock = min(wall for name, wall in walls.items() if name.startswith("etcdctl"))
-    print(
-        f"  {benchmark.written} writes by a client during ours, none failed, the slowest took "
+def _publish(benchmark: BackupBenchmark, kind: str, size: int) -> None:
+    ours, floors, instead = (
+        {name: benchmark.seconds[name] for name in names}
+        for names in ((OURS, ENCRYPTED), (STREAM, UPLOAD), (SAVE, PACK))
+    )
+    setup = (
+        f"{size / 1e9:.2f} GB to Ceph. etcd-flows used at most {benchmark.peak_mib:.0f} MiB of memory, and read "
+        f"from the member for {median(benchmark.held):.1f} s. The slowest of {benchmark.written} writes meanwhile took "
         f"{benchmark.stall * 1000:.0f} ms"
     )
-    saved = walls["etcdctl snapshot save; aws s3 cp"]
-    for name, value, target in (
-        ("save and upload take so many times as long as ours", saved / ours, ">= 1.5"),
-        ("the best of the stock tools takes so many times as long", stock / ours, ">= 1.0"),
-        ("ours takes so many times as long as the slower floor", ours / floor, "<= 1.2"),
-        ("encrypted takes so many times as long as in clear", locked_ / ours, "<= 1.3"),
-    ):
-        print(f"  {name:<58} {value:5.2f}  target {target}")
+    publish_figure(Figure(f"Backup of {kind} data to S3", setup, ours, floors, instead))

@@ -17,26 +17,36 @@ from pathlib import Path
 
 import pytest
 
+from tasks.timelines.record import START_EMPTY_MARKER
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import outside
 from tests.support.bench.ansible import Ansible, ensure_ansible
-from tests.support.bench.measure import RUNS, Meter, Timing, format_ratio, format_step_timings, format_timings
+from tests.support.bench.figures import Figure, publish_figure
+from tests.support.bench.measure import (
+    MEASURING,
+    RUNS,
+    Meter,
+    Timing,
+    format_ratio,
+    format_step_timings,
+    format_timings,
+    wall_seconds,
+)
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.prefect.server import PrefectServer
 
 #: Ansible needs Python on the hosts; all contestants get the same ones.
-IMAGES = (Image(more=("python3",)),)
-#: Phases of a bootstrap in which every host has a task of Prefect.
-PHASES = 9
+IMAGES = (Image(more=("python3",) if MEASURING else ()),)
 
 FLOOR = """set -e
 useradd --system --user-group --no-create-home --home-dir /var/lib/etcd --shell /usr/sbin/nologin etcd
-mkdir -p /opt/bin; install -d -o etcd -g etcd -m 700 /var/lib/etcd
+mkdir -p /opt/bin
 head -c SIZE | tar -xzf - -C /opt/bin --strip-components=1 --wildcards '*/etcd' '*/etcdctl' '*/etcdutl'
 tar -xpf - -C /; chgrp etcd /etc/etcd/etcd.env /etc/etcd/pki/server.key /etc/etcd/pki/peer.key
+. /var/lib/etcd-flows/timeline.env
+install -d -o etcd -g etcd -m 700 /var/lib/etcd "$ETCD_DATA_DIR"; touch "$ETCD_DATA_DIR/MARKER"
 sync; systemctl -q enable etcd; systemctl --no-block start etcd
 until etcdctl --command-timeout=1s get x >/dev/null 2>&1; do sleep 0.02; done
 """
@@ -53,7 +63,7 @@ def captured(host: LabHost) -> bytes:
 
 def floor(lab: Lab, hosts: list[LabHost], release: Path, archives: dict[str, bytes]) -> None:
     tarball = release.read_bytes()
-    script = FLOOR.replace("SIZE", str(len(tarball)))
+    script = FLOOR.replace("SIZE", str(len(tarball))).replace("MARKER", START_EMPTY_MARKER)
 
     def push(host: LabHost) -> None:
         command = ["ssh", "-q", "-i", str(lab.client_key), "-o", "StrictHostKeyChecking=no"]
@@ -75,42 +85,38 @@ def head(text: str) -> None:
     print(f"\n\n{text} (load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores)")
 
 
-@pytest.mark.parametrize("members", [3, 5])
+@pytest.mark.parametrize("members", [3, 5] if MEASURING else [1])
 def test_bootstrap_time_is_compared_with_plain_ssh_and_ansible(
-    lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer, tmp_path: Path, members: int
+    lab: Lab, make_product: MakeProduct, tmp_path: Path, members: int
 ) -> None:
     product = make_product()
     release = next(product.mirror.glob("v3.6.*/*.tar.gz"))
-    playbook = Ansible(lab, outside(ensure_ansible), tmp_path, release)
-    bare = [sys.executable, "-m", "tests.support.bench.prefect_overhead", str(PHASES), str(members)]
-    ours, again, least, theirs, theirs_again, prefect = [], [], [], [], [], []
+    ours, again, least, theirs, theirs_again = [], [], [], [], []
     for run in range(RUNS):
         hosts = lab.fresh(members, IMAGES)
         product.describe(hosts)
-        meter = Meter(hosts, prefect_server)
-        ours.append(timed(meter, product, tmp_path / f"first-{run}"))
-        again.append(timed(meter, product, tmp_path / f"again-{run}"))
-        prefect.append(
-            meter.took(lambda: subprocess.run(bare, env=product.environment(), check=True, capture_output=True))
-        )
+        ours.append(timed(Meter(hosts), product, tmp_path / f"first-{run}"))
+        again.append(timed(Meter(hosts), product, tmp_path / f"again-{run}"))
         assert_healthy(hosts)
         archives = {host.name: captured(host) for host in hosts}
         hosts = lab.fresh(members, IMAGES)
-        least.append(Meter(hosts, prefect_server).took(partial(floor, lab, hosts, release, archives)))
-        hosts = lab.fresh(members, IMAGES)
-        playbook.describe(hosts)
-        meter = Meter(hosts, prefect_server)
-        theirs.append(meter.took(playbook.play))
-        theirs_again.append(meter.took(playbook.play))
-    head(f"bootstrap of {members} bare hosts, with a running Prefect server")
-    print(format_timings("etcd-flows bootstrap-cluster", ours))
-    print(format_timings("floor: same bytes, parallel ssh, first read", least))
-    print(format_timings("plain Ansible", theirs))
-    print(format_timings("of etcd-flows, Prefect doing nothing", prefect))
-    print(format_ratio("etcd-flows to floor", ours, least, "at most 2"))
-    print(format_ratio("Ansible to etcd-flows", theirs, ours, "at least 5"))
-    print(format_timings("etcd-flows again, nothing to do", again) + "  target: at most 3 s")
-    print(format_timings("Ansible again, nothing to do", theirs_again))
+        least.append(Meter(hosts).took(partial(floor, lab, hosts, release, archives)))
+        if MEASURING:
+            playbook = Ansible(lab, outside(ensure_ansible), tmp_path, release)
+            hosts = lab.fresh(members, IMAGES)
+            playbook.describe(hosts)
+            theirs.append(Meter(hosts).took(playbook.play))
+            theirs_again.append(Meter(hosts).took(playbook.play))
+    figure = Figure(
+        f"Bootstrap of {members} bare hosts",
+        "Until all members serve with mutual TLS",
+        {"`bootstrap-cluster`": wall_seconds(ours), "again, with nothing to do": wall_seconds(again)},
+        {"copy prepared files with ssh to all hosts in parallel, and start etcd": wall_seconds(least)},
+        {"a plain Ansible playbook": wall_seconds(theirs), "again, with nothing to do": wall_seconds(theirs_again)},
+    )
+    publish_figure(figure)
+    print(format_timings("etcd-flows", ours), format_timings("floor", least), sep="\n")
+    print(format_ratio("etcd-flows to floor", ours, least, "at most 1.5"))
     print(
         "  where etcd-flows' time goes",
         *format_step_timings(tmp_path / f"first-{run}" for run in range(RUNS)),
@@ -123,9 +129,8 @@ def test_bootstrap_time_is_compared_with_plain_ssh_and_ansible(
     )
 
 
-def test_four_parallel_bootstraps_are_compared_with_one(
-    lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer
-) -> None:
+@pytest.mark.extended  # twelve hosts; it uses nothing that the benchmark before does not
+def test_four_parallel_bootstraps_are_compared_with_one(lab: Lab, make_product: MakeProduct) -> None:
     """Twelve hosts of one machine: what is shown is how much the clusters hinder each other next to the CPU."""
     hosts = lab.fresh(12, IMAGES)
     products = [make_product() for _ in range(5)]
@@ -136,12 +141,12 @@ def test_four_parallel_bootstraps_are_compared_with_one(
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(ClusterCli.bootstrap, products[:4]))
 
-    together = Meter(hosts, prefect_server).took(all_at_once)
+    together = Meter(hosts).took(all_at_once)
     for number in range(4):
         assert_healthy(hosts[3 * number : 3 * number + 3])
     hosts = lab.fresh(3, IMAGES)
     products[4].describe(hosts)
-    alone = Meter(hosts, prefect_server).took(products[4].bootstrap)
+    alone = Meter(hosts).took(products[4].bootstrap)
     head("12 hosts as four clusters at once")
     print(format_timings("four at once", [together]), format_timings("one alone", [alone]), sep="\n")
     print(format_ratio("four at once to one alone", [together], [alone], "below 4"))

@@ -10,22 +10,27 @@ from __future__ import annotations
 import resource
 import subprocess
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from functools import partial
+from itertools import product
 from pathlib import Path
-from statistics import median
+
+import pytest
 
 from tasks.etcd.client import connect_etcd
 from tasks.etcd.members import etcdctl_command_line
 from tests.lab.releases import VERSIONS
-from tests.support.bench.measure import RUNS, Timing
+from tests.support.bench.figures import Figure, publish_figure
+from tests.support.bench.measure import MEASURING, RUNS, Timing, format_timings, wall_seconds
 from tests.support.bench.values import json_value
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, loopback
 from tests.support.prefect.fixtures import server
-from tests.support.prefect.server import PrefectServer
 
 __all__ = ["server"]
 
-BYTES = 132_000_000
+BYTES = 132_000_000 if MEASURING else 1
+SAVE, USUAL = "`etcdctl snapshot save`", "`etcdctl snapshot save`, `zstd -3`"
+WITH_SERVER = ", with a Prefect server"
 COMMANDS = (
     ("check-cluster",),
     ("bootstrap-cluster", "--plan"),
@@ -58,36 +63,33 @@ def time_command(argv: list[str], directory: Path, environ: Mapping[str, str]) -
 
 
 def test_command_costs_are_measured_with_and_without_a_server(
-    server: PrefectServer, etcd_release_dir: Path, tmp_path: Path
+    request: pytest.FixtureRequest, etcd_release_dir: Path, tmp_path: Path
 ) -> None:
     with loopback(etcd_release_dir, VERSIONS[0], {"PREFECT_HOME": str(tmp_path)}) as members:
         fill(members)
         members.run("snapshot-backup")
         alone = members.environment()
-        server_environ = alone | {"PREFECT_API_URL": server.url}
+        environs = {"": alone}
+        if MEASURING:
+            environs[WITH_SERVER] = alone | {"PREFECT_API_URL": request.getfixturevalue("server").url}
         file = members.root / "stock.db"
-        stock = (
-            f"{etcdctl_command_line(members.cluster.host(NAMES[0]), timeout=60)} snapshot save {file} && zstd -q -f -3 "
-            f"{file}"
-        )
-        usual = "etcdctl snapshot save; zstd -3"
-        work: dict[str, Callable[[], Timing]] = {usual: lambda: time_command(["sh", "-c", stock], members.root, alone)}
-        for words in COMMANDS:
+        save = f"{etcdctl_command_line(members.cluster.host(NAMES[0]), timeout=60)} snapshot save {file}"
+        scripts = {SAVE: save, USUAL: f"{save} && zstd -q -f -3 {file}"}
+        work = {
+            name: partial(time_command, ["sh", "-c", script], members.root, alone) for name, script in scripts.items()
+        }
+        for words, (suffix, environ) in product(COMMANDS, environs.items()):
             argv = [*CLI, words[0], str(members.file), *words[1:]]
-            work[" ".join(words)] = lambda argv=argv: time_command(argv, members.root, alone)  # type: ignore[misc]
-            work[f"{' '.join(words)}, with a server"] = lambda argv=argv: time_command(
-                argv, members.root, server_environ
-            )  # type: ignore[misc]
+            work[" ".join(words) + suffix] = partial(time_command, argv, members.root, environ)
         timings: dict[str, list[Timing]] = {name: [] for name in work}
         for _ in range(RUNS):
             for name, run in work.items():
                 timings[name].append(run())
-    cpu = {name: median(timing.cpu for timing in values) for name, values in timings.items()}
-    wall = {name: median(timing.wall for timing in values) for name, values in timings.items()}
-    print("\n\ncommand                                      CPU s   wall s   with a server: CPU    wall")
-    for words in COMMANDS:
-        name = " ".join(words)
-        more = cpu[f"{name}, with a server"] / cpu[name], wall[f"{name}, with a server"] / wall[name]
-        print(f"{name:<43} {cpu[name]:6.2f}   {wall[name]:6.2f}            {more[0]:8.1f} x {more[1]:5.1f} x")
-    print(f"{usual:<43} {cpu[usual]:6.2f}   {wall[usual]:6.2f}")
-    print(f"a backup takes {wall['snapshot-backup'] / wall[usual]:.2f} times as long as the usual tools")
+        size = file.stat().st_size
+    for name, values in timings.items():
+        print(format_timings(name, values))
+    ours, floor, instead = (
+        {name: wall_seconds(timings[name]) for name in names}
+        for names in ([f"snapshot-backup{suffix}" for suffix in environs], [SAVE], [USUAL])
+    )
+    publish_figure(Figure("Backup of a small cluster to a directory", f"{size / 1e6:.0f} MB", ours, floor, instead))

@@ -25,15 +25,15 @@ from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.snapshots.stores.directory import DirectoryStore
-from tests.support.bench.measure import _cpu_of
+from tests.support.bench.measure import MEASURING, MIB, _cpu_of
 from tests.support.etcd.members import Member, make_members
 from tests.support.snapshots.etcd_tools import save
 from tests.support.snapshots.store_builder import add_stored_snapshot, catalog_of
 
 __all__ = ["make_members"]
 
-MIB = int(os.environ.get("BENCH_MIB", "1024"))
-PAIRS, SECONDS, WRITERS, RATE, INTERVAL = 5, 11.0, 10, 1000, 5.0
+PAIRS, SECONDS, INTERVAL = (5, 11.0, 5.0) if MEASURING else (1, 0.5, 0.2)
+WRITERS, RATE = 10, 1000
 #: Follows the member and stores its changes at every interval, as the flow does.
 FOLLOW = f"""
 import sys, time

@@ -37,6 +37,8 @@ from tests.support.bench.fleet import Fleet, fleet
 from tests.support.etcd.loopback import loopback
 from tests.support.ports import free_ports
 
+pytestmark = pytest.mark.extended  # a server on PostgreSQL, and schedules in real time
+
 CLUSTERS = int(os.environ.get("BENCH_CLUSTERS", "50"))
 WORKERS = int(os.environ.get("BENCH_WORKERS", "2"))
 MINUTES = int(os.environ.get("BENCH_MINUTES", "8"))

@@ -1,7 +1,7 @@
 """A restore of 1 GB onto three members: ours, the runbook by hand in sequence, and the same all at once, in turns.
 
 All begin with the snapshot's file on the operator's machine and a cluster that serves a gigabyte of old data. Ours is
-the whole command line with everything that it does: Prefect, lock, hashes, record, proof. The others end with the first
+the whole command line with everything that it does: lock, hashes, record, proof. The others end with the first
 linearizable read on each member, and prove nothing.
 """
 
@@ -29,16 +29,26 @@ from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import outside, wait_until
-from tests.support.bench.manual_restore import ManualRestore
-from tests.support.bench.measure import RUNS, Meter, Timing, format_ratio, format_step_timings, format_timings
-from tests.support.bench.values import MIB, json_value, random_value
+from tests.support.bench.figures import Figure, publish_figure
+from tests.support.bench.manual_restore import REMOVE_OLD_DATA, ManualRestore
+from tests.support.bench.measure import (
+    MEASURING,
+    MIB,
+    RUNS,
+    Meter,
+    Timing,
+    format_step_timings,
+    format_timings,
+    wall_seconds,
+)
+from tests.support.bench.values import DATA_KINDS
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy, etcdctl
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.prefect.server import PrefectServer
 
 #: As hosts are set up by their distributions: Ubuntu's have zstd, since their initramfs is packed with it.
-IMAGES = (Image(more=("zstd",)),)
+IMAGES = (Image(more=("zstd",) if MEASURING else ()),)
 FILL_PORT = 32379
+DOWN = "members down until clients can write"
 
 
 @contextmanager
@@ -99,12 +109,10 @@ class RestoreBenchmark:
             self.phases.setdefault(name, {}).setdefault(step, []).append(seconds)
         assert_healthy(self.hosts)
         for host in self.hosts:
-            host.exec(
-                ". /etc/etcd/etcd.env; rm -rf /var/lib/etcd.old; find /var/lib/etcd -mindepth 1 -maxdepth 1"
-                " ! -path $ETCD_DATA_DIR ! -name member -exec rm -rf {} +"
-            )
-            assert etcdctl(host, "get probe --print-value-only").strip()
-        os.sync()
+            host.exec(REMOVE_OLD_DATA)
+            assert etcdctl(host, "get /data/0 --keys-only").strip()
+        if MEASURING:
+            os.sync()
 
     def ours(self, file: Path, keys: int, *words: str) -> dict[str, float]:
         """``disaster-restore``, which has to tell that all keys are there on every member."""
@@ -126,7 +134,7 @@ class RestoreBenchmark:
         assert {proof["keys"] for proof in answer["verified_members"]} == {keys}
         self.logs.append(log)
         return {
-            "members down until clients can write": answer["seconds_until_writable"],
+            DOWN: answer["seconds_until_writable"],
             "until it is proven": answer["seconds_until_verified"],
         }
 
@@ -135,48 +143,44 @@ class RestoreBenchmark:
         return ", ".join(f"{step} {median(values):.1f}" for step, values in self.phases[name].items())
 
 
-OURS, SAFE = "ours", "ours, with a snapshot of the old data first"
-HAND, FLOOR = "by hand, host by host", "floor: the same, all hosts at once"
+OURS, SAFE = "`disaster-restore`", "with backups of the old and the restored data"
+HAND, FLOOR = "scp and etcdutl, host by host", "scp and etcdutl, on all hosts in parallel"
 
 
-@pytest.mark.parametrize(
-    ("kind", "make", "target"),
-    [("incompressible", random_value, "at most 1.1"), ("Kubernetes-like", json_value, "below 1")],
-    ids=["random", "json"],
-)
+@pytest.mark.parametrize("kind", DATA_KINDS)
 def test_restore_time_is_compared_with_the_manual_runbook(
-    lab: Lab,
-    make_product: MakeProduct,
-    prefect_server: PrefectServer,
-    tmp_path: Path,
-    kind: str,
-    make: Callable[[int], bytes],
-    target: str,
+    lab: Lab, make_product: MakeProduct, tmp_path: Path, kind: str
 ) -> None:
     tools = outside(lambda: releases.binaries(releases.VERSIONS[0]))
-    file, keys = snapshot_of(make, tools, tmp_path)
-    product, hosts = make_product(), lab.fresh(3, IMAGES)
+    file, keys = snapshot_of(DATA_KINDS[kind], tools, tmp_path)
+    product, hosts = make_product(), lab.fresh(3 if MEASURING else 1, IMAGES)
     product.describe(hosts)  # no store: what the old members hold is stored by nobody
     product.bootstrap()
-    benchmark = RestoreBenchmark(product, hosts, Meter(hosts, prefect_server), tmp_path)
+    benchmark = RestoreBenchmark(product, hosts, Meter(hosts), tmp_path)
     hand = ManualRestore(lab, hosts, file)
-    hand.at_once()  # a gigabyte to lose, for the first one too
+    if MEASURING:
+        benchmark.measure("a gigabyte to lose, for the first one too", hand.at_once)
     for _ in range(RUNS):
         benchmark.measure(HAND, hand.in_sequence)
         benchmark.measure(FLOOR, hand.at_once)
         benchmark.measure(OURS, lambda: benchmark.ours(file, keys, "--accept", "no-safety-snapshot"))
     logs = list(benchmark.logs)
-    product.describe(hosts, snapshots={"stores": [{"name": "local", "directory": str(tmp_path / "store")}]})
+    product.describe(hosts, snapshots=product.snapshots)
     benchmark.measure(SAFE, lambda: benchmark.ours(file, keys))
-    _print(benchmark, kind, target, file.stat().st_size, logs)
-
-
-def _print(benchmark: RestoreBenchmark, kind: str, target: str, size: int, logs: list[Path]) -> None:
-    took = benchmark.took
-    machine = f"{os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}"
-    print(f"\n\nrestore of {size / 1e9:.2f} GB onto 3 members, {kind} ({machine})")
-    for name in (HAND, FLOOR, OURS, SAFE):
-        print(format_timings(name, took[name]), f"    {benchmark.medians(name)} s", sep="\n")
-    print(format_ratio("by hand to ours", took[HAND], took[OURS], "at least 2"))
-    print(format_ratio("ours to the floor", took[OURS], took[FLOOR], target))
+    _publish(benchmark, kind, file.stat().st_size)
     print("  where the time of ours goes", *format_step_timings(logs), sep="\n")
+
+
+def _publish(benchmark: RestoreBenchmark, kind: str, size: int) -> None:
+    total = {name: wall_seconds(timings) for name, timings in benchmark.took.items()}
+    setup = f"A snapshot of {size / 1e9:.2f} GB onto {len(benchmark.hosts)} members that serve as much"
+    by_hand = {HAND: total[HAND]}
+    ours = {name: total[name] for name in (OURS, SAFE)}
+    publish_figure(Figure(f"Restore of {kind} data: from start to end", setup, ours, {FLOOR: total[FLOOR]}, by_hand))
+    steps = (benchmark.phases[FLOOR][step] for step in ("stop", "start", "first read"))
+    restart = {"only stop and start etcd, on all hosts in parallel": [sum(run) for run in zip(*steps, strict=True)]}
+    down = {name: benchmark.phases[name][DOWN] for name in (OURS, SAFE)}
+    instead = by_hand | {FLOOR: total[FLOOR]}
+    publish_figure(Figure(f"Restore of {kind} data: time without service", setup, down, restart, instead))
+    for name in (HAND, FLOOR, OURS, SAFE):
+        print(format_timings(name, benchmark.took[name]), f"    {benchmark.medians(name)} s", sep="\n")

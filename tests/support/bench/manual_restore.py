@@ -17,14 +17,26 @@ from tests.lab.lab import Lab
 
 SNAPSHOT = "/var/lib/by-hand.db"  # on the filesystem of the data
 
-RESTORE = f"""set -e
-. /etc/etcd/etcd.env
-mv -- "$ETCD_DATA_DIR" "$ETCD_DATA_DIR.old"
-/opt/bin/etcdutl snapshot restore {SNAPSHOT} --data-dir "$ETCD_DATA_DIR" --name "$ETCD_NAME" \\
+#: The service's variables, with the data directory that the member uses now.
+SETTINGS = ". /etc/etcd/etcd.env; . /var/lib/etcd-flows/timeline.env"
+OLD_DATA = "/var/lib/etcd.old"
+
+RESTORE = f"""set -eu
+{SETTINGS}
+mv -T -- "$ETCD_DATA_DIR/member" {OLD_DATA}
+/opt/bin/etcdutl snapshot restore {SNAPSHOT} --data-dir "$ETCD_DATA_DIR/new" --name "$ETCD_NAME" \\
   --initial-cluster "$ETCD_INITIAL_CLUSTER" --initial-cluster-token "$ETCD_INITIAL_CLUSTER_TOKEN" \\
   --initial-advertise-peer-urls "$ETCD_INITIAL_ADVERTISE_PEER_URLS" --bump-revision 1000000000 --mark-compacted
-chown -R etcd:etcd "$ETCD_DATA_DIR"
+mv -- "$ETCD_DATA_DIR/new/member" "$ETCD_DATA_DIR"
+rmdir "$ETCD_DATA_DIR/new"
+chown -R etcd:etcd "$ETCD_DATA_DIR/member"
 rm {SNAPSHOT}
+"""
+#: Removes the data that restores, ours or by hand, have replaced.
+REMOVE_OLD_DATA = f"""set -eu
+{SETTINGS}
+rm -rf {OLD_DATA}
+find /var/lib/etcd -mindepth 1 -maxdepth 1 -type d ! -path "$ETCD_DATA_DIR" -exec rm -rf {{}} +
 """
 READ = "until etcdctl --command-timeout=1s get x >/dev/null 2>&1; do sleep 0.02; done"
 

@@ -16,10 +16,14 @@ from statistics import median
 
 from tests.lab.hosts import LabHost
 from tests.lab.system import processes_in
-from tests.support.prefect.server import PrefectServer
 
+#: The page for the figures, which `make bench` names. Without it, benchmarks are only tried, as cheaply as possible.
+PAGE = Path(os.environ["BENCH_PAGE"]) if os.environ.get("BENCH_PAGE") else None
+MEASURING = PAGE is not None
 #: How often each thing is done; they take turns, so that what else the machine does falls on all of them alike.
-RUNS = int(os.environ.get("BENCH_RUNS", "3"))
+RUNS = int(os.environ.get("BENCH_RUNS", "3" if MEASURING else "1"))
+#: Size of the data.
+MIB = int(os.environ.get("BENCH_MIB", "1024" if MEASURING else "1"))
 
 
 @dataclass(frozen=True)
@@ -30,21 +34,18 @@ class Timing:
         wall: Seconds that a person waits.
         cpu: CPU seconds of the processes that were started here.
         hosts: CPU seconds on all hosts together.
-        server: CPU seconds of Prefect's server.
     """
 
     wall: float
     cpu: float
     hosts: float = 0.0
-    server: float = 0.0
 
 
 class Meter:
-    """Measures what is done by child processes, on some hosts, and by Prefect's server."""
+    """Measures what is done by child processes, and on some hosts."""
 
-    def __init__(self, hosts: list[LabHost], server: PrefectServer) -> None:
+    def __init__(self, hosts: list[LabHost]) -> None:
         self._hosts = hosts
-        self._server = server
 
     def took(self, work: Callable[[], object]) -> Timing:
         """Do something and measure it."""
@@ -53,10 +54,10 @@ class Meter:
         wall, after = time.monotonic() - began, self._cpu()
         return Timing(wall, *(b - a for a, b in zip(before, after, strict=True)))
 
-    def _cpu(self) -> tuple[float, float, float]:
+    def _cpu(self) -> tuple[float, float]:
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
         on_hosts = [_cpu_of(process.pid) for host in self._hosts for process in processes_in(host.namespace)]
-        return usage.ru_utime + usage.ru_stime, sum(on_hosts), _cpu_of(self._server.pid)
+        return usage.ru_utime + usage.ru_stime, sum(on_hosts)
 
 
 def _cpu_of(pid: int) -> float:
@@ -68,12 +69,17 @@ def _cpu_of(pid: int) -> float:
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
+def wall_seconds(values: Iterable[Timing]) -> list[float]:
+    """Return how long a person has waited for each."""
+    return [value.wall for value in values]
+
+
 def format_timings(name: str, values: list[Timing]) -> str:
     """One line: median, range, CPU."""
-    walls = [value.wall for value in values]
-    local, remote, server = (median(getattr(v, which) for v in values) for which in ("cpu", "hosts", "server"))
+    walls = wall_seconds(values)
+    local, remote = median(value.cpu for value in values), median(value.hosts for value in values)
     spread = f"({min(walls):.2f} to {max(walls):.2f}, {len(walls)} runs)"
-    cpu = f"CPU {local + remote + server:5.2f} s: here {local:.2f}, hosts {remote:.2f}, Prefect's server {server:.2f}"
+    cpu = f"CPU {local + remote:5.2f} s: here {local:.2f}, hosts {remote:.2f}"
     return f"  {name:<50} {median(walls):6.2f} s  {spread:<26} {cpu}"
 
 
@@ -87,7 +93,7 @@ def format_ratio(name: str, of: list[Timing], to: list[Timing], target: str) -> 
 
 
 def _all(value: Timing) -> float:
-    return value.cpu + value.hosts + value.server
+    return value.cpu + value.hosts
 
 
 # --- where the time goes ----------------------------------------------------------------------------------------------
@@ -124,9 +130,8 @@ def _begins(event: dict[str, float | str]) -> str:
         return text
     if kind == "clock":
         return {
-            "prefect": "import of Prefect (the hosts are asked meanwhile)",
             "import": "import of the flow",
-            "imported": "Prefect begins the run; what is found is waited for",
+            "imported": "start of the run",
             "result": "end of the process",
             "end": "end",
         }.get(text, "")

@@ -12,10 +12,8 @@ import json
 import os
 import sys
 import time
-from importlib.abc import MetaPathFinder
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 
@@ -35,13 +33,6 @@ def main() -> None:
     def note(kind: str, text: str) -> None:
         print(json.dumps({"at": process_age(), "cpu": time.process_time(), "kind": kind, "text": text}), file=out)
 
-    class Watch(MetaPathFinder):
-        """Finds nothing; sees when Prefect is looked for first."""
-
-        def find_spec(self, fullname: str, *_: Any) -> None:
-            if fullname == "prefect":
-                note("clock", "prefect")
-
     def watched(name: str) -> object:
         note("clock", "import")
         module = importlib.import_module(name)
@@ -55,7 +46,6 @@ def main() -> None:
     from deployments.cli import main as cli
 
     setattr(flow_runner, "importlib", SimpleNamespace(import_module=watched))  # noqa: B010 - it is not the runner's to export
-    sys.meta_path.insert(0, Watch())
     atexit.register(note, "clock", "result")
     with subscribe_to_progress(listen):
         cli.main(prog_name="etcd-flows")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 
-MIB = int(os.environ.get("BENCH_MIB", "1024"))
+from tests.support.bench.measure import MEASURING
 
 
 def random_value(_number: int) -> bytes:
@@ -28,3 +28,7 @@ def json_value(number: int) -> bytes:
         pod["metadata"]["uid"] = os.urandom(16).hex()  # type: ignore[index]
         items.append(json.dumps(pod))
     return "\n".join(items).encode()
+
+
+#: What makes a value, by the kind of data.
+DATA_KINDS = {"Kubernetes-like": json_value} | ({"incompressible": random_value} if MEASURING else {})

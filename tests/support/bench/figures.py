@@ -1,0 +1,73 @@
+"""The page with the results of the benchmarks. Each replaces its own sections, so they can be run one by one."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from statistics import median
+
+from tests.support.bench.measure import PAGE
+
+INTRODUCTION = """\
+# Performance
+
+`make bench` writes this page, with a section for each benchmark that has run. Each figure stands next to its
+**floor**, the least work that gives the same result, and next to what people do **instead**. They take turns on one
+machine, whose containers are the hosts, so ratios say more than seconds. Those of etcd-flows include the start of
+Python and all checks, without a Prefect server. With a load above the number of cores, the machine was busy with
+something else.
+"""
+
+#: Seconds of each run, by the description of what was done.
+Runs = Mapping[str, Sequence[float]]
+
+
+@dataclass(frozen=True)
+class Figure:
+    """Seconds that one piece of work takes in several ways.
+
+    Args:
+        title: Identifies its section; the same for all sizes of data.
+        setup: What was measured, as the start of a sentence.
+        ours: The others are compared with the first of these.
+    """
+
+    title: str
+    setup: str
+    ours: Runs
+    floors: Runs = field(default_factory=dict)
+    instead: Runs = field(default_factory=dict)
+
+    def render(self) -> str:
+        """Return the section in Markdown, with the date and the load of the machine."""
+        reference = next(iter(self.ours.values()))
+        machine = f"{os.cpu_count()} cores, load {os.getloadavg()[1]:.1f}"
+        lines = [
+            f"## {self.title}\n",
+            f"{self.setup}; {datetime.now(UTC):%Y-%m-%d}, {machine}.\n",
+            "| | what | seconds, median | range | runs | compared with the first row |",
+            "|---|---|---|---|---|---|",
+        ]
+        for role, runs in (("etcd-flows", self.ours), ("floor", self.floors), ("instead", self.instead)):
+            lines += [
+                f"| {role} | {name} | {median(seconds):.1f} | {min(seconds):.1f} to {max(seconds):.1f} "
+                f"| {len(seconds)} | {median(seconds) / median(reference):.2f} × |"
+                for name, seconds in runs.items()
+                if seconds
+            ]
+        return "\n".join(lines) + "\n"
+
+
+def publish_figure(figure: Figure, page: Path | None = PAGE) -> None:
+    """Print a figure, and write it to the page, if there is one, instead of the section with the same title."""
+    section = figure.render()
+    print(f"\n\n{section}")
+    if page is None:
+        return
+    previous = re.findall(r"^## .*?(?=^## |\Z)", page.read_text(), re.MULTILINE | re.DOTALL)
+    sections = {text.partition("\n")[0]: text.rstrip() + "\n" for text in (*previous, section)}
+    page.write_text("\n".join([INTRODUCTION, *sorted(sections.values())]))
