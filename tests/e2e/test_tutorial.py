@@ -20,7 +20,7 @@ from tests.support.cli.cluster_cli import ClusterCli, etcdctl
 from tests.support.cli.docs_runner import DocsRunner, install_cli_wrapper
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.monitoring.grafana import stand_in_grafana_release
-from tests.support.monitoring.monitored_cluster import release_settings
+from tests.support.monitoring.monitored_cluster import install_alertmanager_templates, release_settings
 
 KEY = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"
 TESTER = "tests/e2e/test_tutorial.py"
@@ -89,7 +89,8 @@ def test_the_readme_builds_backs_up_and_restores_a_cluster(newcomer: TutorialRea
 @pytest.mark.extended  # test_monitoring.py runs the same flow
 def test_the_readme_enables_monitoring(newcomer: TutorialReader) -> None:
     reader = newcomer.readme
-    # The programs here have other versions than the default ones, and Grafana is a stand-in.
+    install_alertmanager_templates(newcomer.hosts[0])
+    # The releases here are made from Debian's packages, and Grafana is a stand-in.
     programs = release_settings() | {"grafana": {"release": stand_in_grafana_release()}}
     reader.replace("{machine: etcd-01}}", f"{{machine: etcd-01}}, {json.dumps(programs)[1:]}")
     _, _, monitoring, _, _ = _commands_of_the_four_flows(newcomer)
