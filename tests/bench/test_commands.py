@@ -31,14 +31,14 @@ __all__ = ["server"]
 BYTES = 132_000_000 if MEASURING else 1
 SAVE, USUAL = "`etcdctl snapshot save`", "`etcdctl snapshot save`, `zstd -3`"
 WITH_SERVER = ", with a Prefect server"
-COMMANDS = (
+OTHER_COMMANDS = (
     ("check-cluster",),
     ("bootstrap-cluster", "--plan"),
     ("disaster-restore", "--plan"),
     ("disaster-restore", "--confirm", "another"),
     ("replace-member", "none"),
-    ("snapshot-backup",),
 )
+COMMANDS = (*(OTHER_COMMANDS if MEASURING else ()), ("snapshot-backup",))
 
 
 def fill(members: LoopbackCluster) -> None:
@@ -67,7 +67,8 @@ def test_command_costs_are_measured_with_and_without_a_server(
 ) -> None:
     with loopback(etcd_release_dir, VERSIONS[0], {"PREFECT_HOME": str(tmp_path)}) as members:
         fill(members)
-        members.run("snapshot-backup")
+        if MEASURING:
+            members.run("snapshot-backup")  # for the plan of a restore
         alone = members.environment()
         environs = {"": alone}
         if MEASURING:

@@ -25,6 +25,7 @@ from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.snapshots.stores.directory import DirectoryStore
+from tests.lab.system import wait_until
 from tests.support.bench.measure import MEASURING, MIB, _cpu_of
 from tests.support.etcd.members import Member, make_members
 from tests.support.snapshots.etcd_tools import save
@@ -34,7 +35,9 @@ __all__ = ["make_members"]
 
 PAIRS, SECONDS, INTERVAL = (5, 11.0, 5.0) if MEASURING else (1, 0.5, 0.2)
 WRITERS, RATE = 10, 1000
-#: Follows the member and stores its changes at every interval, as the flow does.
+#: The cluster's id, and an id that is older than the snapshot's.
+LINEAGE = "1.20200101T000000Z-00000000"
+#: Stores the changes after a revision, and then new ones at every interval, as the flow does.
 FOLLOW = f"""
 import sys, time
 from pathlib import Path
@@ -44,11 +47,14 @@ from tasks.snapshots.backup.continuous import ChangeWatcher
 from tasks.snapshots.catalog.segments import SegmentWriter
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import KEY
-url, folder, ca, cert, key = sys.argv[1:]
+after, url, folder, ca, cert, key = sys.argv[1:]
 stores = {{"local": DirectoryStore("local", Path(folder), "prod-a")}}
 writer = SegmentWriter(stores, None, KEY, Path(folder) / "waiting")
 with connect_etcd(url, Path(ca), Path(cert), Path(key)) as client:
-    with ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
+    with ChangeWatcher(client, "{LINEAGE}", int(after), time.time()) as watcher:
+        writer.write(watcher.next_segment())
+        while watcher.is_behind:
+            writer.write(watcher.next_segment())
         print("ready", flush=True)
         while True:
             time.sleep({INTERVAL})
@@ -92,10 +98,15 @@ def cpu_of_changes(client: EtcdClient, pid: int, count: int) -> float:
         for number in range(500):
             client.put(b"/bench/%d" % number, os.urandom(500))
         before = cpu_seconds(pid)
-        with ChangeWatcher(client, "1", begin, time.time()) as follower:
+        with ChangeWatcher(client, LINEAGE, begin, time.time()) as follower:
             follower.next_segment()
         used += cpu_seconds(pid) - before
     return used
+
+
+def stored_revision(store: DirectoryStore) -> int:
+    """The revision of the last stored change; 0 if there is none."""
+    return max((segment.until for segment in catalog_of(store).segments), default=0)
 
 
 def compressed(data: bytes) -> bytes:
@@ -145,6 +156,7 @@ def test_costs_of_a_continuous_backup_are_measured(make_members: Callable[..., l
                         sys.executable,
                         "-c",
                         FOLLOW,
+                        str(stored_revision(store) or begin),
                         member.host.client_url,
                         *map(str, (tmp_path / "store", *files)),
                     ]
@@ -156,7 +168,7 @@ def test_costs_of_a_continuous_backup_are_measured(make_members: Callable[..., l
                 writes += len(took)
                 p99[followed].append(quantiles(took, n=100)[98])
                 if run:
-                    time.sleep(INTERVAL + 1)
+                    wait_until("all changes are stored", lambda: stored_revision(store) == client.newest_revision(), 60)
                     follower_cpu += _cpu_of(run.pid) - before
                     memory = max(memory, peak_memory(run.pid))
                     run.kill()
@@ -164,6 +176,7 @@ def test_costs_of_a_continuous_backup_are_measured(make_members: Callable[..., l
     catalog = catalog_of(store)
     (entry,), segments = catalog.entries, catalog.segments
     moment = extend_entry_to_last_change(entry, segments)
+    assert moment.segment_chain
 
     def get(catalog_entry: CatalogEntry) -> None:
         download_snapshot(catalog_entry, store, None, tmp_path / "fetched.db").path.unlink()
@@ -173,7 +186,7 @@ def test_costs_of_a_continuous_backup_are_measured(make_members: Callable[..., l
     stored, writes_per_second = sum(segment.bytes for segment in segments), writes / 2 / PAIRS / SECONDS
     print(f"\n\ncontinuous backup of {size / 1e9:.2f} GB, {writes_per_second:.0f} writes a second")
     print(f"  p99 of a write: {with_it * 1000:.2f} ms, {without * 1000:.2f} ms without: {with_it / without:.2f} x")
-    print(f"  stored: {stored / 1e6:.1f} MB for {writes / 2 * 500 / 1e6:.1f} MB of new values")
+    print(f"  stored: {stored / 1e6:.1f} MB for {writes * 500 / 1e6:.1f} MB of new values")
     print(f"  CPU of the run: {100 * follower_cpu / (PAIRS * SECONDS):.0f}% of a core")
     print(f"  memory of the run: {memory / 1e6:.0f} MB")
     share = for_changes / for_snapshot
