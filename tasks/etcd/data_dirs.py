@@ -287,7 +287,7 @@ program=$(readlink "/proc/$pid/exe")
 _START_KILL_TIMER_SCRIPT = """
 set -- $(status)
 pid=$2 killer=
-if killable "$(running_version 2>/dev/null)"; then
+if [ "${pid:-0}" != 0 ] && killable "$(running_version 2>/dev/null)"; then  # kill 0 would end this script
   (sleep "$half_time"; kill -TERM "$pid"; sleep "$half_time"; kill -KILL "$pid") >/dev/null 2>&1 &
   killer=$!
 fi
