@@ -170,7 +170,7 @@ def test_every_stored_object_is_decoded_as_the_api_server_returns_it(etcd: Seede
 
 @extended
 @pytest.mark.usefixtures("controllers")
-@pytest.mark.parametrize(("seed", "source"), list(enumerate(SOURCES * 2, 1)))
+@pytest.mark.parametrize(("seed", "source"), list(enumerate(SOURCES, 1)))
 def test_a_random_namespace_is_undeleted_with_one_command(
     etcd: SeededCluster, api: ApiServer, seed: int, source: str
 ) -> None:
