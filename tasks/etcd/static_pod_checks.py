@@ -19,7 +19,26 @@ def static_pod_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     etcd_pod = find_pod_by_manifest(facts.static_pods, host.existing)
     if etcd_pod is None:
         return ()
+    if error := _different_data_error(host, facts, etcd_pod):
+        return (error,)
     return (*_other_manifest_errors(host, facts, etcd_pod), *_data_dir_errors(host, facts, etcd_pod))
+
+
+def _different_data_error(host: Host, facts: HostFacts, etcd_pod: StaticPod) -> Refused | None:
+    """The kubelet may be running the copy. Moving that away would then start etcd on outdated data."""
+    pods = [pod for pod in facts.static_pods if pod.name == etcd_pod.name and (pod == etcd_pod or not pod.stopped)]
+    data_dirs = {pod.path: pod.host_path(pod.flags["data-dir"]) for pod in pods if pod.flags.get("data-dir")}
+    data_dirs = {path: data_dir for path, data_dir in data_dirs.items() if data_dir}
+    wal_dirs = sorted({f"{data_dir}/member/wal" for data_dir in data_dirs.values()})
+    if len(wal_dirs) < 2:
+        return None
+    choices = ", ".join(f"{path} has {data_dir}" for path, data_dir in data_dirs.items())
+    return Refused(
+        f"the kubelet runs one of several manifests that give etcd different data: {choices}",
+        host=host.name,
+        remedy=f"keep the one whose data was written last, as {host.existing}, and move the others out of that "
+        f"directory; to see which that is, run on the host: {shlex.join(['ls', '-lt', '--full-time', *wal_dirs])}",
+    )
 
 
 def _other_manifest_errors(host: Host, facts: HostFacts, etcd_pod: StaticPod) -> Iterator[Refused]:

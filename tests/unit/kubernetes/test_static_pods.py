@@ -71,3 +71,13 @@ def test_a_host_is_refused_if_its_pods_could_not_be_stopped_or_given_data(files:
     facts = replace(bare(CLUSTER, host), static_pods=tuple(parse(name, text) for name, text in files.items()))
     remedies = [error.remedy or "" for error in static_pod_errors(host, facts)]
     assert [text[-len(remedy) :] for text in remedies] == ([remedy] if remedy else [])
+
+
+@pytest.mark.parametrize(("usual", "copy"), [(MOVED, ETCD), (ETCD, MOVED)], ids=["edited", "copy-edited"])
+def test_no_command_chooses_between_manifests_with_different_data(usual: str, copy: str) -> None:
+    (host,) = CLUSTER.hosts
+    facts = replace(bare(CLUSTER, host), static_pods=(parse("etcd.yaml", usual), parse("etcd.yaml.backup", copy)))
+    (error,) = static_pod_errors(host, facts)
+    remedy = error.remedy or ""
+    assert "mv " not in remedy
+    assert "/var/lib/etcd/member/wal /var/lib/restored/member/wal" in remedy
