@@ -203,9 +203,13 @@ def find_unreadable_values(config: EncryptionConfig | None, values: Iterable[Sto
 
 
 def _can_read(key: EncryptionKey, stored: StoredValue) -> bool:
-    if key.label != stored.label:
+    if key.provider == IDENTITY:
+        return stored.label == IDENTITY
+    # Not by the label: that has only the start of a name with a colon, such as one that ends with a time.
+    prefixes = tuple(f"k8s:enc:{key.provider}:{version}:{key.name}:".encode() for version in ("v1", "v2"))
+    if not stored.value.startswith(prefixes):
         return False
-    return key.provider in (IDENTITY, "kms") or decrypt_value(key, stored.key, stored.value) is not None
+    return key.provider == "kms" or decrypt_value(key, stored.key, stored.value) is not None
 
 
 def decrypt_value(key: EncryptionKey, etcd_key: bytes, value: bytes) -> bytes | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from dataclasses import replace
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -45,6 +46,15 @@ def test_a_value_is_readable_only_with_its_own_key(
     values = [ENCRYPTED, PLAIN, IN_KMS]
     unreadable = find_unreadable_values(parse_encryption_config(content.encode(), "/a"), values)
     assert [value for value in values if value not in unreadable] == readable
+
+
+@pytest.mark.parametrize(
+    ("name", "label"), [("key-2026-01-01T10:00:00Z", "aesgcm key-2026-01-01T10"), ("a/b", "aesgcm")]
+)
+def test_a_key_can_have_any_name(name: str, label: str) -> None:
+    value = replace(ENCRYPTED, label=label, value=ENCRYPTED.value.replace(b"one", name.encode(), 1))
+    content = f"resources: [{{resources: [secrets], providers: [{provider(repr(name))}]}}]"
+    assert find_unreadable_values(parse_encryption_config(content.encode(), "/a"), [value, ENCRYPTED]) == [ENCRYPTED]
 
 
 def test_without_a_configuration_only_plain_values_are_readable() -> None:
