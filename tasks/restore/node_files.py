@@ -22,6 +22,9 @@ from tasks.hosts.control_plane_files import (
 from tasks.hosts.static_pods import API_SERVER_POD
 from tasks.ssh.shell import FileWrite
 
+#: The values of these flags are in all tokens of service accounts, so they stay even if they have a lost address.
+_TOKEN_FLAG = r"""--(?:service-account-issuer|api-audiences)=[^\s"']*"""  # noqa: S105 - a pattern
+
 
 def kubeadm_config_path(host: Host) -> str:
     """Return the path of the configuration with which kubeadm sets up a new node."""
@@ -57,7 +60,8 @@ def render_node_files(stored: ControlPlaneFiles, cluster: Cluster, host: Host, e
     rendered_paths = {KUBELET_CONFIG_PATH, *map(manifest_path, POD_NAMES)}
     for path, content in stored.files.items():
         if path not in rendered_paths:
-            yield FileWrite(path, content, 0o644 if path.endswith(".crt") else 0o600)
+            is_public = path.endswith(".crt") and b"PRIVATE KEY" not in content
+            yield FileWrite(path, content, 0o644 if is_public else 0o600)
     yield from render_manifests(stored, cluster, host)
 
 
@@ -88,7 +92,8 @@ def _render_kubeadm_config(stored: ControlPlaneFiles, host: Host, endpoint: str)
 def _parse_for_host(stored: ControlPlaneFiles, content: bytes, host: Host) -> dict[str, Any]:
     """Parse a file of the lost node, with the host's address wherever it had the node's."""
     old_address = re.escape(stored.address)
-    text = re.sub(rf"(?<![\w.]){old_address}(?![\w.])", host.address, content.decode())
+    pattern = rf"({_TOKEN_FLAG})|(?<![\w.]){old_address}(?![\w.])"
+    text = re.sub(pattern, lambda match: match[1] or host.address, content.decode())
     return parse_kubernetes_yaml(text.encode())
 
 

@@ -50,6 +50,18 @@ def test_only_the_address_of_the_lost_node_is_replaced() -> None:
     assert flags["oidc-issuer-url"] == "https://10.0.0.25"
 
 
+def test_issuer_and_audiences_of_tokens_stay_the_same() -> None:
+    flags = render_pods()["kube-apiserver"].flags
+    assert flags["service-account-issuer"] == "https://10.0.0.2:6443"
+    assert flags["api-audiences"] == "api,https://10.0.0.2:6443"
+
+
+def test_a_certificate_file_that_also_has_its_key_is_private() -> None:
+    files = {**STORED.files, "/srv/extra/sni.crt": b"certificate\n-----BEGIN EC PRIVATE KEY-----\n"}
+    writes = render_node_files(ControlPlaneFiles(files, STORED.configuration, []), CLUSTER, CLUSTER.hosts[0], "api:1")
+    assert [file.mode for file in writes if file.path == "/srv/extra/sni.crt"] == [0o600]
+
+
 def test_a_new_node_gets_no_manifest_that_its_kubelet_would_start_and_no_readable_secret() -> None:
     files = list(render_node_files(STORED, CLUSTER, CLUSTER.hosts[0], "api:6443"))
     assert not [file.path for file in files if file.path.startswith("/etc/kubernetes/manifests/")]
