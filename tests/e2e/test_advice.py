@@ -131,13 +131,14 @@ def test_a_member_that_was_added_again_with_its_old_data_is_replaced(trio: Runni
 def test_a_member_that_was_rebuilt_by_hand_is_healthy_whatever_its_files_say(trio: RunningCluster) -> None:
     host = trio.hosts[0]
     directory, state = data_dir(host), host.read(STATE_FILE)
-    host.exec(f"systemctl stop etcd; cd {directory}; rm -r member timeline.json; touch start-empty")
+    host.exec(f"systemctl stop etcd; cd {directory}; rm -r member; mv timeline.json /root; touch start-empty")
     remove_and_add_by_hand(trio, host)
     older = state.replace(f"TIMELINE={state_of(host)['TIMELINE']}", "TIMELINE=20200101000000")
     host.write(STATE_FILE, older.replace("STATE=new", "STATE=existing"))
     host.exec("systemctl start etcd")
     assert follow_advice(trio) == []
     host.write(STATE_FILE, state)
+    host.exec(f"mv /root/timeline.json {directory}")  # without it and its log, a restore would ask whose data this is
 
 
 def test_a_read_only_filesystem_is_named_before_etcd_is_started(trio: RunningCluster) -> None:
