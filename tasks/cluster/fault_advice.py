@@ -143,6 +143,18 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
     return Advice("connect", with_quorum_prefix(state, headline), members=names)
 
 
+def with_separated_clusters(advice: Advice) -> Advice:
+    """Return the advice on two clusters that are cut off from each other, with what its commands need first.
+
+    They must not be connected while both run: after ``--force-new-cluster``, one makes the members of the other exit.
+    """
+    warning = (
+        "Members are also cut off from each other. Before any of these commands, stop etcd on the side whose data you "
+        "give up, and only then restore the connections (firewall, routes)."
+    )
+    return replace(advice, headline=f"{advice.headline.rstrip('.')}. {warning}")
+
+
 def with_required_disk_space(state: ClusterState, advice: Advice, backup_bytes: int) -> Advice:
     """Return the advice; if its command would be refused for lack of disk space, with how much is needed.
 
