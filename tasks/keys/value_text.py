@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -23,6 +24,10 @@ from tasks.keys.objects import KubernetesObject, decode_kubernetes_object
 from tasks.output.units import replace_unprintable
 
 _PUBLIC_SECRET_FIELDS = ("apiVersion", "kind", "metadata", "type", "immutable")
+#: These could give commands to a terminal.
+_CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1f\x7f-\x9f]")
+#: difflib takes up to cubic time: minutes for a value of 30 KB.
+_MAX_UNIFIED_DIFF_LINES = 300
 
 
 class ValueNotShown(ValueError):
@@ -96,7 +101,7 @@ class ValueFormatter:
                 yield from _format_field(change)
         else:
             old_lines, new_lines = (self.format_value(key, value).splitlines() if value else [] for value in (old, new))
-            yield from islice(difflib.unified_diff(old_lines, new_lines, lineterm=""), 2, None)  # without file names
+            yield from _diff_texts(old_lines, new_lines)
 
     def _decode_object(self, value: bytes, revision: int = 0) -> KubernetesObject | None:
         document = decode_kubernetes_object(value, revision)
@@ -113,9 +118,12 @@ class ValueFormatter:
         if value and object_name and object_name.resource == "secrets" and not self.show_secrets:
             raise ValueNotShown("the value is a Secret that can't be decoded; --show-secrets prints it")
         try:
-            return value.decode()
+            text = value.decode()
         except UnicodeDecodeError:
             raise ValueNotShown("the value is not text") from None
+        if _CONTROL_CHARACTER.search(text):
+            raise ValueNotShown("the value has control characters")
+        return text
 
 
 def _hide_secret_values(secret: KubernetesObject) -> KubernetesObject:
@@ -146,6 +154,13 @@ def _format_field_value(value: Any) -> str:
     if value is UNSET:
         return "(not set)"
     return str(value) if isinstance(value, _HiddenValue) else json.dumps(value, ensure_ascii=False, default=str)
+
+
+def _diff_texts(old: Sequence[str], new: Sequence[str]) -> list[str]:
+    """A unified diff without file names; for long texts, only the lines that differ."""
+    if old != new and max(len(old), len(new)) > _MAX_UNIFIED_DIFF_LINES:
+        return _compare_lines(old, new)
+    return list(islice(difflib.unified_diff(old, new, lineterm=""), 2, None))
 
 
 def _compare_lines(old: Sequence[str], new: Sequence[str]) -> list[str]:

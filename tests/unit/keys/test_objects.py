@@ -108,3 +108,15 @@ def test_a_secret_is_shown_only_on_request(value: bytes) -> None:
 def test_an_encrypted_value_names_its_key() -> None:
     with pytest.raises(ValueNotShown, match="aescbc key1"):
         ValueFormatter(show_secrets=True).format_value(SECRET_KEY, b"k8s:enc:aescbc:v1:key1:xx")
+
+
+@pytest.mark.parametrize(("count", "lines"), [(1, ["@@ -1 +1,2 @@", " a", "+b"]), (1000, ["+ b"])])
+def test_only_a_short_text_gets_a_unified_diff(count: int, lines: list[str]) -> None:
+    text = ValueFormatter().format_change(b"/a", b"a\n" * count, b"a\n" * count + b"b\n")
+    assert text == "".join(f"  {line}\n" for line in lines)
+
+
+def test_a_text_that_could_give_commands_to_a_terminal_is_not_shown() -> None:
+    assert ValueFormatter().format_value(b"/a", b"a\tb\r\n") == "a\tb\r\n"
+    with pytest.raises(ValueNotShown, match="control characters"):
+        ValueFormatter().format_value(b"/a", b"\x1b]52;c;eA==\x07")
