@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from tasks.cluster.fencing import members_outside_cluster_file
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host, is_ip_address
+from tasks.config.commands import format_command
 from tasks.config.values import validate_address
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import InputError, Refused, raise_if_errors
@@ -221,7 +222,12 @@ def new_node_errors(host: Host, facts: NodeFacts, stored: ControlPlaneFiles) -> 
     if wrong:
         message = f"expected the programs of Kubernetes {version}, found {', '.join(wrong)}"
         yield Refused(message, host=host.name, remedy=f"install kubeadm, kubelet and kubectl {version} there")
-    if facts.is_node or facts.ca_sha256 not in ("", hashlib.sha256(stored.files[stored.ca_path]).hexdigest()):
+    stored_ca_sha256 = hashlib.sha256(stored.files[stored.ca_path]).hexdigest()
+    if facts.is_node and facts.ca_sha256 == stored_ca_sha256:
+        restore = format_command("disaster-restore", "--snapshot", "latest", "--plan")
+        remedy = f"if it is a worker, use a new machine; if it has only lost etcd's data, run: {restore}"
+        yield Refused("this host is still a node of this Kubernetes cluster", host=host.name, remedy=remedy)
+    elif facts.is_node or facts.ca_sha256 not in ("", stored_ca_sha256):
         yield Refused(
             "this host is already a node of a Kubernetes cluster, or has another cluster's CA",
             host=host.name,

@@ -98,6 +98,7 @@ def test_an_invalid_endpoint_is_refused(endpoint: str) -> None:
         ({"ca_sha256": hashlib.sha256(CA).hexdigest()}, ""),
         ({"ca_sha256": "0" * 64}, "another cluster's CA"),
         ({"is_node": True}, "already a node"),
+        ({"is_node": True, "ca_sha256": hashlib.sha256(CA).hexdigest()}, "still a node of this"),
         ({"kubeadm": "v1.3.4", "kubelet": ""}, "Kubernetes 1.34, found kubeadm v1.3.4, no kubelet"),
         ({"has_kubectl": False}, "found no kubectl"),
     ],
