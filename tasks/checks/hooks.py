@@ -11,8 +11,7 @@ from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, LockOwner, read_lock_owners
 from tasks.members.rolling import plan_pending_restart_hooks
-from tasks.restore.control_plane import is_control_plane_lost
-from tasks.restore.control_plane_record import find_unfinished_nodes
+from tasks.restore.control_plane_record import advise_on_unfinished_nodes
 from tasks.restore.hooks import pending_hook_names
 
 
@@ -41,10 +40,9 @@ def drained_member_findings(
 
 def restore_hook_findings(state: ClusterState) -> Iterator[Finding]:
     """Yield an error if hooks that start the clients after a restore have not run, or new nodes are not registered."""
-    if node_names := find_unfinished_nodes(state):
-        text = f"the restore of the control plane is unfinished on {', '.join(node_names)}"
-        options = ("--from-snapshot", "latest", "--plan") if is_control_plane_lost(state) else ()
-        yield Finding("error", "kubernetes", text, None, state.cluster.command("bootstrap-cluster", *options))
+    if advice := advise_on_unfinished_nodes(state):
+        text = f"the restore of the control plane is unfinished on {', '.join(advice.members)}"
+        yield Finding("error", "kubernetes", text, None, advice.command)
     if hook_names := pending_hook_names(state.facts, state.cluster):
         text = f"after a restore, hooks did not run, or failed: {', '.join(hook_names)}; clients may be stopped"
         yield Finding("error", "hooks", text, None, state.cluster.command("bootstrap-cluster"))

@@ -24,6 +24,7 @@ from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
 from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
+from tasks.restore.control_plane_record import advise_on_unfinished_nodes
 from tasks.restore.hooks import pending_hook_names
 from tasks.restore.previous_data import advise_on_unstored_data
 from tasks.run import task
@@ -116,6 +117,9 @@ def _advise(
     if state.quorum is None and (advice := _advise_on_invalid_certificates(cluster, state.facts)):
         return with_last_failure(state, advice)
     advice = advise_from_live_state(state)
+    is_explained_by_restore = advice.action == "none" or (advice.action == "restore" and not state.has_used_data)
+    if is_explained_by_restore and (unfinished := advise_on_unfinished_nodes(state)):
+        return with_last_failure(state, unfinished)
     if advice.action == "none" and pending_hook_names(state.facts, cluster):
         headline = "The members are healthy, but their clients may still be stopped after a restore. Start them."
         return with_last_failure(state, Advice("start", headline, cluster.command("bootstrap-cluster")))

@@ -72,6 +72,11 @@ class ClusterState:
         return rules.find_current_timeline(self.observed)
 
     @property
+    def has_used_data(self) -> bool:
+        """Whether any host has data that etcd has used, or may use; what a restore has only prepared does not count."""
+        return any(host.runs or host.data or host.etcd for host in self.observed.hosts)
+
+    @property
     def statuses(self) -> dict[str, MemberStatus]:
         """Status of each member that responds and has a quorum."""
         return {name: view.status for name, view in self.views.items()}

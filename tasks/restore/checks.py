@@ -75,7 +75,7 @@ def is_created_from_snapshot(state: ClusterState, request: RestoreRequest) -> bo
     Raises:
         Refused: The hosts have other data.
     """
-    if not state.current_timeline_number:
+    if not state.has_used_data:
         return False
     timeline = state.find_timeline(state.current_timeline_number)
     if timeline and timeline.source.kind in ("snapshot", "file") and timeline.clone == request.clone:

@@ -40,6 +40,11 @@ _KUBERNETES_NOTES = (
     "Kubernetes, afterwards: set status.lastScheduleTime of all CronJobs to the current time, then start "
     "kube-controller-manager; restart the schedulers, and the kubelets of missing nodes",
 )
+#: Instead, for a lost control plane: its keys were verified, and its controllers start with it.
+_CONTROL_PLANE_NOTE = (
+    "Kubernetes, BEFORE the restore: take away Karpenter's permission to delete machines, or it deletes the nodes that "
+    "joined since the snapshot. CronJobs that have run since the snapshot will run again"
+)
 
 
 def plan_database_changes(
@@ -144,7 +149,8 @@ def snapshot_contents_notes(
                 "if clients can't create keys with a lease again, restore them after this, but never locks, leaders or "
                 f"registrations, which would not expire; this lists all of them: {command}"
             )
-        notes += _client_notes(contents)
+        restores_control_plane = data.creates_cluster and cluster.hosts[0].service == "static-pod"
+        notes += [_CONTROL_PLANE_NOTE] if restores_control_plane else _client_notes(contents)
     if changes.clear_alarms:
         alarms = "alarm is" if len(contents.alarms) == 1 else "alarms are"
         notes.append(f"the snapshot's {' and '.join(contents.alarms)} {alarms} cleared")

@@ -36,7 +36,6 @@ from tasks.restore.node_files import (
     render_node_files,
     with_api_port,
 )
-from tasks.run import task
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.ssh.parallel import run_task_on_hosts
 from tasks.ssh.shell import FileWrite, Shell
@@ -67,7 +66,7 @@ class LostControlPlane:
     @property
     def notes(self) -> tuple[str, str]:
         """Notes for the plan: on the keys, and on the endpoint."""
-        endpoint, old_endpoint = self.record.endpoint, get_stored_endpoint(self.keys.files)
+        endpoint, old_endpoint = self.record.endpoint, self.record.previous_endpoint
         if endpoint == old_endpoint:
             return self.keys.evidence, f"the API keeps its endpoint {endpoint}: make it lead to these hosts"
         change = f"the API moves from {old_endpoint} to {endpoint}: afterwards, set that on the workers and for clients"
@@ -76,8 +75,7 @@ class LostControlPlane:
 
 def is_control_plane_lost(state: ClusterState) -> bool:
     """Whether the cluster is kubeadm's, and no host has data that was in use."""
-    has_data = any(host.runs or host.data or host.etcd for host in state.observed.hosts)
-    return state.cluster.hosts[0].service == "static-pod" and not has_data
+    return state.cluster.hosts[0].service == "static-pod" and not state.has_used_data
 
 
 def check_endpoint_can_be_set(state: ClusterState, endpoint: str) -> None:
@@ -115,11 +113,10 @@ def check_control_plane_request(request: RestoreRequest, endpoint: str) -> None:
         raise InputError(f"{endpoint!r} is not an endpoint", remedy="--api-endpoint api.example.com:6443") from None
 
 
-@task("fetch-keys")
 def fetch_lost_control_plane(
     owner: Cluster, cluster: Cluster, fetched: FetchedSource, store: str, endpoint: str
 ) -> LostControlPlane:
-    """Fetch the keys that fit the data, and choose the endpoint.
+    """Fetch the keys that fit the data, and choose the endpoint. Not a task, since its result has secrets.
 
     Args:
         owner: The cluster in whose stores the backups are.
@@ -137,8 +134,9 @@ def fetch_lost_control_plane(
     if keys is None:
         raise Refused(
             "no backup has the CAs and keys of Kubernetes (snapshots.kubernetes_keys), so they can't be restored",
-            remedy="copy them from another backup to /etc/kubernetes on the hosts, and set up the control plane with "
-            f"kubeadm; then run: {cluster.command('disaster-restore', '--snapshot', 'latest', '--plan')}",
+            remedy="stop the kubelets of the workers, which would delete their pods. Copy the CAs and keys from "
+            "another backup to /etc/kubernetes on the hosts, and set up the control plane with kubeadm; then run: "
+            f"{cluster.command('disaster-restore', '--snapshot', 'latest', '--plan')}",
         )
     host_names = {host.name for host in cluster.hosts}
     lost_names = tuple(sorted({member.name for member in fetched.members if member.name} - host_names))
@@ -146,7 +144,7 @@ def fetch_lost_control_plane(
         endpoint = with_api_port(endpoint, keys.files)
     else:
         endpoint = choose_endpoint(keys.files, {*lost_names, *_list_lost_addresses(cluster, fetched, keys)}, cluster)
-    return LostControlPlane(keys, ControlPlaneRecord(endpoint, lost_names))
+    return LostControlPlane(keys, ControlPlaneRecord(endpoint, get_stored_endpoint(keys.files), lost_names))
 
 
 def _list_lost_addresses(cluster: Cluster, fetched: FetchedSource, keys: StoredKeys) -> set[str]:

@@ -62,8 +62,10 @@ def replace_lost_nodes(records: Mapping[str, ControlPlaneRecord]) -> list[Phase]
     endpoint, lost_nodes = record.endpoint, record.lost_nodes
     summary = f"wait until its kubelet reaches {endpoint}; mark it as a control-plane node"
     registrations = [Step(name, "register", summary, RegisterNode(endpoint)) for name in records]
-    summary = f"set the endpoint {endpoint} for kubeadm and kube-proxy"
-    updates = [Step(first_name, "endpoint", summary, PublishEndpoint(endpoint))]
+    updates = []
+    if endpoint != record.previous_endpoint:
+        summary = f"set the endpoint {endpoint} for kubeadm and kube-proxy"
+        updates.append(Step(first_name, "endpoint", summary, PublishEndpoint(endpoint, record.previous_endpoint)))
     if lost_nodes:
         summary = f"delete the lost nodes {', '.join(lost_nodes)}, so that their pods are started elsewhere"
         updates.append(Step(first_name, "nodes", summary, DeleteNodes(endpoint, lost_nodes)))
@@ -154,13 +156,15 @@ class RegisterNode(PlainAction):
 
 @dataclass(frozen=True)
 class PublishEndpoint(PlainAction):
-    """Write the API's endpoint to the ConfigMaps that have it."""
+    """Replace the API's previous endpoint in the ConfigMaps that have it."""
 
     endpoint: str
+    previous_endpoint: str
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :class:`tasks.plans.model.HostAction`."""
-        _run_on_node(shell, self.endpoint, "publish_endpoint", "setting the endpoint")
+        command = shlex.join(["publish_endpoint", self.previous_endpoint])
+        _run_on_node(shell, self.endpoint, command, "setting the endpoint")
 
 
 @dataclass(frozen=True)

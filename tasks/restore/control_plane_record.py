@@ -11,10 +11,13 @@ from typing import Annotated
 
 from pydantic import Field
 
+from tasks.cluster.advice_model import Advice
 from tasks.cluster.state import ClusterState
 from tasks.etcd.bootstrap import control_plane_record_path
 from tasks.hosts.json_records import JsonRecordFormat
 from tasks.ssh.validation import SafeName, translate_parse_errors
+
+_Endpoint = Annotated[str, Field(pattern=r"^[A-Za-z0-9.:\[\]-]{1,300}$")]
 
 
 @dataclass(frozen=True)
@@ -23,10 +26,12 @@ class ControlPlaneRecord:
 
     Args:
         endpoint: ``HOST:PORT`` of the restored API.
+        previous_endpoint: That of the lost one.
         lost_nodes: Names of the control-plane nodes to delete.
     """
 
-    endpoint: Annotated[str, Field(pattern=r"^[A-Za-z0-9.:\[\]-]{1,300}$")]
+    endpoint: _Endpoint
+    previous_endpoint: _Endpoint
     lost_nodes: tuple[SafeName, ...]
 
     def to_bytes(self) -> bytes:
@@ -50,3 +55,15 @@ def find_unfinished_nodes(state: ClusterState) -> dict[str, ControlPlaneRecord]:
             with translate_parse_errors(host.name, path):
                 records[host.name] = _FORMAT.from_json(content)
     return records
+
+
+def advise_on_unfinished_nodes(state: ClusterState) -> Advice | None:
+    """Advise to resume the restore of a control plane; None if none is unfinished. Pure."""
+    names = tuple(find_unfinished_nodes(state))
+    if not names:
+        return None
+    headline = f"The restore of the control plane is unfinished on {', '.join(names)}."
+    if state.has_used_data:
+        return Advice("finish", headline, state.cluster.command("bootstrap-cluster"), names)
+    command = state.cluster.command("bootstrap-cluster", "--from-snapshot", "latest", "--plan")
+    return Advice("restore", f"{headline} No member was started: run it again, with the same options.", command, names)

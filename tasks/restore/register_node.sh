@@ -23,18 +23,19 @@ register_node() {
   kubeadm init phase kubelet-finalize all --config "$config"
 }
 
-# Arguments: namespace and name of a ConfigMap with a kubeconfig. It may be missing.
+# Arguments: namespace and name of a ConfigMap with a kubeconfig, which may be missing; the server to replace.
 set_server() {
   before=$(admin -n "$1" get configmap "$2" --ignore-not-found -o yaml)
-  after=$(printf '%s\n' "$before" | sed -E "s#^( +server: https://).*#\1$endpoint#")
+  after=$(printf '%s\n' "$before" | awk -v old="https://$3" -v new="https://$endpoint" '
+    $1 == "server:" && $2 == old { sub(/https:.*/, new) } { print }')
   [ "$after" = "$before" ] || printf '%s\n' "$after" | admin replace -f -
 }
 
-# Nodes that join, kubeadm's upgrades and kube-proxy find the API in these ConfigMaps.
+# Nodes that join, kubeadm's upgrades and kube-proxy find the API in these ConfigMaps. Argument: its previous endpoint.
 publish_endpoint() {
   kubeadm init phase upload-config kubeadm --config "$config"
-  set_server kube-public cluster-info
-  set_server kube-system kube-proxy
+  set_server kube-public cluster-info "$1"
+  set_server kube-system kube-proxy "$1"
   # Its pods read the ConfigMap only when they start. The same annotation again starts no further rollout.
   patch="{\"spec\": {\"template\": {\"metadata\": {\"annotations\": {\"etcd-flows/endpoint\": \"$endpoint\"}}}}}"
   [ -z "$(admin -n kube-system get daemonset kube-proxy --ignore-not-found -o name)" ] ||

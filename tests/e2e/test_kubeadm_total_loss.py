@@ -116,7 +116,7 @@ class Site:
         nodes = kubectl(first, "get nodes -l node-role.kubernetes.io/control-plane -o name").split()
         assert nodes == [f"node/{host.name}" for host in self.new_nodes]
         for name in ("cluster-info -n kube-public", "kube-proxy -n kube-system", "kubeadm-config -n kube-system"):
-            assert f"{endpoint}:6443" in kubectl(first, f"get configmap {name} -o jsonpath={{.data}}")
+            assert endpoint in kubectl(first, f"get configmap {name} -o jsonpath={{.data}}")
         pod = {"metadata": {"labels": {"app": "probe"}}, "spec": {"containers": [{"name": "probe", "image": PAUSE}]}}
         everywhere = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": "probe"}}
         everywhere["spec"] = {"selector": {"matchLabels": {"app": "probe"}}, "template": pod}
@@ -130,8 +130,8 @@ def follow_last_step(reader: DocsRunner, home: Path) -> None:
     content = yaml.safe_load(file.read_text())
     content["snapshots"]["signing"] = {"previous_keys": [content["snapshots"]["signing"]["public_key"]]}
     file.write_text(yaml.safe_dump(content))
-    print(reader.follow("4."))
-    print(reader.type("etcd-flows check-cluster found/cluster.yaml"))
+    reader.follow("4.")
+    reader.type("etcd-flows check-cluster found/cluster.yaml")
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -151,7 +151,7 @@ def test_the_page_leads_to_a_working_cluster_whose_pods_keep_running(
     for node in site.nodes:
         node.power_cut()
 
-    print(reader.follow("2."))
+    reader.follow("2.")
     (block,) = reader.chapter("3.")
     worker.exec(reader.substitute(block.text))
     site.assert_restored(new_first.address, [worker])
@@ -172,7 +172,7 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
 
     encryption_config = node.read(ENCRYPTION_FILE)
     node.write(ENCRYPTION_FILE, make_encryption_config(), 0o600)
-    unusable = old.must("snapshot-backup").json["snapshot"]
+    with_wrong_key = old.must("snapshot-backup").json["snapshot"]
     drill = old.run("restore-drill")
     assert drill.code == 1, drill.output
     assert "can't decrypt secrets (aescbc key1)" in drill.output
@@ -183,7 +183,9 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
     assert "there is no /etc/kubernetes/pki/sa.pub" in backup.output
     node.exec("mv /root/sa.pub /etc/kubernetes/pki")
     old.must("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
-    assert "decrypt secrets (aescbc key1)" in old.must("restore-drill").json["kubernetes_keys"]
+    passed = old.must("restore-drill").json
+    newest = passed["snapshot"]
+    assert passed["kubernetes_keys"] == f"the Kubernetes keys in {newest} decrypt secrets (aescbc key1)"
     ca_key = node.read("/etc/kubernetes/pki/ca.key").splitlines()[1].encode()
     assert not [path for path in old.directory.rglob("*") if path.is_file() and ca_key in path.read_bytes()]
 
@@ -195,14 +197,19 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
     refused = operator.run(*RESTORE)
     assert (refused.code, f"running elsewhere (https://{node.address}:2379)" in refused.output) == (3, True), refused
     node.power_cut()
-    refused = operator.run("bootstrap-cluster", "--from-snapshot", unusable, "--accept", "old-members-off")
-    print(refused.output)
+    plan = operator.must(
+        "bootstrap-cluster", "--from-snapshot", with_wrong_key, "--accept", "old-members-off", "--plan"
+    )
+    assert f"the Kubernetes keys in {newest} decrypt" in plan.output
     assert new_node.exec("ls -A /etc/kubernetes /var/lib/etcd 2>/dev/null; true") == ""
-    for event in (f"start/{new_node.name}/switch", f"start/{new_node.name}/kubernetes", f"start/{new_node.name}/nodes"):
-        killed = operator.run(*RESTORE, program=(*KILLED, event))
+    # Until a member is started, the endpoint can be corrected.
+    for step, options in (("switch", ("--api-endpoint", "198.18.0.99")), ("kubernetes", ()), ("nodes", ())):
+        killed = operator.run(*RESTORE, *options, program=(*KILLED, f"start/{new_node.name}/{step}"))
         assert killed.code < 0, killed.output
         checked = operator.run("check-cluster")
-        print(checked.json["command"])
+        advised_options = " --from-snapshot latest --plan" if options else ""
+        assert checked.json["command"] == f"etcd-flows bootstrap-cluster {operator.file}{advised_options}"
+        assert ("198.18.0.99" in new_node.read("/etc/kubernetes/admin.conf")) == bool(options)
         assert "the restore of the control plane is unfinished" in checked.output
     operator.must(*RESTORE)
     site.assert_restored("api.test", [])

@@ -13,6 +13,7 @@ from tasks.etcd.client import connect_etcd
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import (
     CLI,
+    KILLED,
     CliResult,
     ClusterCli,
     assert_healthy,
@@ -69,6 +70,8 @@ def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     assert unseen.code == 3, unseen.output
     assert "--accept old-members-off" in unseen.output
     assert fresh.exec("ls -d /etc/etcd /var/lib/etcd* 2>/dev/null; true") == ""
+    with_unused_data = (*KILLED, f"start/{fresh.name}/switch")
+    assert new.run(*BOOTSTRAP_FROM_SNAPSHOT, "--accept", "old-members-off", program=with_unused_data).code < 0
     new.must(*BOOTSTRAP_FROM_SNAPSHOT, "--accept", "old-members-off")
     assert_healthy([fresh])
     assert_settled(fresh)
@@ -78,7 +81,8 @@ def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     ca, cert, secret = (tmp_path / name for name in ("ca.crt", "client.crt", "client.key"))
     with connect_etcd(f"https://{fresh.address}:2379", ca, cert, secret) as kept:
         assert kept.get(b"key/30")
-    assert new.must(*BOOTSTRAP_FROM_SNAPSHOT).json["plan"]["empty"]
+    phases = new.must(*BOOTSTRAP_FROM_SNAPSHOT).json["plan"]["phases"]
+    assert [phase["task"] for phase in phases] == ["remove-data"], "only what the killed run has unpacked"
 
     # --- the same data, another identity, another CA; the original does not notice
     before = cluster_id(fresh)
