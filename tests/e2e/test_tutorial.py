@@ -126,7 +126,7 @@ def test_the_documented_server_backs_up_and_restores_through_the_api(newcomer: T
     """On what the last test left. The same lines again are another run; without a server they end with an error."""
     automation, tutorial, hosts = newcomer.automation, newcomer.tutorial, newcomer.hosts
     for reader in (automation, tutorial):
-        del reader.environ["PREFECT_API_URL"], reader.environ["PREFECT_HOME"]
+        del reader.environ["PREFECT_HOME"]
     assert "completed: prod-a: snapshot" in tutorial.follow("6")
     # So soon after a restore one has to say that it is meant.
     automation.replace('"confirm": "prod-a",', '"confirm": "prod-a", "again": true,')
