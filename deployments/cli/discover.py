@@ -109,7 +109,7 @@ def discover_etcd(host: Host) -> DiscoveredEtcd | None:
     Raises:
         HostError: The host can't be reached, or refuses the login.
     """
-    with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
+    with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH, service="static-pod")) as shell:
         output = shell.run(_FIND_ETCD_SCRIPT + _DISCOVER_SCRIPT, what="looking for etcd").text
         with translate_parse_errors(host.name):
             etcd = parse_discovered_etcd(output)
