@@ -14,7 +14,7 @@ from flows.reports.checks import CheckReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.checks.backups import check_backups
 from tasks.checks.certificates import certificate_findings
-from tasks.checks.data import data_findings
+from tasks.checks.data import check_data
 from tasks.checks.drift import configuration_findings
 from tasks.checks.inspection import inspect_health
 from tasks.checks.kubernetes import check_api_servers
@@ -30,13 +30,15 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
         inspection = inspect_health(cluster)
         backups = check_backups(inspection)  # not overdue; no copy has writes that the cluster lacks
         inspection = replace(inspection, advice=backups.advice)
+        data = check_data(inspection, deep=options.deep)  # all members have the same data
+        inspection = replace(inspection, advice=data.advice)
         kubernetes = check_api_servers(inspection)  # with kubeadm: /readyz, and one Secret
         inspection = replace(inspection, advice=kubernetes.advice)
         findings = [
             *member_findings(inspection),  # services, disks, clocks, quorum, alarms, latency, hooks
             *kubernetes.findings,
             *certificate_findings(inspection),  # expiry, addresses
-            *data_findings(inspection, deep=options.deep),  # all members have the same data
+            *data.findings,
             *backups.findings,
             *monitoring_findings(inspection),  # Prometheus scrapes all members
             *configuration_findings(inspection, plan_bootstrap),  # a bootstrap would change nothing

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from tasks.checks.inspection import HealthInspection
+from tasks.cluster.advice_model import Advice
+from tasks.cluster.fault_advice import with_last_failure
 from tasks.cluster.hashes import get_member_hashes
+from tasks.cluster.inspect import advise_if_locked
 from tasks.cluster.quorum import can_compare_hashes, diverged_members, has_equal_hashes
 from tasks.cluster.state import from_data_dir_args
 from tasks.errors import EtcdFlowsError
@@ -14,35 +18,63 @@ from tasks.findings import Finding
 from tasks.run import task
 
 
+class DataCheck(NamedTuple):
+    """Findings about the members' data, and the next step for the cluster."""
+
+    findings: list[Finding]
+    advice: Advice
+
+
 @task("compare-data")
-def data_findings(inspection: HealthInspection, *, deep: bool) -> list[Finding]:
-    """Compare the hashes of the members' keys at one revision. There is no finding if fewer than two respond.
+def check_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
+    """Compare the members' data. A difference decides the next step, unless the cluster needs another one first.
+
+    etcd itself may not notice it: the first member of kubeadm, if emptied, starts with the ids that it had before, and
+    then follows the leader with other data.
 
     Args:
         deep: Also compare databases that are larger than :data:`~tasks.etcd.members.MAX_HASHED_BYTES`.
     """
+    finding = _compare_data(inspection, deep=deep)
+    if finding is None:
+        return DataCheck([], inspection.advice)
+    if finding.level != "error" or inspection.advice.action != "none":
+        return DataCheck([finding], inspection.advice)
+    headline = f"DATA DIFFERS: {finding.text}."
+    if finding.host and inspection.cluster.hosts:
+        command = inspection.cluster.member_change_command("replace-member", finding.host)
+        advice = Advice("replace", f"{headline} Rebuild it; its data stays on its host.", command, (finding.host,))
+    else:
+        advice = Advice("fix", f"{headline} What to do: {finding.remedy}")
+    if inspection.state:
+        advice = advise_if_locked(inspection.state) or with_last_failure(inspection.state, advice)
+    return DataCheck([finding], advice)
+
+
+def _compare_data(inspection: HealthInspection, *, deep: bool) -> Finding | None:
+    """Compare the hashes of the members' keys at one revision. There is no finding if fewer than two respond."""
     statuses = {name: view.status for name, view in inspection.views.items()}
     largest_db_bytes = max((status.db_bytes for status in statuses.values()), default=0)
     if len(statuses) < 2 or (largest_db_bytes > MAX_HASHED_BYTES and not deep):
-        return []
+        return None
     cluster = inspection.cluster
     if inspection.state:
         cluster = cluster_with_running_settings(cluster, inspection.facts)
     try:
         hashes = get_member_hashes([cluster.member(name) for name in statuses], statuses)
     except EtcdFlowsError as error:
-        return [Finding("warning", "data", f"not compared: {error.message}", error.host, error.remedy or "")]
+        return Finding("warning", "data", f"not compared: {error.message}", error.host, error.remedy or "")
     if not can_compare_hashes(hashes):
-        return [Finding("warning", "data", "not compared: revisions are compacted too often", None, "run this again")]
+        return Finding("warning", "data", "not compared: revisions are compacted too often", None, "run this again")
     if has_equal_hashes(hashes):
         revision = max(member_hash.revision for member_hash in hashes.values() if member_hash)
-        return [Finding("ok", "data", f"all members have the same data at revision {revision}")]
+        return Finding("ok", "data", f"all members have the same data at revision {revision}")
     first_view = next(iter(inspection.views.values()))
     diverged_names = diverged_members(hashes, count_voters(first_view.members))
     if diverged_names:
-        return [_diverged_members_finding(inspection, diverged_names)]
+        return _diverged_members_finding(inspection, diverged_names)
     text = "the members have different data, without a majority"
-    return [Finding("error", "data", text, None, _format_no_majority_remedy(inspection))]
+    return Finding("error", "data", text, None, _format_no_majority_remedy(inspection))
 
 
 def _diverged_members_finding(inspection: HealthInspection, names: Sequence[str]) -> Finding:

@@ -79,7 +79,7 @@ class ExternalCluster:
         assert [describe_files(host, *self.setup) for host in self.hosts] == self.before
         checked = self.product.run("check-cluster").json
         assert not checked["command"], checked
-        assert not [finding for finding in checked["findings"] if finding["level"] == "error"], checked
+        assert [finding for finding in checked["findings"] if finding["level"] == "error"] == []
         assert len(self.hosts) == 1 or any("same data" in finding["text"] for finding in checked["findings"]), checked
         assert [leftovers(host) for host in self.hosts] == [[]] * len(self.hosts)
 

@@ -11,7 +11,7 @@ import pytest
 
 from tasks.checks.backups import newest_backup_finding
 from tasks.checks.certificates import first_expiry_finding
-from tasks.checks.data import data_findings
+from tasks.checks.data import check_data
 from tasks.checks.inspection import HealthInspection, advise_on_refused_status
 from tasks.cluster.advice import NewestBackup
 from tasks.cluster.advice_model import Advice
@@ -81,7 +81,9 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -
         install_program(host, "etcdctl", "echo 'Error: etcdserver: user name not found' >&2; exit 1")
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     views = {host.name: ClusterView(status, (), ()) for host in cluster.hosts}
-    (finding,) = data_findings(HealthInspection(cluster, None, views, {}, {}, Advice("none", "healthy")), deep=False)
+    inspection = HealthInspection(cluster, None, views, {}, {}, Advice("none", "healthy"))
+    (finding,), advice = check_data(inspection, deep=False)
+    assert advice == inspection.advice
     assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", auth_remedy())
     assert "user name not found" in finding.text
 
