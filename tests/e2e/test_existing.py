@@ -19,7 +19,6 @@ from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tasks.keys.apply import connect_to_members
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import KILLED
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.etcd.members import raw
@@ -343,29 +342,3 @@ def test_nothing_is_planned_for_a_unit_that_init_describes(
     product.must("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
     assert theirs.value("kept") == ["before"]
     assert describe_files(last, *setup) == theirs.before[0]
-
-
-@pytest.mark.extended  # needs a cluster of its own, which was never restored
-def test_the_emptied_first_node_of_a_new_cluster_is_rebuilt(
-    lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
-) -> None:
-    """It starts with the ids that it had, and follows the leader, although its data differs."""
-    first, *others = hosts = lab.fresh(3)
-    kubeadm.control_plane(hosts, etcd_binaries(VERSION), VERSION)
-    theirs = ExternalCluster.discover(make_product(), hosts, kubeadm.CTL, "/etc/kubernetes")
-    theirs.etcdctl(first, "put kept before")
-    for host in others:
-        host.exec("kill -STOP $(pidof etcd)")
-    first.exec(LOSE_DATA)
-    theirs.wait(first)
-    theirs.etcdctl(first, "put own write")
-    for host in others:
-        host.exec("kill -CONT $(pidof etcd)")
-    theirs.wait(others[0])
-    wait_until("it is noticed", lambda: theirs.product.run("check-cluster").json["command"], 120)
-    (command,) = theirs.product.follow_advice()
-    assert f"replace-member {theirs.product.file} {first.name}" in command
-    assert theirs.product.run("check-cluster").json["headline"].startswith("DATA MISSING"), "its own write is stored"
-    theirs.product.must("snapshot-backup", "--accept", "current-data")
-    assert theirs.value("kept") == ["before"] * 3
-    theirs.assert_as_before()

@@ -106,7 +106,10 @@ def test_a_restore_runs_the_documented_hook_before_the_controllers(nodes: Extern
 
 
 def test_an_emptied_node_is_rebuilt(nodes: ExternalCluster) -> None:
-    """The manifest of the first node lists no other member: its etcd forms a new cluster."""
+    """The manifest of the first node lists no other member: its etcd forms a new cluster.
+
+    That needs an earlier test's restore. Otherwise it has the ids of the others' cluster, and may just rejoin it.
+    """
     first = nodes.hosts[0]
     first.exec(LOSE_DATA)
     # An API server that has started on the empty etcd keeps its empty caches.

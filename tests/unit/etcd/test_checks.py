@@ -17,12 +17,12 @@ from tasks.cluster.advice import NewestBackup
 from tasks.cluster.advice_model import Advice
 from tasks.errors import CommandFailed
 from tasks.etcd.health import member_health_findings
-from tasks.etcd.members import ClusterView, MemberStatus, auth_remedy, get_view_via_etcdctl
+from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, auth_remedy, get_view_via_etcdctl
 from tasks.ssh.shell import ScriptOutput
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.local_cluster import make_local_cluster
 from tests.support.hosts.stub_member import install_program
-from tests.support.members.member_facts import NOW
+from tests.support.members.member_facts import NOW, member
 
 MIB = 1 << 20
 CLUSTER = replace(specs.cluster(), source=None)
@@ -86,6 +86,24 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -
     assert advice == inspection.advice
     assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", auth_remedy())
     assert "user name not found" in finding.text
+
+
+@pytest.mark.parametrize(
+    ("hashes", "action", "flow"),
+    [((7, 7, 7), "none", ""), ((8, 7, 7), "replace", "replace-member"), ((9, 8, 7), "fix", "")],
+)
+def test_members_with_different_data_are_not_healthy(
+    tmp_path: Path, hashes: tuple[int, ...], action: str, flow: str
+) -> None:
+    cluster = make_local_cluster(tmp_path)
+    for host, data_hash in zip(cluster.hosts, hashes, strict=True):
+        install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}}}}}]'""")
+    status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
+    members = tuple(MemberListEntry("1", host.name, (), (), learner=False) for host in cluster.hosts)
+    views = {host.name: ClusterView(status, members, ()) for host in cluster.hosts}
+    facts = {host.name: member(host) for host in cluster.hosts}
+    advice = check_data(HealthInspection(cluster, None, views, facts, {}, Advice("none", "healthy")), deep=False).advice
+    assert (advice.action, advice.flow, advice.members) == (action, flow, ("etcd-01",) if flow else ())
 
 
 def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
