@@ -15,6 +15,7 @@ from tasks.checks.data import check_data
 from tasks.checks.inspection import HealthInspection, advise_on_refused_status
 from tasks.cluster.advice import NewestBackup
 from tasks.cluster.advice_model import Advice
+from tasks.cluster.state import build_cluster_state
 from tasks.errors import CommandFailed
 from tasks.etcd.health import member_health_findings
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, auth_remedy, get_view_via_etcdctl
@@ -101,8 +102,8 @@ def test_members_with_different_data_are_not_healthy(
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     members = tuple(MemberListEntry("1", host.name, (), (), learner=False) for host in cluster.hosts)
     views = {host.name: ClusterView(status, members, ()) for host in cluster.hosts}
-    facts = {host.name: member(host) for host in cluster.hosts}
-    advice = check_data(HealthInspection(cluster, None, views, facts, {}, Advice("none", "healthy")), deep=False).advice
+    state = build_cluster_state(cluster, {host.name: member(host) for host in cluster.hosts})
+    advice = check_data(HealthInspection(cluster, state, views, {}, {}, Advice("none", "healthy")), deep=False).advice
     assert (advice.action, advice.flow, advice.members) == (action, flow, ("etcd-01",) if flow else ())
 
 
