@@ -28,8 +28,9 @@ if TYPE_CHECKING:
     from flows.runtime.cluster_flow import ClusterFlow
     from tasks.config.cluster import Cluster
 
-#: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded.
-API_TIMEOUT_BEFORE_RUN, API_TIMEOUT_AFTER_RUN = 1.0, 5.0
+#: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded. A
+#: working server on a busy machine can take more than a second.
+API_TIMEOUT_BEFORE_RUN, API_TIMEOUT_AFTER_RUN = 3.0, 5.0
 
 
 def run_flow_command(

@@ -188,10 +188,12 @@ def _read_files(shell: Shell, *, required: Collection[str], optional: Collection
     contents = {lines.decode_text(path): lines.decode_bytes(content) for path, content in lines.rows("file", 2)}
     files = {path: contents[path] for path in paths if path in contents}
     if missing := [path for path in required if posixpath.normpath(path) not in files]:
-        raise CommandFailed(f"there is no {missing[0]}", host=shell.host.name)
+        remedy = "copy that file from another node of the control plane"
+        raise CommandFailed(f"there is no {missing[0]}", host=shell.host.name, remedy=remedy)
     largest = max(files, key=lambda path: len(files[path]))
     if len(files[largest]) > _MAX_FILE_BYTES or sum(map(len, files.values())) > _MAX_TOTAL_BYTES:
-        raise CommandFailed(f"{largest} is too large for a recovery bundle", host=shell.host.name)
+        remedy = "make it smaller, or remove snapshots.kubernetes_keys from the cluster file"
+        raise CommandFailed(f"{largest} is too large for a recovery bundle", host=shell.host.name, remedy=remedy)
     return files
 
 
