@@ -69,6 +69,17 @@ def documented_block(page: str, word: str) -> str:
     return next(block.text for block in blocks((ROOT / "docs" / page).read_text()) if word in block.text)
 
 
+def test_an_emptied_first_node_of_a_cluster_that_was_never_restored_is_rebuilt(nodes: ExternalCluster) -> None:
+    """Its manifest lists no other member, and gives it the ids that it had: it leads, follows or stalls by chance."""
+    first = nodes.hosts[0]
+    run_kubectl(first, "create configmap kept")
+    first.exec(LOSE_DATA)
+    first.exec("until pidof etcd; do sleep 1; done; sleep 5", timeout=200)
+    print(nodes.product.follow_advice())
+    assert run_kubectl(first, "get configmap kept")
+    assert_works(nodes)
+
+
 def test_the_documented_restore_without_ssh_works(nodes: ExternalCluster, first_release: Release) -> None:
     def is_only_api_down() -> bool:
         return "etcd is healthy" in nodes.product.run("check-cluster").json["headline"]
@@ -149,6 +160,31 @@ def test_following_the_advice_finishes_a_restore_after_a_kill_and_a_reboot(nodes
         assert len(nodes.product.follow_advice()) == 1
 
     assert_restores(nodes, "interrupted", restore)
+
+
+def test_of_two_emptied_members_only_the_one_that_does_not_rejoin_is_replaced(nodes: ExternalCluster) -> None:
+    """The manifest of the third node lists all members, so its etcd joins again. That of the second lists two."""
+    first, second, third = nodes.hosts
+    run_kubectl(first, "create configmap not-in-a-backup")
+    for host in (second, third):
+        host.exec("kill -STOP $(pidof etcd)")
+    # A leader would expect them to have the log that they have acknowledged.
+    first.exec(f"while {KUBECTL} get configmaps --request-timeout 3s; do sleep 1; done")
+    for host in (second, third):
+        host.exec(LOSE_DATA)
+    run_kubectl(first, "create configmap after-the-rejoin")
+    (command,) = nodes.product.follow_advice()
+    assert f"replace-member {nodes.product.file} {second.name}" in command
+    assert all(run_kubectl(host, "get configmap not-in-a-backup after-the-rejoin") for host in nodes.hosts)
+    assert_works(nodes)
+
+
+def test_a_node_that_kubeadm_has_reset_and_joined_is_healthy_and_is_restored(nodes: ExternalCluster) -> None:
+    first, second, _ = nodes.hosts
+    kubernetes.reset_and_join(second, first)
+    nodes.before[1] = describe_files(second, *nodes.setup)
+    assert_works(nodes)
+    assert_restores(nodes, "joined", lambda: nodes.product.must(*RESTORE))
 
 
 def test_kubeadm_upgrades_a_restored_cluster_which_is_restored_again(

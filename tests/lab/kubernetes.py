@@ -175,6 +175,14 @@ def join_worker(host: LabHost, control_plane_node: LabHost, release: Release) ->
     host.exec(f"{join} {_UNCHECKED}", timeout=600)
 
 
+def reset_and_join(host: LabHost, other_node: LabHost) -> None:
+    """``kubeadm reset`` on a control-plane node, and then ``kubeadm join --control-plane``."""
+    host.exec("kubeadm reset --force", timeout=600)
+    key = other_node.exec("kubeadm init phase upload-certs --upload-certs --config /root/kubeadm.yaml").split()[-1]
+    join = other_node.exec(f"kubeadm token create --print-join-command --certificate-key {key}").strip()
+    host.exec(f"{join} {_UNCHECKED}", timeout=600)
+
+
 def upgrade(host: LabHost, release: Release) -> None:
     """``kubeadm upgrade apply`` on the only node; about three minutes."""
     _install(host, release)
