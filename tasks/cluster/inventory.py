@@ -212,6 +212,16 @@ def take_inventory(
     return list_stored_copies(catalogs, {*split_names, *split_ids}).take_inventory(now, copies, decisions)
 
 
+def find_prepared_heads(state: ClusterState, host_name: str) -> set[str]:
+    """Return the paths of a host's prepared directories that have writes which no other copy on the hosts has.
+
+    No store is read, so a snapshot may have these writes. prune-data-dirs finds that out.
+    """
+    members = RunningMembers({}, state.statuses, describe_members(state, state.statuses, state.views, time.time()))
+    heads = take_inventory((), members, state).heads
+    return {head.name.partition(":")[2] for head in heads if head.kind == "prepared" and head.host == host_name}
+
+
 def format_restore_command(cluster: Cluster, copy: DataCopy) -> str:
     """Return the command that shows how a copy would be restored; without hosts, the one that fetches it."""
     if not cluster.hosts:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
 from tasks.cluster.faults import find_stalled_members
+from tasks.cluster.inventory import find_prepared_heads
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -125,13 +126,17 @@ def _restart_healthy_member(changes: BootstrapChanges, host: Host) -> Iterator[P
 
 
 def remove_unused_data(state: ClusterState) -> Phase:
-    """If there is a quorum, remove the copies that were unpacked for a restore that was never committed."""
+    """If there is a quorum, remove the copies that were unpacked for a restore that was never committed.
+
+    Those that may have writes which the members lack are kept.
+    """
     steps = []
     for name, facts in state.facts.items() if state.quorum else ():
-        paths = []
+        paths, kept_paths = [], find_prepared_heads(state, name)
         for directory in facts.data_dir.all:
             timeline = get_data_dir_timeline(directory)
-            if directory.prepared and (timeline is None or timeline.number != state.current_timeline_number):
+            is_current = timeline is not None and timeline.number == state.current_timeline_number
+            if directory.prepared and not is_current and directory.path not in kept_paths:
                 paths.append(directory.path)
         if paths:
             steps.append(Step(name, "remove-unused", f"remove {', '.join(paths)}", RemoveOldDataDirs(tuple(paths))))

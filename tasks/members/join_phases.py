@@ -11,6 +11,7 @@ from functools import partial
 
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.inspect import inspect_members
+from tasks.cluster.inventory import find_prepared_heads
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
@@ -116,7 +117,9 @@ def start_learner(join: MemberJoin) -> Phase:
     """Plan to point etcd to the empty directory, to mark the previous data as replaced, and to start etcd."""
     name, facts = join.host.name, join.facts
     state_file = build_state_file(join.host, facts, _timeline_with_new_member(join), join.data_dir)
-    switch = SwitchToEmptyDataDir(replace(state_file, joins=True), facts.state, data_dirs_to_replace(facts))
+    kept_paths = find_prepared_heads(join.state, name)
+    replaced = tuple(path for path in data_dirs_to_replace(facts) if path not in kept_paths)
+    switch = SwitchToEmptyDataDir(replace(state_file, joins=True), facts.state, replaced)
     steps = [
         Step(name, "switch", f"point etcd to {join.data_dir}", switch),
         Step(name, "start", "start etcd without data", StartMember(restart=False)),

@@ -138,8 +138,8 @@ class _Tunnel:
             threading.Thread(target=self._forward_client, args=(client,), daemon=True).start()
 
     def _forward_client(self, client: socket.socket) -> None:
-        # If the port can't be reached, the client's connection is closed.
-        with client, contextlib.suppress(HostUnreachable, AccessDenied), self.open() as channel:
+        # If the port can't be reached, the client's connection is closed. Closing the channel fails if SSH has ended.
+        with client, contextlib.suppress(HostUnreachable, AccessDenied, OSError, EOFError), self.open() as channel:
             return_thread = threading.Thread(target=self._copy, args=(channel, client), daemon=True)
             return_thread.start()
             self._copy(client, channel)

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
+import yaml
 
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
@@ -95,6 +96,24 @@ def test_a_safety_snapshot_is_restored_if_only_it_has_the_newest_writes(cluster:
     lose_data(hosts[2])
     type_command(cluster, check(cluster, "restore")["command"])
     assert count_keys(hosts[0], "safety") == 5
+    check(cluster, "none")
+
+
+def test_without_a_store_unpacked_data_is_kept_while_only_it_has_the_newest_writes(cluster: RunningCluster) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    content = yaml.safe_load(product.file.read_text())
+    product.write({key: value for key, value in content.items() if key != "snapshots"})
+    save_images(hosts)
+    write_keys(hosts[0], "unpacked", 20)
+    lose_data(hosts[0])
+    lose_data(hosts[1])
+    assert product.run("disaster-restore", *CONFIRM, program=(*KILLED, "done/etcd-01/unpack")).code < 0
+    reset_to_images(hosts[1:])
+    type_command(cluster, check(cluster, "replace")["command"])
+    product.bootstrap()
+    product.write(content)
+    type_command(cluster, check(cluster, "choose")["alternatives"][0])
+    assert count_keys(hosts[0], "unpacked") == 20
     check(cluster, "none")
 
 
