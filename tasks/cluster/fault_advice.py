@@ -131,16 +131,28 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
     Args:
         blocked: One finding for each host and member that it does not reach; at least one.
     """
+    names = tuple(dict.fromkeys(finding.host for finding in blocked if finding.host))
+    headline = f"{_describe_blocked_connections(blocked)}, then check again: {state.cluster.command('check-cluster')}"
+    return Advice("connect", with_quorum_prefix(state, headline), members=names)
+
+
+def with_blocked_connections(advice: Advice, blocked: Sequence[Finding]) -> Advice:
+    """Return the advice to start members, with the connections that its command checks first.
+
+    The command stays: those that reach each other may have a quorum, which must not wait for the network.
+    """
+    waiver = "Until then, --waive connectivity starts the members anyway."
+    return replace(advice, headline=f"{advice.headline} {_describe_blocked_connections(blocked)} first. {waiver}")
+
+
+def _describe_blocked_connections(blocked: Sequence[Finding]) -> str:
     sources = [finding.host for finding in blocked if finding.host]
     most_isolated = mode(sources)
     connections = "; ".join(finding.text for finding in blocked if finding.host == most_isolated)
-    names = tuple(dict.fromkeys(sources))
-    headline = (
+    return (
         f"Members are cut off from each other: {most_isolated} {connections}. Restore the connections from "
-        f"{', '.join(names)} (firewall, routes, addresses in the cluster file), then check again: "
-        f"{state.cluster.command('check-cluster')}"
+        f"{', '.join(dict.fromkeys(sources))} (firewall, routes, addresses in the cluster file)"
     )
-    return Advice("connect", with_quorum_prefix(state, headline), members=names)
 
 
 def with_separated_clusters(advice: Advice) -> Advice:

@@ -11,7 +11,7 @@ from tasks.cluster.advice import NewestBackup, advise_next_step
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.failed_runs import read_failed_runs
-from tasks.cluster.fault_advice import advise_on_blocked_connections, with_separated_clusters
+from tasks.cluster.fault_advice import advise_on_blocked_connections, with_blocked_connections, with_separated_clusters
 from tasks.cluster.faults import find_hosts_with_drift, find_separate_members
 from tasks.cluster.fencing import find_responding_urls
 from tasks.cluster.member_status import get_cluster_views, get_member_list
@@ -102,10 +102,12 @@ def advise_from_live_state(state: ClusterState, store: str = "") -> Advice:
     advice = advise_next_step(state)
     if advice.action != "none" and (advice_to_wait := advise_if_locked(state)):
         return advice_to_wait
-    needs_network = advice.action in ("repair", "replace", "restore", "choose")
+    needs_network = advice.action in ("start", "repair", "replace", "restore", "choose")
     if needs_network and (blocked := blocked_peer_findings(state.cluster, state.facts)):
         if find_separate_members(state):
             return with_separated_clusters(advice)
+        if advice.action == "start":
+            return with_blocked_connections(advice, blocked)
         return advise_on_blocked_connections(state, blocked)
     if advice.action in ("restore", "bootstrap"):
         return advise_next_step(state, find_newest_backup(state.cluster, store))
