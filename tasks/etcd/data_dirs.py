@@ -28,7 +28,7 @@ from tasks.timelines.record import (
     timeline_data_dir,
 )
 
-#: Seconds for a member to stop before it is killed, if its data is stored.
+#: Seconds for a member to stop before it is killed, if its data is stored or given up.
 HELD_MEMBER_KILL_SECONDS = 1.0
 
 _CHECK_STATE_UNCHANGED_SCRIPT = """
@@ -91,12 +91,19 @@ class WriteStateFile:
 
 @dataclass(frozen=True)
 class StopAndHoldMember(WriteStateFile):
-    """Hold a member in its state file, then stop it, so that nothing starts it in between."""
+    """Hold a member in its state file, then stop it, so that nothing starts it in between.
+
+    Args:
+        is_data_given_up: Whether the operator has accepted that its data is not stored.
+    """
+
+    is_data_given_up: bool = False
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Hold and stop the member. If a verified snapshot of its data exists, etcd may be killed."""
+        """Hold and stop the member. If its data is in a verified snapshot or given up, etcd may be killed."""
         super().apply(shell, host, context)
-        script = stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS if context.outcome.safety_snapshot else None)
+        may_kill = bool(context.outcome.safety_snapshot) or self.is_data_given_up
+        script = stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS if may_kill else None)
         shell.run(script, timeout=SERVICE_STOP_SECONDS + 60, what="stopping etcd")
 
 
@@ -223,15 +230,16 @@ def build_state_file(
     )
 
 
-def plan_stop_and_hold(host: Host, facts: HostFacts, state: StateFile) -> Step:
+def plan_stop_and_hold(host: Host, facts: HostFacts, state: StateFile, *, is_data_given_up: bool) -> Step:
     """Stop a member, and make sure that nothing starts it.
 
     Args:
         state: Its state file when the step runs; the plan may write one first.
+        is_data_given_up: See :class:`StopAndHoldMember`.
     """
     reason = "it is running" if facts.service.running else "it must not start automatically"
     before = facts.state if state == get_state_file(facts) else state.to_bytes().decode()
-    action = StopAndHoldMember(replace(state, held=True), before)
+    action = StopAndHoldMember(replace(state, held=True), before, is_data_given_up)
     return Step(host.name, "hold", "stop and hold etcd: not even a reboot starts it", action, reason, destructive=True)
 
 

@@ -18,6 +18,7 @@ from tasks.etcd.install import plan_install_etcd
 from tasks.etcd.liveness import plan_liveness_check
 from tasks.kubernetes.api_server import plan_api_check
 from tasks.output.units import format_size, plural
+from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Step
 from tasks.plans.phases import ClusterPhase, HostPhase, host_phase
 from tasks.restore.hooks import plan_before_stop_hooks, plan_post_verification_hooks
@@ -89,8 +90,9 @@ def run_hooks_before_stop(restore: Restore) -> Phase:
 def stop_and_hold_all_members(restore: Restore) -> Phase:
     """Stop all members in parallel. A hold keeps each from being started on its previous data, even by a reboot."""
     state_files = restore.previous_state_files
+    is_given_up = restore.request.choice.is_explicit and Override.NO_SAFETY_SNAPSHOT in restore.request.accept
     steps = [
-        plan_stop_and_hold(host, restore.state.facts[host.name], state_files[host.name])
+        plan_stop_and_hold(host, restore.state.facts[host.name], state_files[host.name], is_data_given_up=is_given_up)
         for host in restore.start_order
         if host.name in state_files
     ]

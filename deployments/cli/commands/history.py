@@ -11,6 +11,7 @@ from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.commands.history_values import print_changes, print_version
 from deployments.cli.output import print_message, print_report, truncate_rows
 from tasks.config.commands import format_command
+from tasks.errors import InputError
 from tasks.keys.apply import connect_to_members
 from tasks.keys.history import KeyEventKind, KeyHistory, KeyVersion, read_key_history
 from tasks.keys.namespaces import find_namespace_deletions
@@ -106,6 +107,10 @@ def run_history(
     as_json: bool,
 ) -> int:
     """List the versions, newest first, or print one of them, or changes; returns the exit code."""
+    if bool(show) + bool(diff) + as_json > 1:
+        raise InputError("--show, --diff and --json each print something else", remedy="give only one of them")
+    if out and not show:
+        raise InputError("--out writes the value of one version", remedy="name it with --show REVISION")
     selection = build_key_selection(keys, prefixes, resources, namespaces, names, kubernetes_prefix)
     cluster = load_cluster_with_secrets(cluster_name)
     start = parse_utc_time(since) if since else datetime.now(UTC) - timedelta(days=1)

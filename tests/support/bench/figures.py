@@ -42,13 +42,11 @@ class Figure:
     floors: Runs = field(default_factory=dict)
     instead: Runs = field(default_factory=dict)
 
-    def render(self) -> str:
-        """Return the section in Markdown, with the date and the load of the machine."""
+    def render(self) -> list[str]:
+        """Return the lines of the section in Markdown, without the title."""
         reference = next(iter(self.ours.values()))
-        machine = f"{os.cpu_count()} cores, load {os.getloadavg()[1]:.1f}"
         lines = [
-            f"## {self.title}\n",
-            f"{self.setup}; {datetime.now(UTC):%Y-%m-%d}, {machine}.\n",
+            f"{self.setup}; {describe_machine()}.\n",
             "| | what | seconds, median | range | runs | compared with the first row |",
             "|---|---|---|---|---|---|",
         ]
@@ -59,12 +57,22 @@ class Figure:
                 for name, seconds in runs.items()
                 if seconds
             ]
-        return "\n".join(lines) + "\n"
+        return lines
+
+
+def describe_machine() -> str:
+    """Return the date, and the cores and the load of this machine."""
+    return f"{datetime.now(UTC):%Y-%m-%d}, {os.cpu_count()} cores, load {os.getloadavg()[1]:.1f}"
 
 
 def publish_figure(figure: Figure, page: Path | None = PAGE) -> None:
-    """Print a figure, and write it to the page, if there is one, instead of the section with the same title."""
-    section = figure.render()
+    """Publish a figure as a section of its own."""
+    publish_section(figure.title, figure.render(), page)
+
+
+def publish_section(title: str, lines: Sequence[str], page: Path | None = PAGE) -> None:
+    """Print a section, and write it to the page, if there is one, instead of the section with the same title."""
+    section = "\n".join([f"## {title}\n", *lines, ""])
     print(f"\n\n{section}")
     if page is None:
         return

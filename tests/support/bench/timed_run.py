@@ -1,7 +1,7 @@
 """The command line, logging the time of each progress event: ``timed_run FILE VERB CLUSTER...``
 
-FILE gets one JSON object per line: seconds since the process started, CPU seconds so far, kind and text of the event.
-Additional ``clock`` events mark the imports and the end of the process.
+FILE gets one JSON object per line: seconds since the process started, CPU seconds and peak memory so far, kind and text
+of the event. Additional ``clock`` events mark the imports and the end of the process.
 """
 
 from __future__ import annotations
@@ -26,12 +26,18 @@ def process_age() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME) - born
 
 
+def peak_memory_mib() -> float:
+    """The most memory that this program has had. getrusage(2) would include that of the one which it has replaced."""
+    return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+
+
 def main() -> None:
     """Run the command line with everything but the first argument."""
     out = Path(sys.argv.pop(1)).open("w", buffering=1)  # noqa: SIM115 - until the process ends
 
     def note(kind: str, text: str) -> None:
-        print(json.dumps({"at": process_age(), "cpu": time.process_time(), "kind": kind, "text": text}), file=out)
+        usage = {"at": process_age(), "cpu": time.process_time(), "memory_mib": peak_memory_mib()}
+        print(json.dumps(usage | {"kind": kind, "text": text}), file=out)
 
     def watched(name: str) -> object:
         note("clock", "import")
