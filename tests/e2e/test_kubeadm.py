@@ -75,7 +75,7 @@ def test_an_emptied_first_node_of_a_cluster_that_was_never_restored_is_rebuilt(n
     run_kubectl(first, "create configmap kept")
     first.exec(LOSE_DATA)
     first.exec("until pidof etcd; do sleep 1; done; sleep 5", timeout=200)
-    print(nodes.product.follow_advice())
+    nodes.product.follow_advice()
     assert run_kubectl(first, "get configmap kept")
     assert_works(nodes)
 
@@ -180,7 +180,10 @@ def test_of_two_emptied_members_only_the_one_that_does_not_rejoin_is_replaced(no
 
 
 def test_a_node_that_kubeadm_has_reset_and_joined_is_healthy_and_is_restored(nodes: ExternalCluster) -> None:
+    """The reset deletes the restored data, but not our state file, which names it."""
     first, second, _ = nodes.hosts
+    nodes.product.must("snapshot-backup")
+    nodes.product.must(*RESTORE)
     kubernetes.reset_and_join(second, first)
     nodes.before[1] = describe_files(second, *nodes.setup)
     assert_works(nodes)

@@ -178,6 +178,7 @@ def join_worker(host: LabHost, control_plane_node: LabHost, release: Release) ->
 def reset_and_join(host: LabHost, other_node: LabHost) -> None:
     """``kubeadm reset`` on a control-plane node, and then ``kubeadm join --control-plane``."""
     host.exec("kubeadm reset --force", timeout=600)
+    run_kubectl(other_node, f"delete node {host.name}")
     key = other_node.exec("kubeadm init phase upload-certs --upload-certs --config /root/kubeadm.yaml").split()[-1]
     join = other_node.exec(f"kubeadm token create --print-join-command --certificate-key {key}").strip()
     host.exec(f"{join} {_UNCHECKED}", timeout=600)
