@@ -97,7 +97,7 @@ def measure_flows(lab: Lab, product: ClusterCli, mib: int) -> dict[str, RunCosts
         costs["`add-member`"] = measure_run(product, "add-member", hosts[member_count - 1].name, *CONFIRM)
     lose_data(hosts[2])
     costs["`replace-member`"] = measure_run(product, "replace-member", hosts[2].name, *CONFIRM)
-    costs["`maintain-cluster --all` of three members"] = measure_run(product, "maintain-cluster", "--all", *CONFIRM)
+    costs["`maintain-cluster --all` of three members"] = measure_run(product, "maintain-cluster", "--all")
 
     assert_healthy(hosts)
     assert [count_keys(host) for host in hosts] == [key_count] * 3
