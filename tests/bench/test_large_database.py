@@ -29,8 +29,6 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(7200)]  # seven flows, t
 
 IMAGES = (Image(more=("zstd",)),)
 CONFIRM = ("--confirm", "prod-a")
-#: Of the quota; a restore refuses a database that would raise NOSPACE at once.
-FILL_RATIO = 0.95
 
 
 @dataclass(frozen=True)
@@ -47,7 +45,7 @@ class RunCosts:
     silent_seconds: float
 
 
-def fill(product: ClusterCli, host: LabHost, db_bytes: float) -> None:
+def fill(product: ClusterCli, host: LabHost, db_bytes: int) -> None:
     values = [json_value(number) for number in range(200)]
     files = (product.state / name for name in ("ca.crt", "client.crt", "client.key"))
     with connect_etcd(f"https://{host.address}:2379", *files, 60.0) as client, ThreadPoolExecutor(8) as pool:
@@ -80,10 +78,10 @@ def measure_run(product: ClusterCli, verb: str, *words: str) -> RunCosts:
 def measure_flows(lab: Lab, product: ClusterCli, mib: int) -> dict[str, RunCosts]:
     hosts = lab.fresh(3, IMAGES)
     product.forked = False  # or its memory would be that of all flows
-    settings = {"snapshots": product.snapshots, "etcd": {"quota": "8GiB"}}
+    settings = {"snapshots": product.snapshots, "etcd": {"quota": "10GiB"}}
     product.describe(hosts[:1], **settings)
     product.bootstrap()
-    fill(product, hosts[0], FILL_RATIO * (mib << 20))
+    fill(product, hosts[0], mib << 20)
     key_count = count_keys(hosts[0])
 
     costs = {
@@ -107,7 +105,7 @@ def measure_flows(lab: Lab, product: ClusterCli, mib: int) -> dict[str, RunCosts
 def test_all_flows_succeed_on_the_largest_database(lab: Lab, make_product: MakeProduct) -> None:
     sizes = (MIB, 8 * MIB)
     small, large = (measure_flows(lab, make_product(), mib) for mib in sizes)
-    small_size, large_size = (format_size(int(FILL_RATIO * (mib << 20))) for mib in sizes)
+    small_size, large_size = (format_size(mib << 20) for mib in sizes)
     lines = [
         f"Kubernetes-like data of {small_size} → {large_size}, one run each; {describe_machine()}.\n",
         "| what | seconds | ratio | memory of etcd-flows, MiB | longest time without a message, seconds |",
