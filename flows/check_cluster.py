@@ -28,10 +28,10 @@ from tasks.config.cluster import Cluster
 def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     with publish_check_failure(cluster):
         inspection = inspect_health(cluster)
-        backups = check_backups(inspection)  # not overdue; no copy has writes that the cluster lacks
-        inspection = replace(inspection, advice=backups.advice)
         data = check_data(inspection, deep=options.deep)  # all members have the same data
         inspection = replace(inspection, advice=data.advice)
+        backups = check_backups(inspection)  # not overdue; no copy has writes that the cluster lacks
+        inspection = replace(inspection, advice=backups.advice)
         kubernetes = check_api_servers(inspection)  # with kubeadm: /readyz, and one Secret
         inspection = replace(inspection, advice=kubernetes.advice)
         findings = [

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.advice import NewestBackup
 from tasks.cluster.advice_model import Advice
-from tasks.cluster.fault_advice import with_required_store
+from tasks.cluster.fault_advice import with_required_disk_space, with_required_store
 from tasks.cluster.inspect import summarize_backups
 from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
 from tasks.config.cluster import Cluster
@@ -45,6 +45,9 @@ def check_backups(inspection: HealthInspection) -> BackupCheck:
     if heads := _find_missing_heads(inspection, catalogs):
         findings.insert(0, Finding("error", "backups", describe_missing_heads(heads)))
         advice = advise_on_missing_heads(cluster, heads, advice)
+    if inspection.state:
+        added_flows = advice.flows - inspection.advice.flows
+        advice = with_required_disk_space(inspection.state, advice, added_flows, backup.db_bytes if backup else 0)
     if backup and inspection.state and all(catalog.state == "missing" for catalog in catalogs):
         advice = with_required_store(inspection.state, advice, backup.problem)
     return BackupCheck(findings, advice)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.advice_model import Advice
-from tasks.cluster.fault_advice import with_last_failure
+from tasks.cluster.fault_advice import with_last_failure, with_required_disk_space
 from tasks.cluster.hashes import get_member_hashes
 from tasks.cluster.inspect import advise_if_locked
 from tasks.cluster.quorum import can_compare_hashes, diverged_members, has_equal_hashes
@@ -47,13 +47,18 @@ def check_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
     else:
         advice = Advice("fix", f"{headline} What to do: {finding.remedy}")
     if inspection.state:
+        advice = with_required_disk_space(inspection.state, advice, advice.flows, backup_bytes=0)
         advice = advise_if_locked(inspection.state) or with_last_failure(inspection.state, advice)
     return DataCheck([finding], advice)
 
 
 def _compare_data(inspection: HealthInspection, *, deep: bool) -> Finding | None:
-    """Compare the hashes of the members' keys at one revision. There is no finding if fewer than two respond."""
-    statuses = {name: view.status for name, view in inspection.views.items()}
+    """Compare the hashes of the members' keys at one revision. There is no finding if fewer than two serve.
+
+    Members that serve as another cluster are left out: they may lack that revision, and have advice of their own.
+    """
+    names = inspection.state.serving_members if inspection.state else tuple(inspection.views)
+    statuses = {name: inspection.views[name].status for name in names}
     largest_db_bytes = max((status.db_bytes for status in statuses.values()), default=0)
     if len(statuses) < 2 or (largest_db_bytes > MAX_HASHED_BYTES and not deep):
         return None
@@ -69,12 +74,11 @@ def _compare_data(inspection: HealthInspection, *, deep: bool) -> Finding | None
     if has_equal_hashes(hashes):
         revision = max(member_hash.revision for member_hash in hashes.values() if member_hash)
         return Finding("ok", "data", f"all members have the same data at revision {revision}")
-    first_view = next(iter(inspection.views.values()))
-    diverged_names = diverged_members(hashes, count_voters(first_view.members))
+    diverged_names = diverged_members(hashes, count_voters(inspection.views[names[0]].members))
     if diverged_names:
         return _diverged_members_finding(inspection, diverged_names)
     text = "the members have different data, without a majority"
-    return Finding("error", "data", text, None, _format_no_majority_remedy(inspection))
+    return Finding("error", "data", text, None, _format_no_majority_remedy(inspection, names[0]))
 
 
 def _diverged_members_finding(inspection: HealthInspection, names: Sequence[str]) -> Finding:
@@ -88,14 +92,13 @@ def _diverged_members_finding(inspection: HealthInspection, names: Sequence[str]
     return Finding("error", "data", f"the data on {', '.join(names)} differs from the majority", names[0], remedy)
 
 
-def _format_no_majority_remedy(inspection: HealthInspection) -> str:
+def _format_no_majority_remedy(inspection: HealthInspection, name: str) -> str:
     first_step = "on each member, read keys whose correct values you know (with `etcdctl get`)."
     if inspection.cluster.endpoints:
         return (
             f"{first_step} Store the data of each (`etcdctl snapshot save`). Then remove those with wrong data, one by "
             "one, and add them again without data"
         )
-    name = next(iter(inspection.views))
     source_args = from_data_dir_args(name, inspection.facts[name].data_dir.path)
     command = inspection.cluster.command("disaster-restore", *source_args, "--plan")
     return f"{first_step} If those of {name} are right, restore its data on all members: {command}"

@@ -75,7 +75,7 @@ def advise_next_step(state: ClusterState, backup: NewestBackup | None = None) ->
     if advice.action in ("fix", "mount", "disk"):  # it names what to correct first
         return advice
     advice = with_restore_options(state, advice, backup.unreadable_reason if backup else "")
-    advice = with_required_disk_space(state, advice, backup.db_bytes if backup else 0)
+    advice = with_required_disk_space(state, advice, advice.flows, backup.db_bytes if backup else 0)
     return with_last_failure(state, advice)
 
 
@@ -330,9 +330,12 @@ def _advise_replacement(state: ClusterState) -> Advice:
     """Advise to add or replace a member while the others serve."""
     step = rules.next_replace_step(state.observed)
     assert step is not None  # noqa: S101 - that is what the rules have advised
-    name, cluster = step.host.name, state.cluster
-    member = state.member(name)
-    entry = state.quorum.membership_by_host.get(name) if state.quorum else None
+    cluster, entries = state.cluster, state.quorum.membership_by_host if state.quorum else {}
+    # etcd allows only one learner, so no other member can join before it.
+    name = next((name for name, entry in entries.items() if entry.learner), step.host.name)
+    if name in state.unreachable_hosts:
+        return _advise_on_unreachable_hosts(state)
+    member, entry = state.member(name), entries.get(name)
     if entry is None:
         return _advise_addition(state, name)
     if reason := state.damaged.get(name):

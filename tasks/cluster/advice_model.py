@@ -47,6 +47,11 @@ class Advice:
         return self.command.split()[1] if self.command else ""
 
     @property
+    def flows(self) -> set[str]:
+        """Names of the flows that the command and the alternatives run."""
+        return {command.split()[1] for command in (self.command, *self.alternatives) if command}
+
+    @property
     def text(self) -> str:
         """Headline and command in one line."""
         return f"{self.headline} Run: {self.command}" if self.command else self.headline

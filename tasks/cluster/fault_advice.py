@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from statistics import mode
 
@@ -167,28 +167,33 @@ def with_separated_clusters(advice: Advice) -> Advice:
     return replace(advice, headline=f"{advice.headline.rstrip('.')}. {warning}")
 
 
-def with_required_disk_space(state: ClusterState, advice: Advice, backup_bytes: int) -> Advice:
-    """Return the advice; if its command would be refused for lack of disk space, with how much is needed.
+def with_required_disk_space(state: ClusterState, advice: Advice, flows: Collection[str], backup_bytes: int) -> Advice:
+    """Return the advice; for each flow that would be refused for lack of disk space, with how much is needed.
 
     Args:
+        flows: Names of those among the flows of the advice that are to be considered.
         backup_bytes: Size of the database in the newest backup; 0 if unknown.
     """
-    if advice.flow == "disaster-restore":
+    warnings = (_describe_missing_disk_space(state, flow, advice.members, backup_bytes) for flow in sorted(flows))
+    return replace(advice, headline=" ".join([advice.headline, *filter(None, warnings)]))
+
+
+def _describe_missing_disk_space(state: ClusterState, flow: str, members: Sequence[str], backup_bytes: int) -> str:
+    if flow == "disaster-restore":
         db_bytes = max([backup_bytes, *(facts.data_dir.database_bytes for facts in state.facts.values())])
-        names, required_bytes = tuple(state.facts), required_bytes_to_restore(db_bytes)
-    elif advice.flow in ("add-member", "replace-member") and state.quorum:
-        names, required_bytes = advice.members[:1], required_bytes_to_join(state.quorum.db_bytes)
+        names, required_bytes = set(state.facts), required_bytes_to_restore(db_bytes)
+    elif flow in ("add-member", "replace-member") and state.quorum:
+        names, required_bytes = set(members[:1]), required_bytes_to_join(state.quorum.db_bytes)
     else:
-        return advice
+        return ""
     shortages = {
         name: f"{state.cluster.host(name).paths.data_dir} has {format_size(free_bytes)} free"
-        for name in names
-        if (free_bytes := state.facts[name].data_dir.free_bytes) is not None and free_bytes < required_bytes
+        for name, facts in state.facts.items()
+        if name in names and (free_bytes := facts.data_dir.free_bytes) is not None and free_bytes < required_bytes
     }
     if not shortages:
-        return advice
-    warning = f"Before {advice.flow}, free up disk space: it needs {format_size(required_bytes)}"
-    return replace(advice, headline=f"{advice.headline} {warning} ({describe_reasons(shortages)}).")
+        return ""
+    return f"Before {flow}, free up disk space: it needs {format_size(required_bytes)} ({describe_reasons(shortages)})."
 
 
 def with_restore_options(state: ClusterState, advice: Advice, unreadable_reason: str) -> Advice:

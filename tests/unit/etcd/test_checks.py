@@ -23,7 +23,7 @@ from tasks.ssh.shell import ScriptOutput
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.local_cluster import make_local_cluster
 from tests.support.hosts.stub_member import install_program
-from tests.support.members.member_facts import NOW, member
+from tests.support.members.member_facts import NOW, make_cluster_views, member
 
 MIB = 1 << 20
 CLUSTER = replace(specs.cluster(), source=None)
@@ -102,9 +102,19 @@ def test_members_with_different_data_are_not_healthy(
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     members = tuple(MemberListEntry("1", host.name, (), (), learner=False) for host in cluster.hosts)
     views = {host.name: ClusterView(status, members, ()) for host in cluster.hosts}
-    state = build_cluster_state(cluster, {host.name: member(host) for host in cluster.hosts})
+    state = build_cluster_state(cluster, {host.name: member(host) for host in cluster.hosts}, views=views)
     advice = check_data(HealthInspection(cluster, state, views, {}, {}, Advice("none", "healthy")), deep=False).advice
     assert (advice.action, advice.flow, advice.members) == (action, flow, ("etcd-01",) if flow else ())
+
+
+def test_a_member_of_another_cluster_is_not_compared(tmp_path: Path) -> None:
+    cluster = make_local_cluster(tmp_path)
+    for host, data_hash in zip(cluster.hosts, (8, 7, 7), strict=True):
+        install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}}}}}]'""")
+    views = make_cluster_views(("alone", "runs", "runs"), cluster=cluster)
+    state = build_cluster_state(cluster, {host.name: member(host) for host in cluster.hosts}, views=views)
+    findings, _ = check_data(HealthInspection(cluster, state, views, {}, {}, Advice("replace", "two")), deep=False)
+    assert [finding.level for finding in findings] == ["ok"]
 
 
 def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:

@@ -175,6 +175,7 @@ def test_only_members_with_the_ids_of_their_cluster_are_started(conditions: str,
         ("runs runs emptied", 200, 0, True),
         ("runs runs emptied", 300, 0, False),
         ("runs runs stopped", 200, 0, False),
+        ("alone alone alone", 200, 0, True),  # for the alternatives
     ],
 )
 def test_the_disk_space_that_the_advised_command_lacks_is_named(
@@ -224,6 +225,18 @@ def test_a_member_that_was_restored_alone_is_not_taken_for_a_second_cluster(
     advice = advise_next_step(build_cluster_state(CLUSTER, facts, state.host_errors, state.views))
     assert ("TWO CLUSTERS" in advice.headline) == is_split
     assert advice.alternatives == (() if is_split else ("etcd-flows add-member prod-a etcd-02 --confirm prod-a",))
+
+
+@pytest.mark.parametrize(("last", "command"), [("stalled", f"etcd-flows {REPLACE}"), ("off", "")])
+def test_a_learner_is_finished_before_another_member_joins(last: Condition, command: str) -> None:
+    state = make_cluster_state("alone", "removed", last)
+    view = state.views["etcd-01"]
+    learner = MemberListEntry("a2", HOSTS[2].name, (HOSTS[2].peer_url,), (), learner=True)
+    views = {"etcd-01": replace(view, members=(*view.members, learner))}
+    state = build_cluster_state(CLUSTER, state.facts, state.host_errors, views)
+    advice = advise_next_step(state)
+    assert (advice.command, advice.members) == (command, ("etcd-03",))
+    check_advised_flow_accepts(state, advice)
 
 
 def test_a_joining_member_leaves_another_new_machine_alone() -> None:
