@@ -116,6 +116,12 @@ def diff_against_cluster_file(
         elif start := bootstrap.plan_start_member(cluster, host, facts[host.name]):
             starts.append(start)
 
+    if state.quorum and len(state.statuses) < len(cluster.hosts):
+        # Only upgrade-cluster restarts a member that it has prepared, and it needs the others repaired first.
+        for name in state.statuses:
+            if unintended_upgrade_errors(cluster, facts, state.quorum, [name]):
+                restart_reasons.pop(name, None)
+
     install_steps = {install.host: install for install in installs if isinstance(install, Step)}
     changes = BootstrapChanges(state, install_steps, certificates, data_dir_assignment, tuple(starts), restart_reasons)
     if state.quorum and changes.healthy_members_to_restart:

@@ -299,6 +299,16 @@ def test_no_restart_starts_another_version(new_hosts: Callable[..., SimulatedHos
     assert caught.value.errors[0].remedy == "etcd-flows upgrade-cluster prod-a"
 
 
+def test_an_interrupted_upgrade_does_not_keep_a_stopped_member_down(new_hosts: Callable[..., SimulatedHosts]) -> None:
+    hosts = formed(new_hosts(), "etcd-03")
+    assert hosts.quorum_override
+    hosts.quorum_override = replace(hosts.quorum_override, versions=("3.5.36",))
+    prepared, stopped = hosts.facts["etcd-01"], hosts.facts["etcd-03"]
+    hosts.facts["etcd-01"] = replace(prepared, service=replace(prepared.service, exe_replaced=True))
+    hosts.facts["etcd-03"] = replace(stopped, service=ServiceFact(True, enabled=True))
+    assert [step.key for step in hosts.plan().steps] == ["etcd-03/start", "etcd-03/gate"]
+
+
 @pytest.mark.parametrize("stores", [True, False], ids=["stored", "no-store"])
 @pytest.mark.parametrize(
     ("size", "roomy"),
