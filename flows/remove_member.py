@@ -1,7 +1,7 @@
 """remove-member: remove one member from the cluster while the others keep serving.
 
 Manual equivalent: check that the others have a quorum without it, `etcdctl move-leader`, `etcdctl member remove`, stop
-and uninstall etcd on its host, and correct the cluster file.
+etcd on its host, take a snapshot, uninstall etcd, and correct the cluster file.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tasks.members.removal import (
     list_removal_notes,
     prepare_removal,
 )
-from tasks.plans.model import Plan, make_plan
+from tasks.plans.model import Phase, Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
 
 FLOW = RemoveMember.flow.name
@@ -55,11 +55,12 @@ def remove_member(cluster: Cluster, options: RemoveMember) -> RemovalReport:
 
 def plan_removal(removal: MemberRemoval) -> Plan:
     """Return the phases that are left until the member is removed and uninstalled."""
-    parts = [
+    parts: list[Phase | Stage] = [
         phases.compare_members(removal),
         phases.move_leadership_away(removal),
         phases.remove_from_member_list(removal),
         phases.stop_removed_member(removal),
+        phases.store_current_data(removal),
         phases.uninstall_removed_member(removal),
     ]
     return make_plan(FLOW, removal.state.cluster.name, parts, list_removal_notes(removal))

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.etcd.removal import plan_stop_member, plan_uninstall_member
 from tasks.members.membership import MOVE_LEADERSHIP_SUMMARY, MoveLeadership, RemoveFromMemberList
 from tasks.members.plan import plan_hash_comparison, plan_member_list_change
 from tasks.members.removal import MemberRemoval
 from tasks.pki.plan import removable_pki_files
-from tasks.plans.model import Phase, Step
+from tasks.plans.executor import warn_and_continue
+from tasks.plans.model import Phase, Stage, Step
 from tasks.plans.phases import host_phase
 
 
@@ -37,6 +41,17 @@ def stop_removed_member(removal: MemberRemoval) -> Phase:
     """Plan to stop and disable etcd on the member's host."""
     step = plan_stop_member(removal.host, removal.facts) if removal.facts else None
     return host_phase("stop-member", f"stop {removal.host.name}", [step])
+
+
+def store_current_data(removal: MemberRemoval) -> Stage:
+    """Plan a snapshot of the others: no restore reads the removed member's data, even if theirs is lost next."""
+    cluster = removal.state.cluster
+    phase = plan_safety_snapshot(removal.state, (), f"after the removal of {removal.host.name}")
+    has_data = removal.facts is not None and bool(removal.state.member(removal.host.name).data)
+    return Stage(
+        phase if has_data and cluster.snapshots.stores else replace(phase, steps=()),
+        on_failure=warn_and_continue("no snapshot was taken after the removal", cluster, "snapshot-backup"),
+    )
 
 
 def uninstall_removed_member(removal: MemberRemoval) -> Phase:

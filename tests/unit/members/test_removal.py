@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -11,13 +12,22 @@ from flows.reports.common import PlanModel
 from flows.reports.members import RemovalReport
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import build_cluster_state
+from tasks.config.snapshots import StoreSettings
 from tasks.errors import Refused
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import DataDirProcess, HostFacts
 from tasks.members.checks import quorum_loss_errors
 from tasks.members.removal import prepare_removal, split_off_foreign_host
 from tasks.plans.model import Plan
-from tests.support.members.member_facts import CLUSTER, HOSTS, NOW, Condition, make_cluster_views, member
+from tests.support.members.member_facts import (
+    CLUSTER,
+    HOSTS,
+    NOW,
+    Condition,
+    make_cluster_state,
+    make_cluster_views,
+    member,
+)
 from tests.support.plans.examples import plan_example_removal
 
 
@@ -74,6 +84,16 @@ def test_the_data_is_compared_and_the_leadership_moved_before_the_member_is_remo
 def test_after_an_interruption_a_removed_member_is_only_stopped_and_uninstalled() -> None:
     plan = plan_last_member_removal(member(HOSTS[2]), "removed")
     assert [phase.task for phase in plan.phases] == ["stop-member", "uninstall-etcd"]
+
+
+@pytest.mark.parametrize(("condition", "is_stored"), [("runs", True), ("removed", True), ("emptied", False)])
+def test_a_snapshot_is_taken_before_the_data_of_the_removed_member_stops_counting(
+    condition: Condition, is_stored: bool
+) -> None:
+    snapshots = CLUSTER.snapshots.replace(stores=(StoreSettings(name="local", directory=Path("/backups")),))
+    state = make_cluster_state("runs", "runs", condition, cluster=replace(CLUSTER, snapshots=snapshots))
+    tasks = [phase.task for phase in plan_removal(prepare_removal(state, HOSTS[2])).phases]
+    assert (tasks[-3:] == ["stop-member", "safety-snapshot", "uninstall-etcd"]) == is_stored
 
 
 def test_the_member_of_an_unreachable_host_is_removed_with_a_warning() -> None:
