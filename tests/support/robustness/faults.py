@@ -8,6 +8,7 @@ from __future__ import annotations
 import shutil
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -157,7 +158,8 @@ def expire_certificates(site: Site, hosts: list[LabHost]) -> None:
     ca_key = serialization.load_pem_private_key((site.product.state / "ca.key").read_bytes(), None)
     assert isinstance(ca_key, ec.EllipticCurvePrivateKey)
     yesterday = datetime.now(UTC) - timedelta(days=1)
-    for path in [host.root / f"etc/etcd/pki/{name}.crt" for host in hosts for name in ("server", "peer")]:
+    paths = [host.root / f"etc/etcd/pki/{name}.crt" for host in hosts for name in ("server", "peer")]
+    for path in filter(Path.exists, paths):  # remove-member deletes them
         valid = x509.load_pem_x509_certificate(path.read_bytes())
         builder = x509.CertificateBuilder(
             issuer_name=valid.issuer,

@@ -115,6 +115,7 @@ class Operator:
             return advice.commands
         hosts_are_lost = any(repair.cue == UNREACHABLE for repair in repairs) and self._chance.random() < 1 / 3
         if hosts_are_lost and (commands := [words for words in advice.commands if "--dead" in words]):
+            self._apply([repair for repair in repairs if repair.cue != UNREACHABLE])
             return commands
         if hosts_are_lost and "new machine" in advice.text:
             self._replace_unreachable_hosts()
