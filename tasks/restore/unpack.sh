@@ -16,7 +16,7 @@ if [ ! -d "$new" ]; then
   run_trusted "$etcdutl" snapshot restore "$file" --data-dir "$part" "$@" >/dev/null
   mv -- "$part.json" "$part/$record"
   chmod 0700 "$part"
-  sync -f -- "$part/member"
+  find "$part" -exec sync -- {} +  # not the whole filesystem: the snapshot need never reach the disk
   mv -T -- "$part" "$new" || [ -d "$new/member" ]
   sync -- "$base"
 fi

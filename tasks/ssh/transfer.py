@@ -41,7 +41,9 @@ _DD_BLOCK_BYTES = 128 << 10
 
 
 def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool = False) -> None:
-    """Copy a file to a host: complete, verified and synced, or not at all. Only its owner can read it there.
+    """Copy a file to a host: complete and verified, or not at all. Only its owner can read it there.
+
+    It is not synced, since these files are deleted before long: after a power cut, call this again.
 
     The data is written to a temporary file next to the destination, which is renamed when its SHA-256 matches. A later
     call with the same content resumes where an earlier one stopped, also in another process; a complete file is only
@@ -157,14 +159,10 @@ _WRITE_RANGE_SCRIPT = r"""
 [ "$(stat -c %s -- "$p")" -ge {end} ] || {{ echo "the input ended early" >&2; exit 74; }}
 """
 
-# The disk writes while the checksum is computed.
 _FINISH_UPLOAD_SCRIPT = r"""
 [ -f "$p" ] || if [ -f "$f" ]; then p=$f; elif [ "$size" -eq 0 ]; then : >"$p"; fi
-sync -- "$p" & syncing=$!
 if [ "$(sum_of "$p")" != "$sum" ] || [ "$(stat -c %s -- "$p")" -ne "$size" ]; then rm -f -- "$p"; exit 75; fi
-wait "$syncing"
 [ "$p" = "$f" ] || mv -f -T -- "$p" "$f"
-sync -- "$d"
 """
 
 

@@ -145,7 +145,8 @@ class RestoreBenchmark:
 
 
 OURS, SAFE = "`disaster-restore`", "with backups of the old and the restored data"
-HAND, FLOOR = "scp and etcdutl, host by host", "scp and etcdutl, on all hosts in parallel"
+HAND, PARALLEL = "scp and etcdutl, host by host", "scp and etcdutl, on all hosts in parallel"
+RESTART = "only restart one member"
 
 
 @pytest.mark.parametrize("kind", DATA_KINDS)
@@ -163,7 +164,8 @@ def test_restore_time_is_compared_with_the_manual_runbook(
         benchmark.measure("a gigabyte to lose, for the first one too", hand.at_once)
     for _ in range(RUNS):
         benchmark.measure(HAND, hand.in_sequence)
-        benchmark.measure(FLOOR, hand.at_once)
+        benchmark.measure(PARALLEL, hand.at_once)
+        benchmark.measure(RESTART, hand.restart_one_member)
         benchmark.measure(OURS, lambda: benchmark.ours(file, "--accept", "no-safety-snapshot"))
     logs = list(benchmark.logs)
     product.describe(hosts, snapshots=product.snapshots)
@@ -175,13 +177,13 @@ def test_restore_time_is_compared_with_the_manual_runbook(
 def _publish(benchmark: RestoreBenchmark, kind: str, size: int) -> None:
     total = {name: wall_seconds(timings) for name, timings in benchmark.took.items()}
     setup = f"A snapshot of {size / 1e9:.2f} GB onto {len(benchmark.hosts)} members that serve as much"
-    by_hand = {HAND: total[HAND]}
+    by_hand = {name: total[name] for name in (HAND, PARALLEL)}
     ours = {name: total[name] for name in (OURS, SAFE)}
-    publish_figure(Figure(f"Restore of {kind} data: from start to end", setup, ours, {FLOOR: total[FLOOR]}, by_hand))
-    steps = (benchmark.phases[FLOOR][step] for step in ("stop", "start", "first read"))
-    restart = {"only stop and start etcd, on all hosts in parallel": [sum(run) for run in zip(*steps, strict=True)]}
+    steps = (benchmark.phases[PARALLEL][step] for step in ("copy", "restore"))
+    copying = {"only copy and unpack, on all hosts in parallel": [sum(run) for run in zip(*steps, strict=True)]}
+    publish_figure(Figure(f"Restore of {kind} data: from start to end", setup, ours, copying, by_hand))
     down = {name: benchmark.phases[name][DOWN] for name in (OURS, SAFE)}
-    instead = by_hand | {FLOOR: total[FLOOR]}
-    publish_figure(Figure(f"Restore of {kind} data: time without service", setup, down, restart, instead))
-    for name in (HAND, FLOOR, OURS, SAFE):
+    restart = {RESTART: total[RESTART]}
+    publish_figure(Figure(f"Restore of {kind} data: time without service", setup, down, restart, by_hand))
+    for name in (HAND, PARALLEL, OURS, SAFE):
         print(format_timings(name, benchmark.took[name]), f"    {benchmark.medians(name)} s", sep="\n")

@@ -65,13 +65,18 @@ class ManualRestore:
         return self._steps(one_by_one)
 
     def at_once(self) -> dict[str, float]:
-        """Run each step on all hosts in parallel, the lower bound for these programs; return seconds by step."""
+        """Run each step on all hosts in parallel; return seconds by step."""
 
         def all_hosts(work: Callable[[LabHost], None]) -> None:
             with ThreadPoolExecutor(len(self.hosts)) as pool:
                 list(pool.map(work, self.hosts))
 
         return self._steps(all_hosts)
+
+    def restart_one_member(self) -> dict[str, float]:
+        """Only kill one member, and start it until it serves: no restore can take less. It has no steps."""
+        self._ssh(self.hosts[-1], f"systemctl kill -s KILL etcd; systemctl restart etcd; {READ}")
+        return {}
 
     def _steps(self, run_on_hosts: Callable[[Callable[[LabHost], None]], None]) -> dict[str, float]:
         steps = {
