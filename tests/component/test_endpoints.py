@@ -122,6 +122,7 @@ def test_all_commands_that_need_no_ssh_work_with_endpoints(newcomer: EndpointsRe
     assert stored["changes"] >= 1
 
 
+@pytest.mark.extended  # the restore is that of etcdutl
 def test_the_last_member_is_backed_up_and_the_cluster_restored_by_hand(newcomer: EndpointsReader) -> None:
     cluster, page = newcomer.cluster, newcomer.page
     for process in cluster.processes[1:]:

@@ -104,6 +104,7 @@ def test_a_secret_is_read_from_its_block(environment: dict[str, str]) -> None:
     assert result.returncode == 0, result.stderr[-2000:]
 
 
+@pytest.mark.extended  # starts a server of its own
 def test_serve_names_the_remedy_if_a_newer_prefect_has_migrated_its_database(tmp_path: Path) -> None:
     """As after an upgrade that was undone: systemd starts it again and again, and no backup runs."""
     newer_database(tmp_path / "state/prefect")

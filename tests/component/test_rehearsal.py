@@ -80,6 +80,7 @@ def test_copies_of_all_members_pass_through_all_versions_without_touching_the_cl
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.extended  # like the rehearsal with all members
 def test_only_a_snapshot_is_rehearsed_without_disk_space_for_all_members(members: LoopbackCluster) -> None:
     rehearsal = rehearse(members, OLD, NEXT, LAST, place=DrillHost(members.cluster.hosts[0], "/proc"))
     assert rehearsal.ok
@@ -91,6 +92,7 @@ def test_only_a_snapshot_is_rehearsed_without_disk_space_for_all_members(members
     assert "/proc has 0 B free" in rehearsal.snapshot_only_reason
 
 
+@pytest.mark.extended  # like the rehearsal that ends
 def test_the_copies_are_removed_after_the_run_is_killed(members: LoopbackCluster, tmp_path: Path) -> None:
     """The watchdog acts once the last heartbeat is old."""
     program = f"""

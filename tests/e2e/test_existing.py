@@ -112,6 +112,7 @@ def test_a_key_is_restored(pods: ExternalCluster) -> None:
     assert pods.value("kept") == ["before"] * 3
 
 
+@pytest.mark.extended  # test_kubeadm.py upgrades with the real kubeadm
 def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
     pods: ExternalCluster, etcd_binaries: Callable[[str], Path]
 ) -> None:
@@ -307,6 +308,7 @@ def test_an_existing_unit_is_restored_and_repaired_without_changing_its_setup(
     assert f"set `existing: {unit}`" in refused["remedy"], refused
 
 
+@pytest.mark.extended  # like the check of static pods
 def test_nothing_is_planned_for_a_unit_that_init_describes(
     lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
 ) -> None:

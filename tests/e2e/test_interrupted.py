@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import signal
 
+import pytest
+
 from tests.lab.lab import Lab
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.interruptions.injection import (
@@ -30,6 +32,7 @@ RUNS = (
 )
 
 
+@pytest.mark.extended  # test_members.py and test_restore.py kill their flows, too
 def test_a_repeatedly_interrupted_bootstrap_converges(
     lab: Lab, make_product: MakeProduct, record_property: RecordProperty
 ) -> None:

@@ -83,6 +83,7 @@ def test_a_follower_without_data_is_rebuilt_despite_kills(trio: RunningCluster, 
     assert "is a healthy member" in product.must(*words).json["plan"]["notes"][0]
 
 
+@pytest.mark.extended  # like the rebuild of a follower; test_restore.py has bare machines
 def test_the_leader_is_rebuilt_on_a_bare_machine(trio: RunningCluster) -> None:
     """Same name, same address, nothing on it: user, programs and certificates come first."""
     host = trio.leader()
@@ -95,6 +96,7 @@ def test_the_leader_is_rebuilt_on_a_bare_machine(trio: RunningCluster) -> None:
     assert_rebuilt(trio, host, before, identity)
 
 
+@pytest.mark.extended  # like the rebuild of a follower
 def test_a_corrupt_member_is_rebuilt_and_the_alarm_is_cleared(trio: RunningCluster) -> None:
     """A value is changed in a follower's file; etcd's periodic check finds it, and serves nobody until it is cured."""
     product, before, identity = trio.product, member_ids(trio.hosts[0]), cluster_id(trio.hosts[0])

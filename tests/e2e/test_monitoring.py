@@ -87,6 +87,7 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     assert leftovers(site.watcher) == []
 
 
+@pytest.mark.extended  # needs a Prefect server, too
 def test_a_paused_cluster_has_one_silence(site: MonitoredCluster, prefect_server: PrefectServer) -> None:
     server_environ = {"PREFECT_API_URL": prefect_server.url}  # which holds back the schedules
     assert site.product.must("pause", "--until", "2h", **server_environ).json["alerts_silenced"]
@@ -152,6 +153,7 @@ def test_metrics_of_the_flows_reach_prometheus(site: MonitoredCluster) -> None:
     assert leftovers(site.watcher) == []
 
 
+@pytest.mark.extended  # one of many refusals before any change
 def test_another_node_exporter_on_the_port_is_named_before_anything_changes(site: MonitoredCluster) -> None:
     """With it on the port, ours would restart forever while Prometheus scrapes the wrong one."""
     theirs = "$(echo /opt/etcd-flows/node_exporter-*/node_exporter) --web.listen-address=:9111"

@@ -115,7 +115,7 @@ def test_a_restore_under_writes_ends_watches_and_can_be_undone(scenario: Restore
 
 #: What happens in the middle of which step, and the data that the advice leads to.
 INTERRUPTIONS = [
-    ("done/etcd-02/hold", KILLED, "killed", AFTER),
+    pytest.param("done/etcd-02/hold", KILLED, "killed", AFTER, marks=pytest.mark.extended),  # like test_robustness.py
     ("in/etcd-02/start", POWER, "done without etcd-02", BEFORE),
 ]
 
@@ -156,6 +156,7 @@ def has_restarted(host: LabHost) -> bool:
     return host.exec("systemctl show -p NRestarts --value etcd").strip() != "0"
 
 
+@pytest.mark.extended  # like the other cases of test_advice.py
 def test_data_owned_by_root_is_repaired_in_one_run(scenario: RestoreScenario) -> None:
     """The members are in a crash loop meanwhile."""
     for host in scenario.hosts:

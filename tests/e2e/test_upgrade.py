@@ -66,6 +66,7 @@ def versions(trio: RunningCluster) -> list[str]:
     return [status["Status"]["version"] for (status,) in statuses]
 
 
+@pytest.mark.extended  # test_maintenance.py rolls a member back, too
 def test_a_member_that_does_not_start_rolls_all_members_back(trio: RunningCluster, writer: BackgroundWriter) -> None:
     """The run is killed when one member has the new version; the next run finds a broken program on another."""
     product, leader = trio.product, trio.leader()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tasks.etcd.versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
@@ -29,6 +31,7 @@ def assert_not_leaked(host: LabHost, word: str, *places: Path) -> None:
     assert not [path for place in places for path in place.rglob("*") if file_contains(path, word)]
 
 
+@pytest.mark.extended  # like the bootstrap in test_cluster.py
 def test_a_cluster_with_ipv6_odd_names_and_a_sudo_password_is_built(
     lab: Lab, visible_product: ClusterCli, prefect_server: PrefectServer
 ) -> None:

@@ -231,6 +231,7 @@ def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(scraped: Scrap
     assert value(scraped, "backup_success") == 0, "only a good backup ends that"
 
 
+@pytest.mark.extended  # like the backup that fails
 def test_a_backup_succeeds_although_its_metrics_cannot_be_written(scraped: ScrapedCluster) -> None:
     directory = scraped.file.parent
     away = directory.rename(directory.with_name("moved"))

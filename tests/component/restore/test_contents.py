@@ -106,6 +106,7 @@ def test_a_snapshot_that_would_not_serve_is_refused_before_members_stop(
     assert members.pids() == before
 
 
+@pytest.mark.extended  # like the failures in test_failed_phases.py
 def test_the_command_line_starts_clients_again_when_no_member_was_stopped(members: LoopbackCluster) -> None:
     """They are also started after a restore that skips the hook that failed: a run before it may have stopped them."""
     members.run("snapshot-backup")

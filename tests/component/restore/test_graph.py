@@ -72,6 +72,7 @@ def test_all_stops_come_before_the_first_start_and_each_start_after_the_previous
     )
 
 
+@pytest.mark.extended  # like the graph of a restore that succeeds
 def test_the_tasks_of_a_rollback_run_after_the_task_that_has_failed(
     server: PrefectServer, members: LoopbackCluster
 ) -> None:

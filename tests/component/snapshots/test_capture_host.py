@@ -82,6 +82,7 @@ def test_a_full_disk_or_a_stopped_member_fails_the_capture(make_members: Make) -
     assert list(records(member).glob("capture-*")) == []
 
 
+@pytest.mark.extended  # like the capture over gRPC
 def test_a_member_without_quorum_can_be_captured(make_members: Make) -> None:
     members = make_members(members=2)
     for member in members:
