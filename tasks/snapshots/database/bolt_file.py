@@ -30,6 +30,8 @@ _BRANCH, _LEAF, _META_FLAG, _IS_BUCKET = 0x01, 0x02, 0x04, 0x01
 _NO_FREE_LIST = 0xFFFF_FFFF_FFFF_FFFF
 _PAGE_SIZES = (4096, 8192, 16384, 32768, 65536)
 _MAX_TREE_DEPTH = 32  # levels; a valid tree of 2^64 pages has fewer
+#: Bytes of a walk after which the mapped pages are released; otherwise the whole file counts as this process's memory.
+_RELEASE_AFTER_BYTES = 16 << 20
 
 BoltItem = tuple[bytes, bytes]
 _T = TypeVar("_T")
@@ -165,7 +167,11 @@ class BoltFile:
         No page is in a tree twice, so a walk that covers more bytes than the file has is in a circle.
         """
         pending, unread_bytes = [root], len(self.data)
+        unread_at_release = unread_bytes
         while pending:
+            if unread_at_release - unread_bytes > _RELEASE_AFTER_BYTES:
+                self.data.madvise(mmap.MADV_DONTNEED)
+                unread_at_release = unread_bytes
             page = self._locate_page(pending.pop())
             unread_bytes -= page.end - page.offset
             if unread_bytes < 0:
