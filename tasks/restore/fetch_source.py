@@ -6,7 +6,6 @@ It is verified on the worker before any host is changed.
 from __future__ import annotations
 
 from collections.abc import Collection
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -60,6 +59,7 @@ from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.verify.temporary_member import (
     check_database_pages,
 )
+from tasks.threads import ContextThreadPool
 from tasks.timelines.inventory import DataCopy
 
 
@@ -134,7 +134,7 @@ def fetch_source(
             error.remedy = f"{error.other}; or restore the last state before these changes: {before}"
             raise
         path = fetched.path
-        with ThreadPoolExecutor(1) as pool:  # in parallel, on two cores
+        with ContextThreadPool(1) as pool:  # in parallel, on two cores
             page_check = pool.submit(check_database_pages, path, fetch_worker_tools(cluster))
             contents = read_database_contents(path)
         number = _find_timeline_number(repository, entry)
@@ -294,7 +294,7 @@ def _compare_with_stores(repository: SnapshotRepository, source: RestoreSource) 
 
 def _read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
     tools = fetch_worker_tools(cluster)
-    with ThreadPoolExecutor(1) as pool:  # both read the whole file, in parallel on two cores
+    with ContextThreadPool(1) as pool:  # both read the whole file, in parallel on two cores
         page_check = pool.submit(check_database_pages, path, tools)
         digest = check_database_file(path)
         contents = read_database_contents(path)

@@ -39,6 +39,7 @@ from tests.support.s3.server import S3Server
 __all__ = ["running_s3"]
 
 FLOOR = (sys.executable, "-m", "tests.support.bench.backup_floor")
+TIMED = (sys.executable, "-m", "tests.support.bench.timed_run")
 OURS, ENCRYPTED = "`snapshot-backup`", "with encryption"
 STREAM, UPLOAD = "only read the snapshot, in Python", "only upload it, uncompressed"
 SAVE, PACK = "`etcdctl snapshot save`, `aws s3 cp`", "the same, with `zstd -3`"
@@ -103,11 +104,8 @@ class BackupBenchmark:
             "s3": {"bucket": bucket, "endpoint": self.s3.tls_endpoint, "ca": str(self.s3.ca), **keys},
         }
         self.product.write(self.content | {"snapshots": {"stores": [store], **snapshots}})
-        code = (
-            "import resource, sys; from deployments.cli.main import main\ntry: main()\nfinally: print('peak', resource."
-            "getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024, file=sys.stderr)"
-        )
-        argv = [sys.executable, "-c", code, "snapshot-backup", str(self.product.file), "--json"]
+        log = self.product.directory / "backup.log"
+        argv = [*TIMED, str(log), "snapshot-backup", str(self.product.file), "--json"]
         began = time.monotonic()
         with Writer(self) as writer:
             result = subprocess.run(argv, env=self.environment, capture_output=True, text=True, check=False)
@@ -117,7 +115,7 @@ class BackupBenchmark:
         assert result.returncode == 0, result.stdout + result.stderr
         self.seconds[name].append(wall)
         self.held.append(json.loads(result.stdout)["held_seconds"])
-        self.peak_mib = max(self.peak_mib, float(result.stderr.rsplit("peak ", 1)[1].split()[0]))
+        self.peak_mib = max(self.peak_mib, json.loads(log.read_text().splitlines()[-1])["memory_mib"])
         self.s3.spare_memory()
 
     def bucket(self) -> str:

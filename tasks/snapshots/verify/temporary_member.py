@@ -33,6 +33,7 @@ from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, last_error_line
 from tasks.etcd.worker_tools import LocalEtcdBinaries
 from tasks.hosts.service_logs import find_failure_in_log
+from tasks.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
 from tasks.snapshots.catalog.sidecars import VerifiedContents
 from tasks.snapshots.database.contents import check_local_disk_space, disable_auth_and_nospace
 from tasks.snapshots.verify.unprivileged import UnprivilegedLaunch, can_drop_root
@@ -203,7 +204,8 @@ def _run_etcdutl(
     tools: LocalEtcdBinaries, command: str, database: Path, *options: str, data_dir: Path | None = None
 ) -> subprocess.CompletedProcess[str]:
     """Run ``etcdutl snapshot COMMAND``, which may read ``database``, and write to ``data_dir``."""
-    with _shareable_file(database) as file, UnprivilegedLaunch() as launch:
+    reporting = report_if_slow(f"etcdutl snapshot {command} {database.name}", soon=PROGRESS_INTERVAL_SECONDS / 2)
+    with reporting, _shareable_file(database) as file, UnprivilegedLaunch() as launch:
         words = [launch.share_program(tools.etcdutl), "snapshot", command, launch.share_file(file), *options]
         if data_dir:
             words += ["--data-dir", launch.lend_directory(data_dir)]
