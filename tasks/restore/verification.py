@@ -75,7 +75,10 @@ def read_database_revision(shell: Shell, database: str) -> int:
     """
     host = shell.host
     command = [f"{host.paths.install_dir}/etcdutl", "snapshot", "status", database, "-w", "json"]
-    output = shell.run(f"as_owner {shlex.join([host.paths.data_dir, *command])}\n", timeout=600, check=False)
+    # etcdutl reads all pages, without read-ahead: 224 s for 8 GiB that were no longer in the cache.
+    fill_cache = f"read_file {shlex.quote(database)} >/dev/null 2>&1 || :\n"
+    script = f"{fill_cache}as_owner {shlex.join([host.paths.data_dir, *command])}\n"
+    output = shell.run(script, timeout=600, check=False)
     if not output.ok:
         message = f"the revision of {database} can't be read: {last_error_line(output.stderr)}"
         raise CommandFailed(message, host=host.name, remedy="run it again")
