@@ -10,6 +10,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import count, pairwise
+from typing import Any
 
 import pytest
 
@@ -47,8 +48,8 @@ class RunCosts:
 
 def fill(product: ClusterCli, host: LabHost, db_bytes: int) -> None:
     values = [json_value(number) for number in range(200)]
-    files = (product.state / name for name in ("ca.crt", "client.crt", "client.key"))
-    with connect_etcd(f"https://{host.address}:2379", *files, 60.0) as client, ThreadPoolExecutor(8) as pool:
+    ca, cert, key = (product.state / name for name in ("ca.crt", "client.crt", "client.key"))
+    with connect_etcd(f"https://{host.address}:2379", ca, cert, key, 60.0) as client, ThreadPoolExecutor(8) as pool:
         for batch in count():
             keys = [b"/data/%d/%d" % (batch, number) for number in range(len(values))]
             list(pool.map(client.put, keys, values))
@@ -78,7 +79,7 @@ def measure_run(product: ClusterCli, verb: str, *words: str) -> RunCosts:
 def measure_flows(lab: Lab, product: ClusterCli, mib: int) -> dict[str, RunCosts]:
     hosts = lab.fresh(3, IMAGES)
     product.forked = False  # or its memory would be that of all flows
-    settings = {"snapshots": product.snapshots, "etcd": {"quota": "10GiB"}}
+    settings: dict[str, Any] = {"snapshots": product.snapshots, "etcd": {"quota": "10GiB"}}
     product.describe(hosts[:1], **settings)
     product.bootstrap()
     fill(product, hosts[0], mib << 20)

@@ -22,6 +22,12 @@ def site(make_product: MakeProduct) -> Site:
         "empty 1 2; restore @hold; empty 3",
         # Two members run, but they are no quorum. Extended: it waits for connections that time out.
         pytest.param("partition 1; empty 2", marks=pytest.mark.extended),
+        # The others are extended, too: each takes a minute. Members that are stopped are also cut off.
+        pytest.param("kill 1 2 3; partition 2", marks=pytest.mark.extended),
+        # Two members have to be added, and one is a learner already.
+        pytest.param("force-new-cluster 1; advised @catch-up", marks=pytest.mark.extended),
+        # The last copy of the newest writes would be on the host of a removed member.
+        pytest.param("remove 1; empty 2 3", marks=pytest.mark.extended),
     ],
 )
 def test_the_advice_ends_in_a_healthy_cluster_and_keeps_the_writes(site: Site, history: str) -> None:

@@ -164,6 +164,13 @@ def test_a_file_that_is_not_there_is_bad_input(tmp_path: Path) -> None:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.parametrize("words", [("--diff", "5", "--json"), ("--diff", "5", "--show", "5"), ("--out", "value")])
+def test_history_refuses_an_option_that_it_would_ignore(words: tuple[str, ...]) -> None:
+    done = run("history", "no-such-cluster", "/key", *words)
+    assert done.returncode == 2
+    assert "--show" in done.stdout + done.stderr
+
+
 def test_a_flow_refuses_a_bad_file_before_it_starts_anything(tmp_path: Path) -> None:
     file = tmp_path / "bad.yaml"
     file.write_text("name: prod-a\nhosts: []\n")
