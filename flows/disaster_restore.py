@@ -51,7 +51,7 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
         plan = plan_restore(restore)
         publish_plan(plan)
         if options.plan_only:
-            return report_restore_plan(cluster, plan, options)
+            return report_restore_plan(restore, plan, options)
 
         # Gets the approval, locks the hosts, plans again, refuses any difference, and runs the phases.
         outcome = apply_plan(

@@ -179,8 +179,16 @@ def render_failed_hooks(failed_hooks: Mapping[str, str]) -> Iterator[Block]:
         yield Command(format_command("bootstrap-cluster"), "run these hooks by hand, or run them again with")
 
 
-def report_restore_plan(cluster: Cluster, plan: Plan, options: DisasterRestore) -> RestoreReport:
-    """The report of a run with ``--plan``, with the command that applies the plan."""
+def report_restore_plan(restore: Restore, plan: Plan, options: DisasterRestore) -> RestoreReport:
+    """The report of a run with ``--plan``, with the command that applies the plan.
+
+    That names the snapshot by its id: ``latest`` may soon be a backup of the very mistake that is to be undone.
+    """
+    cluster, state = restore.cluster, restore.state
+    if options.snapshot:
+        name, timeline = restore.data.source.name, state.find_timeline(state.current_timeline_number)
+        was_restored = timeline is not None and timeline.source.name.startswith(name)
+        options = DisasterRestore(**vars(options) | {"snapshot": name, "again": options.again or was_restored})
     command = cluster.command(_FLOW, *options.to_cli_args("plan_only", "confirm"), "--confirm", cluster.name)
     return RestoreReport(plan=PlanModel.from_plan(plan), applied=False, apply_command=command)
 

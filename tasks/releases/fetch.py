@@ -171,8 +171,8 @@ def find_release_checksum(sources: Sequence[TarballSource], request: ReleaseRequ
         f"no checksum found for {request.product.name} {request.version} for {request.arch}: no "
         + " and no ".join(source.redacted_checksum_file for source in sources),
         remedy=(
-            f"put the release's {request.checksum_file_name} next to the tarball, or set {request.pin_setting} in the "
-            "cluster file"
+            f"put {request.tarball_name} there, with the release's {request.checksum_file_name}; instead of that file, "
+            f"you can set {request.pin_setting} in the cluster file"
         ),
     )
 

@@ -20,12 +20,14 @@ class LastKnownState:
         description: In words: ``the state of the members``.
         complete: Whether every member was compared.
         unread_members: Names of the members that have data which could not be read.
+        has_quorum: Whether it is the state of members that serve, so that they have all writes so far.
     """
 
     revisions_ahead: int
     description: str
     complete: bool = False
     unread_members: tuple[str, ...] = ()
+    has_quorum: bool = False
 
 
 def describe_data_loss(source: RestoreSource, last_known_state: LastKnownState | None, tense: str = "will be") -> str:
@@ -43,7 +45,7 @@ def describe_data_loss(source: RestoreSource, last_known_state: LastKnownState |
         return f"{loss}; the amount is unknown"
     if last_known_state.revisions_ahead == 0 and last_known_state.complete:
         return f"nothing {tense} lost, according to {last_known_state.description}"
-    if last_known_state.revisions_ahead == 0:
+    if last_known_state.revisions_ahead == 0 and not last_known_state.has_quorum:
         return f"{loss}; the amount is unknown"
     amount = (
         plural(last_known_state.revisions_ahead, "revision")

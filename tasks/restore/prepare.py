@@ -137,7 +137,7 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
         authority=load_ca_without_key(cluster),
         needs_safety_snapshot=not request.creates_cluster and _needs_safety_snapshot(state, request),
         source_notes=(*fetched.notes, *contents_notes, *restored_quota_notes(cluster, data)),
-        last_known_state=_find_last_known_state(fetched, members_revision),
+        last_known_state=_find_last_known_state(state, fetched, members_revision),
         other_heads=fetched.other_heads,
     )
 
@@ -154,12 +154,15 @@ def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
     return state.cluster
 
 
-def _find_last_known_state(fetched: FetchedSource, members_revision: int) -> LastKnownState | None:
-    """What the restored data is compared with: the running members, if they are ahead of the stores."""
+def _find_last_known_state(state: ClusterState, fetched: FetchedSource, members_revision: int) -> LastKnownState | None:
+    """What the restored data is compared with: the members, if they are ahead of the stores, or serve that data."""
     known = fetched.last_known_state
     revisions_ahead = members_revision - fetched.source.revision
     if revisions_ahead > (known.revisions_ahead if known else 0):
         return LastKnownState(revisions_ahead, "the members")
+    is_in_use = state.quorum is not None and fetched.source.timeline == state.current_timeline_number
+    if known is None and is_in_use and revisions_ahead == 0:
+        return LastKnownState(0, "the members", has_quorum=True)
     return known
 
 

@@ -5,6 +5,7 @@ The tests share the hosts, and run in order.
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import time
@@ -70,6 +71,12 @@ def test_a_plan_and_refusals_change_nothing(scenario: RestoreScenario) -> None:
         scenario.hosts[2].open_ssh()
     assert fingerprint_hosts(scenario) == before
     assert_healthy(scenario.hosts)
+
+
+def test_the_command_of_a_plan_names_its_snapshot_by_id(scenario: RestoreScenario) -> None:
+    """The next scheduled backup would be the latest, and has the mistake that is to be undone."""
+    planned = scenario.product.must("disaster-restore", "--snapshot", "latest", "--plan", as_json=False)
+    assert re.search(r"to apply this plan: .* --snapshot \d{8}T\d{6}Z-\w+ --confirm", planned.output), planned.output
 
 
 class Watcher:

@@ -127,10 +127,11 @@ def _form(request: ApprovalRequest, description: str) -> type[ApprovalForm]:
 
 
 def _described(plan: Plan, why_again: str) -> str:
-    hosts = plural(len({step.host for step in plan.steps}), "host")
+    hosts = plural(len(plan.hosts), "host")
     lines = [f"**{plan.flow}: {plan.cluster}**, {plural(len(plan.steps), 'step')} on {hosts}", ""]
+    lines += ["To approve it, fill in the fields below these notes.", ""]
     if why_again:
         lines = [f"**{why_again}**", "", *lines]
     lines += [f"* {note}" for note in plan.notes]
-    lines += ["", *(f"{number}. {phase.name}" for number, phase in enumerate(plan.phases, 1)), ""]
-    return "\n".join([*lines, f"Every step is in the artifact `{artifact_key(f'{plan.flow}-plan', plan.cluster)}`."])
+    artifact = artifact_key(f"{plan.flow}-plan", plan.cluster)
+    return "\n".join([*lines, "", f"Every step is in the artifact `{artifact}`."])

@@ -395,7 +395,10 @@ def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[Cat
     if any(catalog.entries or catalog.ignored for catalog in catalogs):
         listing = format_command("snapshots list")
         return f"`{listing}` shows all snapshots, and why some don't count; give the id of one"
-    return "check the stores in the cluster file, and the cluster's name, which is part of the path"
+    return (
+        "check the stores in the cluster file, and the cluster's name, which is part of the path; for the first backup "
+        f"of a running cluster: {format_command('snapshot-backup')}"
+    )
 
 
 def _find_by_id(catalogs: Sequence[Catalog], id_prefix: str, *, damaged: bool) -> CatalogEntry:
