@@ -73,12 +73,6 @@ def test_a_plan_and_refusals_change_nothing(scenario: RestoreScenario) -> None:
     assert_healthy(scenario.hosts)
 
 
-def test_the_command_of_a_plan_names_its_snapshot_by_id(scenario: RestoreScenario) -> None:
-    """The next scheduled backup would be the latest, and has the mistake that is to be undone."""
-    planned = scenario.product.must("disaster-restore", "--snapshot", "latest", "--plan", as_json=False)
-    assert re.search(r"to apply this plan: .* --snapshot \d{8}T\d{6}Z-\w+ --confirm", planned.output), planned.output
-
-
 class Watcher:
     """A client that watches a key and, after losing the watch, resumes from its last revision, as informers do."""
 
@@ -213,3 +207,9 @@ def test_the_store_restores_the_cluster_onto_new_machines(scenario: RestoreScena
     assert "--from-snapshot" in command
     assert_one_cluster(scenario.hosts, AFTER)
     assert revision(scenario.hosts[0]) > newest
+
+
+def test_the_command_of_a_plan_names_its_snapshot_by_id(scenario: RestoreScenario) -> None:
+    """The next scheduled backup would be the latest, and has the mistake that is to be undone."""
+    planned = scenario.product.must("disaster-restore", "--snapshot", "latest", "--plan", as_json=False)
+    assert re.search(r"to apply this plan: .* --snapshot \d{8}T\d{6}Z-\w+ --confirm", planned.output), planned.output
