@@ -212,4 +212,5 @@ def test_the_store_restores_the_cluster_onto_new_machines(scenario: RestoreScena
 def test_the_command_of_a_plan_names_its_snapshot_by_id(scenario: RestoreScenario) -> None:
     """The next scheduled backup would be the latest, and has the mistake that is to be undone."""
     planned = scenario.product.must("disaster-restore", "--snapshot", "latest", "--plan", as_json=False)
-    assert re.search(r"to apply this plan: .* --snapshot \d{8}T\d{6}Z-\w+ --confirm", planned.output), planned.output
+    # The cluster was just created from it: without --again, that would count as done.
+    assert re.search(r"to apply this plan: .* --snapshot \d{8}T\d{6}Z-\w+ --again", planned.output), planned.output
