@@ -192,7 +192,7 @@ def _discover_or_warn(host: Host) -> DiscoveredEtcd | None:
     except HostError as error:
         print_message(f"{host.name}: could not find out whether etcd runs there: {error.message}", stderr=True)
         if error.remedy:
-            print_message(f"  {error.remedy}. The cluster file is written anyway.", stderr=True)
+            print_message(f"  what to do: {error.remedy}", stderr=True)
         return None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -15,7 +16,8 @@ from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tasks.etcd.client import EtcdClient, connect_etcd
 from tests.lab.releases import binaries
 from tests.lab.system import wait_until
-from tests.support.etcd.loopback import NAMES, LoopbackCluster
+from tests.support.cli.fork_server import FORK_SERVER
+from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster
 from tests.support.ports import free_ports
 from tests.support.prefect.restore_deployment import data_dir
 
@@ -146,6 +148,20 @@ def test_a_survivor_is_restored_although_its_authentication_refuses_snapshots(me
     assert "shows how to restore" in error["remedy"]
     members.run("disaster-restore", "--confirm", "demo")
     assert members.ctl(NAMES[1], "get kept --print-value-only").strip() == "newest"
+
+
+@pytest.mark.extended  # tests/e2e/test_restore.py looks at the command
+def test_the_command_of_a_plan_restores_its_snapshot_although_there_is_a_newer_one(members: LoopbackCluster) -> None:
+    members.ctl(NAMES[0], "put precious 1")
+    members.run("snapshot-backup")
+    argv = [*CLI, "disaster-restore", str(members.file), "--snapshot", "latest", "--plan"]
+    planned = FORK_SERVER.run(argv, members.root, members.environment()).stdout
+    assert "will be lost: 0 revisions, compared with the members" in planned
+    members.ctl(NAMES[0], "del precious")
+    members.run("snapshot-backup")
+    _, verb, _, *words = shlex.split(planned.partition("to apply this plan: ")[2])
+    members.run(verb, *words)
+    assert members.ctl(NAMES[0], "get precious --print-value-only").strip() == "1"
 
 
 @pytest.mark.extended  # it needs a cluster whose members are all lost
