@@ -137,12 +137,8 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
 
 
 def with_blocked_connections(advice: Advice, blocked: Sequence[Finding]) -> Advice:
-    """Return the advice to start members, with the connections that its command checks first.
-
-    The command stays: those that reach each other may have a quorum, which must not wait for the network.
-    """
-    waiver = "Until then, --waive connectivity starts the members anyway."
-    return replace(advice, headline=f"{advice.headline} {_describe_blocked_connections(blocked)} first. {waiver}")
+    """Return the advice to start members, with the connections that its command checks first."""
+    return replace(advice, headline=f"{advice.headline} {_describe_blocked_connections(blocked)} first.")
 
 
 def _describe_blocked_connections(blocked: Sequence[Finding]) -> str:
