@@ -48,7 +48,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived:
     state = inspect_cluster(cluster)
     check_host_reachable(state, host)
     warn_unreachable_hosts(state.host_errors)
-    state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
+    state = replace(state, cluster=with_installed_version(state.cluster, state.facts_of_listed_members))
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
     identity = ClusterIdentity.generate()  # for a cluster of another tool, which has no timeline yet
 
@@ -81,6 +81,7 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
     """Return the phases that are left until the host has a voting member."""
     start_as_learner = [
         phases.prepare_host(join),
+        *phases.update_addresses_of_peers(join),
         phases.compare_other_members(join),
         phases.stop_previous_member(join),
         phases.store_previous_data(join, accept),

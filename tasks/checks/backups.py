@@ -10,9 +10,15 @@ from typing import NamedTuple
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.advice import NewestBackup
 from tasks.cluster.advice_model import Advice
-from tasks.cluster.fault_advice import with_required_disk_space, with_required_store
+from tasks.cluster.fault_advice import (
+    describe_hosts_to_bring_back,
+    with_required_disk_space,
+    with_required_store,
+    without_failed_restores,
+)
 from tasks.cluster.inspect import summarize_backups
 from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.identity import find_cluster_uuid
@@ -44,8 +50,9 @@ def check_backups(inspection: HealthInspection) -> BackupCheck:
     advice = inspection.advice
     if heads := _find_missing_heads(inspection, catalogs):
         findings.insert(0, Finding("error", "backups", describe_missing_heads(heads)))
-        advice = advise_on_missing_heads(cluster, heads, advice)
+        advice = advise_on_missing_heads(cluster, inspection.state, heads, advice)
     if inspection.state:
+        advice = without_failed_restores(inspection.state, advice)
         added_flows = advice.flows - inspection.advice.flows
         advice = with_required_disk_space(inspection.state, advice, added_flows, backup.db_bytes if backup else 0)
     if backup and inspection.state and all(catalog.state == "missing" for catalog in catalogs):
@@ -79,18 +86,26 @@ def _find_missing_heads(inspection: HealthInspection, catalogs: Sequence[Catalog
     return take_inventory(catalogs, members, inspection.state).heads_missing_from(members.serving.name)
 
 
-def advise_on_missing_heads(cluster: Cluster, heads: Sequence[DataCopy], advice: Advice) -> Advice:
+def advise_on_missing_heads(
+    cluster: Cluster, state: ClusterState | None, heads: Sequence[DataCopy], advice: Advice
+) -> Advice:
     """Offer both ways out: to restore one of the heads, or to keep the cluster's data. Pure.
 
     Args:
+        state: None if the cluster file has only endpoints.
         advice: What to do about the members. That comes first, since it loses nothing.
     """
-    restore_commands = [format_restore_command(cluster, head) for head in heads if cluster.hosts or head.is_stored]
-    if advice.action == "replace" and not set(restore_commands) <= set(advice.alternatives):
+    if state:
+        restore_commands = [format_restore_command(state, head) for head in heads]
+    else:
+        restore_commands = [cluster.command("snapshots fetch", head.name) for head in heads if head.is_stored]
+    if state and advice.action == "replace" and not set(restore_commands) <= set(advice.alternatives):
         headline = (
             f"{advice.headline} But {describe_missing_heads(heads)}. A member's data is stored before it is rebuilt. "
             f"To restore the missing data instead: {'; or '.join(restore_commands)}."
         )
+        if not advice.alternatives:  # otherwise, it says so already
+            headline += describe_hosts_to_bring_back(state)
         alternatives = tuple(dict.fromkeys([*advice.alternatives, *restore_commands]))
         return replace(advice, headline=headline, alternatives=alternatives)
     if advice.action != "none" or not restore_commands:

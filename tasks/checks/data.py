@@ -7,11 +7,15 @@ from typing import NamedTuple
 
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.advice_model import Advice
-from tasks.cluster.fault_advice import with_last_failure, with_required_disk_space
+from tasks.cluster.fault_advice import (
+    describe_hosts_to_bring_back,
+    format_member_restore_command,
+    with_last_failure,
+    with_required_disk_space,
+)
 from tasks.cluster.hashes import get_member_hashes
 from tasks.cluster.inspect import advise_if_locked
 from tasks.cluster.quorum import can_compare_hashes, diverged_members, has_equal_hashes
-from tasks.cluster.state import from_data_dir_args
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.members import MAX_HASHED_BYTES, cluster_with_running_settings, count_voters
 from tasks.findings import Finding
@@ -94,11 +98,11 @@ def _diverged_members_finding(inspection: HealthInspection, names: Sequence[str]
 
 def _format_no_majority_remedy(inspection: HealthInspection, name: str) -> str:
     first_step = "on each member, read keys whose correct values you know (with `etcdctl get`)."
-    if inspection.cluster.endpoints:
+    if inspection.state is None:
         return (
             f"{first_step} Store the data of each (`etcdctl snapshot save`). Then remove those with wrong data, one by "
             "one, and add them again without data"
         )
-    source_args = from_data_dir_args(name, inspection.facts[name].data_dir.path)
-    command = inspection.cluster.command("disaster-restore", *source_args, "--plan")
+    first_step += describe_hosts_to_bring_back(inspection.state)
+    command = format_member_restore_command(inspection.state, name)
     return f"{first_step} If those of {name} are right, restore its data on all members: {command}"

@@ -13,7 +13,9 @@ from tasks.cluster.advice_model import Advice
 from tasks.cluster.fault_advice import (
     advise_on_faults,
     advise_on_stalled_members,
+    describe_hosts_to_bring_back,
     describe_reasons,
+    format_member_restore_command,
     with_last_failure,
     with_quorum_prefix,
     with_required_disk_space,
@@ -21,7 +23,7 @@ from tasks.cluster.fault_advice import (
 )
 from tasks.cluster.faults import find_failing_members, find_stalled_members, has_never_served, usable_timelines
 from tasks.cluster.quorum import parse_alarms
-from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, dead_host_args, from_data_dir_args
+from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import ClusterView
 from tasks.output.units import format_age, plural
@@ -226,9 +228,8 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
             " Compare keys that you know (with `etcdctl get` on each member). "
             "Then restore the data of a member that has the right values."
         )
-        source = from_data_dir_args(source_member, state.facts[source_member].data_dir.path)
-        arguments = (*source, *dead_host_args(state.unreachable_hosts), "--accept", Override.CORRUPT, "--plan")
-        return Advice("fix", headline, cluster.command("disaster-restore", *arguments), names)
+        command = format_member_restore_command(state, source_member, "--accept", Override.CORRUPT)
+        return Advice("fix", headline, command, names)
     full_members = tuple(
         name
         for name in names
@@ -291,7 +292,7 @@ def _advise_on_unreachable_hosts(state: ClusterState) -> Advice:
     )
     alternatives: tuple[str, ...] = ()
     if rules.can_skip_unreachable_hosts(state.observed._replace(store=((1, 1),))):
-        alternatives = (cluster.command("disaster-restore", *dead_host_args(unreachable), "--plan"),)
+        alternatives = (state.restore_command(),)
         headline += f" Only if that is impossible, run: {alternatives[0]}"
     return Advice("respond", with_quorum_prefix(state, headline), members=unreachable, alternatives=alternatives)
 
@@ -332,6 +333,14 @@ def _advise_replacement(state: ClusterState) -> Advice:
     assert step is not None  # noqa: S101 - that is what the rules have advised
     cluster, entries = state.cluster, state.quorum.membership_by_host if state.quorum else {}
     # etcd allows only one learner, so no other member can join before it.
+    members = state.quorum.members if state.quorum else ()
+    if stranger := next((entry for entry in members if entry.learner and entry not in entries.values()), None):
+        remove = cluster.command("etcdctl", "--", "member", "remove", stranger.member_id)
+        headline = (
+            f"{step.host.name} can't join while the learner at {_join(stranger.peer_urls)} is listed, which is not in "
+            f"the cluster file. To remove it: {remove}"
+        )
+        return Advice("fix", headline, members=(step.host.name,))
     name = next((name for name, entry in entries.items() if entry.learner), step.host.name)
     if name in state.unreachable_hosts:
         return _advise_on_unreachable_hosts(state)
@@ -371,10 +380,10 @@ def _advise_addition(state: ClusterState, name: str) -> Advice:
     cluster = state.cluster
     add_command = cluster.member_change_command("add-member", name)
     if split_warning := _describe_split_cluster(state):
-        source = from_data_dir_args(name, state.facts[name].data_dir.path)
-        restore_command = cluster.command("disaster-restore", *source, "--plan")
+        restore_command = format_member_restore_command(state, name)
         headline = (
-            f"{split_warning}. To use their data instead: {restore_command}. Otherwise add {name}, whose data is kept."
+            f"{split_warning}.{describe_hosts_to_bring_back(state)} To use their data instead: {restore_command}. "
+            f"Otherwise add {name}, whose data is kept."
         )
         return Advice("replace", headline, add_command, (name,), (restore_command,))
     headline = f"{name} is not a member. (If that is intended, delete it from the cluster file.) The others serve."

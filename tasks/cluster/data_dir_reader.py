@@ -7,14 +7,14 @@ its write-ahead log is read directly. The result is stored as a snapshot, and re
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import HostError, SnapshotDamaged, SnapshotError
+from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.identity import timeline_to_sign
 from tasks.etcd.install import installed_etcd_version
 from tasks.etcd.members import HashKV, MemberStatus
@@ -36,6 +36,7 @@ from tasks.snapshots.verify.temporary_member import (
     TemporaryMemberExited,
     inspect_snapshot_file,
     local_scratch_directory,
+    serve_snapshot_temporarily,
 )
 from tasks.ssh.shell import Shell, open_shell
 from tasks.timelines.record import Timeline
@@ -51,7 +52,7 @@ class DataDirCopy:
     Args:
         etcd_starts: Whether etcd starts on it; if not, only its database can be read.
         keys: Number of live keys.
-        hashkv: Of its newest revision; None if etcd does not start.
+        hashkv: Of its newest revision; None if etcd does not even start on the database alone.
         timeline: Of the data; None if unknown.
     """
 
@@ -165,9 +166,23 @@ class DataDirReader:
             if auth_database:  # the next capture creates it again
                 auth_database.unlink(missing_ok=True)
 
-    def serve(self, copy: DataDirCopy) -> AbstractContextManager[EtcdClient]:
-        """Run etcd on a copy on which it starts, until the block ends."""
-        return data_dir_copy.run_force_new_cluster_member(copy.copy, self._etcd_binaries(copy.host))
+    @contextmanager
+    def serve(self, copy: DataDirCopy) -> Iterator[EtcdClient]:
+        """Run etcd on a copy, until the block ends; on its database alone, if it does not start with the log.
+
+        Raises:
+            SnapshotError: etcd does not start.
+        """
+        binaries = self._etcd_binaries(copy.host)
+        if copy.etcd_starts:
+            with data_dir_copy.run_force_new_cluster_member(copy.copy, binaries) as client:
+                yield client
+            return
+        with (
+            local_scratch_directory(self.scratch) as scratch,
+            serve_snapshot_temporarily(copy.database, binaries, scratch, skip_hash_check=True) as client,
+        ):
+            yield client
 
     def _etcd_binaries(self, host: Host) -> LocalEtcdBinaries:
         """The programs of the version that is installed on the host: newer ones can't read every log (rule 43)."""
@@ -209,7 +224,11 @@ class DataDirReader:
             f"{listing.where}: only the database can be used, at revision {contents.revision}, since {reason}",
         )
         status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
-        return DataDirCopy(host, listing, copy, status, etcd_starts=False, keys=contents.keys)
+        database_only = DataDirCopy(host, listing, copy, status, etcd_starts=False, keys=contents.keys)
+        # Without a hash, nothing would show that it has other writes than a copy with a higher revision.
+        with suppress(EtcdFlowsError), self.serve(database_only) as client:
+            return replace(database_only, hashkv=client.hash_kv(contents.revision))
+        return database_only
 
     @contextmanager
     def _open_upload_target(self) -> Iterator[UploadTarget]:

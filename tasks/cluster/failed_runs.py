@@ -16,7 +16,7 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, HealthCheckFailed, LockHeld, MultipleErrors, PkiError
+from tasks.errors import EtcdFlowsError, HealthCheckFailed, LockHeld, MultipleErrors, PkiError, SnapshotDamaged
 from tasks.pki.state_dir import cluster_state_dir, write_file_atomically
 
 #: The flows that the advice recommends to get a healthy cluster.
@@ -95,12 +95,14 @@ def noting_outcome(cluster: Cluster, flow: str) -> Iterator[None]:
 def noting_refusal(cluster: Cluster, flow: str) -> Iterator[None]:
     """For a whole run: if check-cluster has recommended this flow, note an error from before it has applied a plan.
 
-    Other refusals are not noted: "no restore is needed" must not be quoted once one is needed.
+    Other refusals are not noted: "no restore is needed" must not be quoted once one is needed. Damaged data always is,
+    since it may have been offered as an alternative.
     """
     try:
         yield
     except EtcdFlowsError as error:
-        if flow in REPAIR_FLOW_NAMES and not isinstance(error, LockHeld) and _read_notes(cluster).advised_flow == flow:
+        was_advised = not isinstance(error, LockHeld) and _read_notes(cluster).advised_flow == flow
+        if flow in REPAIR_FLOW_NAMES and (was_advised or isinstance(error, SnapshotDamaged)):
             _note_failure(cluster, flow, error)
         raise
 

@@ -10,7 +10,8 @@ from statistics import mode
 from tasks.cluster import faults
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
-from tasks.cluster.state import ClusterState, dead_host_args, from_data_dir_args
+from tasks.cluster.failed_runs import FailedRun
+from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.findings import Finding
 from tasks.output.units import format_age, format_size
 from tasks.overrides import Override
@@ -29,6 +30,13 @@ def describe_reasons(reasons: Mapping[str, str]) -> str:
     for name, reason in reasons.items():
         names_by_reason.setdefault(reason.rstrip("."), []).append(name)
     return "; ".join(f"{', '.join(names)}: {reason}" for reason, names in names_by_reason.items())
+
+
+def describe_hosts_to_bring_back(state: ClusterState) -> str:
+    """Return the sentence that precedes a restore which gives up hosts, after a space; empty if all hosts respond."""
+    if not state.unreachable_hosts:
+        return ""
+    return f" First bring {', '.join(state.unreachable_hosts)} back, if possible."
 
 
 def advise_on_faults(state: ClusterState) -> Advice | None:
@@ -50,14 +58,13 @@ def _advise_on_two_clusters(state: ClusterState) -> Advice | None:
         f"{', '.join(side)} (revision {state.statuses[side[0]].revision})" for side in (others, names)
     )
     headline = f"TWO CLUSTERS serve clients: {sides}. Each may have writes that the other lacks."
-    if state.unreachable_hosts:
-        headline += f" First bring {', '.join(state.unreachable_hosts)} back, if possible."
+    headline += describe_hosts_to_bring_back(state)
     if 2 * len({*others} - {*state.damaged}) <= len(state.cluster.hosts):  # too few to rebuild a member from
         sources = [host for host, facts in state.facts.items() if facts.data_dir.has_wal and host not in state.damaged]
-        restores = tuple(_restore_command(state, source) for source in sources)
+        restores = tuple(format_member_restore_command(state, source) for source in sources)
         headline += f" Choose the data to keep: {'; or '.join(restores)}"
         return Advice("choose", headline, members=(*others, *names), alternatives=restores)
-    restore = _restore_command(state, name)
+    restore = format_member_restore_command(state, name)
     headline += (
         f" To keep the data of {name}: {restore}. To keep that of {', '.join(others)}, rebuild {name}; its data stays "
         "on its host."
@@ -66,9 +73,9 @@ def _advise_on_two_clusters(state: ClusterState) -> Advice | None:
     return Advice("replace", headline, state.cluster.member_change_command(flow, name), names, (restore,))
 
 
-def _restore_command(state: ClusterState, name: str) -> str:
-    source = from_data_dir_args(name, state.facts[name].data_dir.path)
-    return state.cluster.command("disaster-restore", *source, *dead_host_args(state.unreachable_hosts), "--plan")
+def format_member_restore_command(state: ClusterState, name: str, *options: str) -> str:
+    """Return the command that shows how the data of one member would be restored on all."""
+    return state.restore_command(*from_data_dir_args(name, state.facts[name].data_dir.path), *options)
 
 
 def _advise_on_disks(state: ClusterState) -> Advice | None:
@@ -137,7 +144,7 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
 
 
 def with_blocked_connections(advice: Advice, blocked: Sequence[Finding]) -> Advice:
-    """Return the advice to start members, with the connections that its command checks first."""
+    """Return the advice, with the connections that its commands check first."""
     return replace(advice, headline=f"{advice.headline} {_describe_blocked_connections(blocked)} first.")
 
 
@@ -214,16 +221,20 @@ def with_restore_options(state: ClusterState, advice: Advice, unreadable_reason:
 
 
 def with_required_store(state: ClusterState, advice: Advice, reason: str) -> Advice:
-    """Return the advice while no store can be used; if its commands store the data that they replace, with that first.
+    """Return the advice while no store can be used; if one of its commands needs a store, with that first.
 
     Args:
         reason: Why no store can be used.
     """
     data_dirs = [state.facts[name].data_dir for name in advice.members if name in state.facts]
     replaces_data = bool(advice.alternatives) or any(data_dir.has_wal for data_dir in data_dirs)
-    if advice.action not in ("replace", "choose", "finish") or (advice.action == "replace" and not replaces_data):
+    if advice.action in ("choose", "finish") or (advice.action == "replace" and replaces_data):
+        purpose = "the data that is replaced is stored there"
+    elif advice.action == "respond" and "disaster-restore" in advice.flows:
+        purpose = "a restore may need its backups"
+    else:
         return advice
-    warning = f"First bring the store back, since the data that is replaced is stored there: {reason.rstrip('.')}."
+    warning = f"First bring the store back, since {purpose}: {reason.rstrip('.')}."
     return replace(advice, headline=f"{advice.headline.rstrip('.')}. {warning}")
 
 
@@ -232,7 +243,18 @@ def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
     run = state.last_failure_of(advice.flow)
     if run is None:
         return advice
+    return replace(advice, headline=f"{advice.headline} {_describe_failure(run)}")
+
+
+def without_failed_restores(state: ClusterState, advice: Advice) -> Advice:
+    """Return the advice; if a restore has just failed, without restores as alternatives to another command."""
+    run = state.last_failure_of("disaster-restore")
+    if run is None or run.flow not in advice.flows or advice.flow in ("", run.flow):
+        return advice
+    return replace(advice, headline=f"{advice.headline} But {_describe_failure(run)}", alternatives=())
+
+
+def _describe_failure(run: FailedRun) -> str:
     age = format_age(max(0.0, time.time() - run.ended))
     remedy = f" ({run.remedy})" if run.remedy else ""
-    warning = f"{run.flow} failed {age} ago: {run.summary}. Make sure first that this is corrected{remedy}."
-    return replace(advice, headline=f"{advice.headline} {warning}")
+    return f"{run.flow} failed {age} ago: {run.summary}. Make sure first that this is corrected{remedy}."

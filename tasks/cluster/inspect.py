@@ -102,11 +102,12 @@ def advise_from_live_state(state: ClusterState, store: str = "") -> Advice:
     advice = advise_next_step(state)
     if advice.action != "none" and (advice_to_wait := advise_if_locked(state)):
         return advice_to_wait
-    needs_network = advice.action in ("start", "repair", "replace", "restore", "choose")
+    may_give_up_hosts = advice.action == "respond" and "disaster-restore" in advice.flows
+    needs_network = may_give_up_hosts or advice.action in ("start", "repair", "replace", "restore", "choose")
     if needs_network and (blocked := blocked_peer_findings(state.cluster, state.facts)):
         if find_separate_members(state):
             return with_separated_clusters(advice)
-        if advice.action == "start":
+        if advice.action in ("start", "respond"):
             return with_blocked_connections(advice, blocked)
         return advise_on_blocked_connections(state, blocked)
     if advice.action in ("restore", "bootstrap"):

@@ -222,10 +222,6 @@ def find_prepared_heads(state: ClusterState, host_name: str) -> set[str]:
     return {head.name.partition(":")[2] for head in heads if head.kind == "prepared" and head.host == host_name}
 
 
-def format_restore_command(cluster: Cluster, copy: DataCopy) -> str:
-    """Return the command that shows how a copy would be restored; without hosts, the one that fetches it."""
-    if not cluster.hosts:
-        return cluster.command("snapshots fetch", copy.name)
-    return cluster.command(
-        "disaster-restore", "--snapshot" if copy.is_stored else "--from-data-dir", copy.name, "--plan"
-    )
+def format_restore_command(state: ClusterState, copy: DataCopy) -> str:
+    """Return the command that shows how a copy would be restored."""
+    return state.restore_command("--snapshot" if copy.is_stored else "--from-data-dir", copy.name)

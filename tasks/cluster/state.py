@@ -86,6 +86,12 @@ class ClusterState:
         """Names of the members through which a linearizable read has succeeded; of two clusters, the larger one's."""
         return self.quorum.healthy if self.quorum else tuple(self.views)
 
+    @property
+    def facts_of_listed_members(self) -> dict[str, HostFacts]:
+        """Facts of the reachable hosts that are in the member list; without a quorum, of all that are reachable."""
+        names = self.quorum.membership_by_host if self.quorum else self.facts
+        return {name: facts for name, facts in self.facts.items() if name in names}
+
     def last_failure_of(self, flow: str) -> FailedRun | None:
         """Return the run of this flow that has just failed; None if there is none."""
         return next((run for run in self.failed_runs if run.flow == flow), None)
@@ -97,6 +103,15 @@ class ClusterState:
     def find_timeline(self, number: int) -> Timeline | None:
         """Return the record of a timeline as most hosts have it; None if no host has one."""
         return find_timeline_record(self.facts.values(), number)
+
+    def restore_command(self, *options: str) -> str:
+        """Return the command that plans a restore; it gives up the hosts that do not respond, or it would be refused.
+
+        Args:
+            options: Of disaster-restore, such as the source.
+        """
+        dead_options = dead_host_args(self.lost_hosts or self.unreachable_hosts)
+        return self.cluster.command("disaster-restore", *options, *dead_options, "--plan")
 
 
 def build_cluster_state(

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import replace
 
 from tasks.cluster.faults import find_stalled_members
 from tasks.cluster.inventory import find_prepared_heads
-from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.etcd import bootstrap
@@ -17,7 +15,7 @@ from tasks.members.bootstrap import ClusterIdentity, plan_data_dir_assignment
 from tasks.members.bootstrap_changes import BootstrapChanges
 from tasks.members.defragment import has_only_nospace_alarms, plan_nospace_recovery
 from tasks.members.membership import MOVE_LEADERSHIP_SUMMARY, MoveLeadership
-from tasks.members.plan import plan_peer_url_update
+from tasks.members.plan import plan_address_updates, plan_peer_url_update
 from tasks.members.rolling import plan_pending_restart_hooks, wrap_in_restart_hooks
 from tasks.plans.model import Phase, Plan, Stage, Step, make_plan
 from tasks.plans.phases import HostPhase, host_phase
@@ -44,28 +42,7 @@ def install_and_configure(changes: BootstrapChanges) -> Phase:
 def update_addresses(changes: BootstrapChanges) -> list[Phase]:
     """Update changed addresses in the member list. Those of healthy members follow right before their restarts."""
     hosts = [host for host in changes.state.cluster.hosts if host.name not in changes.healthy_members_to_restart]
-    return _plan_address_updates(hosts, changes.state.quorum)
-
-
-def _plan_address_updates(hosts: Iterable[Host], quorum: Quorum | None) -> list[Phase]:
-    """One phase per address.
-
-    etcd refuses an address that another member has in the list, so the order matters. If members have swapped their
-    addresses, one of them gets an unused port in between.
-    """
-    if quorum is None:
-        return []
-    entries = {host: entry for host in hosts if (entry := quorum.membership_of(host))}
-    phases = list[Phase]()
-    while moved_hosts := [host for host, entry in entries.items() if host.peer_url not in entry.peer_urls]:
-        taken_urls = {url for host in moved_hosts for url in entries[host].peer_urls}
-        host = next((host for host in moved_hosts if host.peer_url not in taken_urls), moved_hosts[0])
-        url = f"{host.peer_url.rpartition(':')[0]}:1" if host.peer_url in taken_urls else host.peer_url
-        via = (*quorum.other_healthy_members(host), *quorum.healthy)[0]
-        step = plan_peer_url_update(via, host, entries[host], url)
-        phases.append(HostPhase("update-address", f"update the address of {host.name}", (step,)))
-        entries[host] = replace(entries[host], peer_urls=(url,))
-    return phases
+    return plan_address_updates(hosts, changes.state.quorum)
 
 
 def start_members(steps: Iterable[Step | None]) -> Phase:
@@ -114,7 +91,7 @@ def _restart_healthy_member(changes: BootstrapChanges, host: Host) -> Iterator[P
     cluster, facts = state.cluster, state.facts[host.name]
     undo = bootstrap.plan_restart_with_previous_settings(cluster, host, facts)
     entry = state.quorum.membership_of(host) if state.quorum else None
-    for address_update in _plan_address_updates([host], state.quorum):
+    for address_update in plan_address_updates([host], state.quorum):
         yield address_update
         if entry:
             undo.append(plan_peer_url_update(address_update.hosts[0], host, entry, entry.peer_urls[0]))
@@ -175,8 +152,7 @@ def plan_start_stopped_members(state: ClusterState) -> Plan:
     cluster = state.cluster
     started = {name for phase in phases if phase.task == "start-member" for name in phase.hosts}
     # Without a quorum nothing else waits for them, and one that fails again would be advised to be started again.
-    restarting = cluster.with_only_hosts([name for name in started if state.facts[name].service.active != "inactive"])
-    liveness_checks = (plan_liveness_check(cluster, host) for host in restarting.hosts)
+    liveness_checks = (plan_liveness_check(cluster, host) for host in cluster.with_only_hosts(started).hosts)
     phases.append(host_phase("check-member", "verify that the members stay up", liveness_checks))
     phases.append(wait_for_members(cluster, find_stalled_members(state)))
     plan = make_plan("bootstrap-cluster", cluster.name, phases)

@@ -21,6 +21,7 @@ from tasks.errors import Refused, raise_if_errors
 from tasks.etcd import bootstrap
 from tasks.etcd.install import plan_install_etcd
 from tasks.etcd.members import MemberListEntry, cluster_with_running_settings
+from tasks.etcd.unmanaged import effective_etcd_settings
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.members.bootstrap import ClusterIdentity, current_or_adopted_timeline, plan_first_timeline
@@ -93,6 +94,17 @@ class MemberJoin:
         )
 
     @property
+    def moved_peers(self) -> tuple[Host, ...]:
+        """The healthy members that already run at another address than the one in the member list."""
+        moved = []
+        for peer in map(self.state.cluster.host, self.healthy_peers):
+            settings = effective_etcd_settings(peer, self.state.facts[peer.name])
+            is_running_there = settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS") == peer.peer_url
+            if is_running_there and peer.peer_url not in self.quorum.membership_by_host[peer.name].peer_urls:
+                moved.append(peer)
+        return tuple(moved)
+
+    @property
     def via(self) -> str:
         """Name of the host on which etcdctl changes the member list."""
         return self.healthy_peers[0]
@@ -126,7 +138,7 @@ def prepare_join(
         remedy = f"rebuild it: {cluster.member_change_command('replace-member', host.name)}"
         raise Refused(f"{host.name} is already a member, but it is not healthy", host=host.name, remedy=remedy)
     raise_if_errors([*membership_change_errors(cluster, host, quorum), *quorum_loss_errors(cluster, host, quorum)])
-    is_learner_running = is_running_as_learner(facts, entry, state.current_timeline_number)
+    is_learner_running = _can_learner_resume(state, host, entry)
     if not is_learner_running:
         raise_if_errors(joining_host_errors(cluster, host, facts, quorum))
 
@@ -171,12 +183,13 @@ def _is_healthy_member(state: ClusterState, quorum: Quorum, host: Host) -> bool:
     return not has_member_diverged(cluster.host(host.name), peers)
 
 
-def is_running_as_learner(facts: HostFacts, entry: MemberListEntry | None, timeline_number: int) -> bool:
-    """Whether an earlier run has started the host's etcd on this timeline, as the learner in the member list."""
+def _can_learner_resume(state: ClusterState, host: Host, entry: MemberListEntry | None) -> bool:
+    """Whether an earlier run has started the host's etcd as the learner in the member list, and nothing is amiss."""
+    facts = state.facts[host.name]
     state_file = get_state_file(facts)
-    if state_file is None or entry is None:
+    if state_file is None or entry is None or host.name in {*state.damaged, *state.hosts_with_drift}:
         return False
-    return state_file.joins and entry.learner and running_timeline_number(facts) == timeline_number
+    return state_file.joins and entry.learner and running_timeline_number(facts) == state.current_timeline_number
 
 
 def _plan_join_certificates(state: ClusterState, host: Host, authority: CertificateAuthority | None) -> PkiPlan:

@@ -31,8 +31,8 @@ from tasks.members.membership import (
     PromoteLearner,
     RemoveFromMemberList,
 )
-from tasks.members.plan import plan_hash_comparison, plan_member_list_change
-from tasks.members.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage, store_data_unless_contained
+from tasks.members.plan import plan_address_updates, plan_hash_comparison, plan_member_list_change
+from tasks.members.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage, store_data_of_member
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.timelines.record import Timeline
@@ -44,6 +44,11 @@ _MIN_LEARNER_IDLE_SECONDS = 60.0
 def prepare_host(join: MemberJoin) -> Phase:
     """Plan to create the user, and to install programs, certificates and settings."""
     return host_phase("install-etcd", f"prepare {join.host.name}", join.preparation)
+
+
+def update_addresses_of_peers(join: MemberJoin) -> list[Phase]:
+    """Plan to correct the member list: etcd adds no member while it can't connect to all that are listed."""
+    return plan_address_updates(join.moved_peers, join.quorum)
 
 
 def compare_other_members(join: MemberJoin) -> Phase:
@@ -59,16 +64,16 @@ def stop_previous_member(join: MemberJoin) -> Phase:
 
 
 def store_previous_data(join: MemberJoin, accept: Collection[str]) -> Phase:
-    """Plan to read the host's data, and to store it as a snapshot if it has writes that the other members lack."""
+    """Plan to store the host's data as a snapshot: its directory is about to be left out of the inventory."""
     paths, data_dir = dict[Step, str](), join.facts.data_dir
     in_use, entry = data_dir.in_use, join.entry
     has_data = in_use is not None and (in_use.log or in_use.database) and not (in_use.replaced or in_use.prepared)
     # A learner has accepted no writes, and the data of a corrupt member is known to be wrong.
     cannot_count = entry is not None and (entry.learner or join.quorum.has_corrupt_alarm(entry.member_id))
     if has_data and not cannot_count and join.state.cluster.snapshots.stores:
-        summary = f"store the data in {data_dir.path} as a snapshot, unless the other members have all of it"
+        summary = f"store the data in {data_dir.path} as a snapshot, if it can be read"
         paths[Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(data_dir.path))] = data_dir.path
-    return plan_data_dir_storage(join.state, "store the previous data", paths, accept, store_data_unless_contained)
+    return plan_data_dir_storage(join.state, "store the previous data", paths, accept, store_data_of_member)
 
 
 def remove_previous_member(join: MemberJoin) -> Phase:
@@ -97,11 +102,12 @@ def _timeline_with_new_member(join: MemberJoin) -> Timeline:
     They have the names of their hosts: the member list may have any text, and none for members that never started.
     """
     names = {entry.member_id: name for name, entry in join.quorum.membership_by_host.items()}
+    moved_urls = {join.quorum.membership_by_host[peer.name].member_id: (peer.peer_url,) for peer in join.moved_peers}
     peers = [
         (names.get(entry.member_id, entry.member_id), url)
         for entry in join.quorum.members
         if entry != join.entry
-        for url in entry.peer_urls
+        for url in moved_urls.get(entry.member_id, entry.peer_urls)
     ]
     return replace(join.timeline, members=(*peers, (join.host.name, join.host.peer_url)))
 

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
 
 from tasks.cluster.facts import gather_all_facts
 from tasks.cluster.hashes import check_members_have_same_data
-from tasks.cluster.quorum import CompareMemberHashes
+from tasks.cluster.quorum import CompareMemberHashes, Quorum
 from tasks.config.cluster import Host
 from tasks.etcd.members import MemberListEntry, cluster_with_running_settings
 from tasks.members.membership import UpdatePeerUrl
 from tasks.output.units import plural
-from tasks.plans.model import RunContext, Step
-from tasks.plans.phases import ClusterPhase, apply_steps
+from tasks.plans.model import Phase, RunContext, Step
+from tasks.plans.phases import ClusterPhase, HostPhase, apply_steps
 from tasks.run import TaskCall
 from tasks.ssh.errors import is_transient_host_error
 
@@ -28,6 +29,27 @@ def plan_peer_url_update(via: str, host: Host, entry: MemberListEntry, peer_url:
     summary = f"change the peer URL of {host.name} in the member list"
     changes = (*(f"- {url}" for url in entry.peer_urls), f"+ {peer_url}")
     return Step(via, f"address-{host.name}", summary, UpdatePeerUrl(entry.member_id, peer_url), changes=changes)
+
+
+def plan_address_updates(hosts: Iterable[Host], quorum: Quorum | None) -> list[Phase]:
+    """Plan to give these hosts' members their addresses in the member list, one phase per address.
+
+    etcd refuses an address that another member has in the list, so the order matters. If members have swapped their
+    addresses, one of them gets an unused port in between.
+    """
+    if quorum is None:
+        return []
+    entries = {host: entry for host in hosts if (entry := quorum.membership_of(host))}
+    phases = list[Phase]()
+    while moved_hosts := [host for host, entry in entries.items() if host.peer_url not in entry.peer_urls]:
+        taken_urls = {url for host in moved_hosts for url in entries[host].peer_urls}
+        host = next((host for host in moved_hosts if host.peer_url not in taken_urls), moved_hosts[0])
+        url = f"{host.peer_url.rpartition(':')[0]}:1" if host.peer_url in taken_urls else host.peer_url
+        via = (*quorum.other_healthy_members(host), *quorum.healthy)[0]
+        step = plan_peer_url_update(via, host, entries[host], url)
+        phases.append(HostPhase("update-address", f"update the address of {host.name}", (step,)))
+        entries[host] = replace(entries[host], peer_urls=(url,))
+    return phases
 
 
 def plan_member_list_change(task: str, name: str, step: Step | None) -> ClusterPhase:

@@ -42,7 +42,7 @@ def plan_data_dir_storage(
         name: Heading of the phase.
         paths: For each step, the path of the directory on the step's host.
         accept: The safety checks that the operator overrides.
-        store: :func:`store_given_up_data` or :func:`store_data_unless_contained`.
+        store: :func:`store_given_up_data` or :func:`store_data_of_member`.
     """
 
     def store_all(context: RunContext) -> None:
@@ -83,11 +83,11 @@ def store_given_up_data(state: ClusterState, reader: DataDirReader, host_name: s
     return reader.store_as_snapshot(reader.copy_and_inspect(state.cluster.host(host_name), path), is_given_up=True)
 
 
-def store_data_unless_contained(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> str:
-    """Store the data of a stopped member, unless equal hashes show that the cluster has it; see :data:`DataDirStorer`.
+def store_data_of_member(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> str:
+    """Store the data of a stopped member that is rebuilt; see :data:`DataDirStorer`.
 
-    If the cluster lacks any of it, the snapshot is a head in place of the directory. Damaged data can't be stored, and
-    stays where it is.
+    The snapshot counts in place of the directory: it is a head if the cluster lacks any of it, or is lost later.
+    Damaged data can't be stored, and stays where it is.
     """
     cluster = state.cluster
     try:
@@ -99,11 +99,12 @@ def store_data_unless_contained(state: ClusterState, reader: DataDirReader, host
     members = read_running_members(cluster, others, state.views)
     timeline = copy.timeline.number if copy.timeline else state.member(host_name).runs
     data = describe_read_data_dir(DataCopy(host_name, "directory", "", timeline, 0, 0.0), copy)
-    is_missing, is_split = True, False
+    is_missing, is_split, has_equal_hash = True, False, False
     if serving := members.serving:
         their_hash = members.read_hash(serving.host, data.hash.revision) if data.hash else None
-        # Equal hashes show it even for another cluster id, as after a restore by hand that nobody has written to.
-        if their_hash is not None and their_hash == data.hash:
+        has_equal_hash = their_hash is not None and their_hash == data.hash
+        # A restore by hand that nobody has written to: with its other cluster id, a snapshot would seem to be a head.
+        if has_equal_hash and data.cluster_id not in ("", serving.cluster_id):
             emit("info", f"the other members have all of its data (revision {data.revision})", host=host_name)
             return ""
         data = replace(data, is_split=data.hash is not None and data.hash.contradicts(their_hash))
@@ -112,7 +113,7 @@ def store_data_unless_contained(state: ClusterState, reader: DataDirReader, host
     try:
         snapshot_id = reader.store_as_snapshot(copy)
     except StoreError as error:
-        if is_missing or not _shares_member_list(state, host_name):
+        if is_missing or not (has_equal_hash or _shares_member_list(state, host_name)):
             raise
         emit("warning", f"its data seems to be only behind, and stays in {path}: {error.message}", host=host_name)
         return ""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from datetime import datetime
 
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
+from tasks.errors import CommandFailed
 from tasks.monitoring.actions import InstallMonitoringProgram
 from tasks.monitoring.facts import MonitoringFacts, gather_monitoring_facts
 from tasks.monitoring.files import monitoring_fact_query, monitoring_host, prometheus_client_cert_dir
@@ -88,8 +90,12 @@ def read_scrape_targets(cluster: Cluster) -> tuple[ScrapeTarget, ...]:
     """Query Prometheus for the targets and the members for their health, from the monitoring host (read-only)."""
     monitor = monitoring_host(cluster)
     cert_paths = get_operator_client_files(cluster)
+    prometheus = get_program_cli(monitor, PROMETHEUS)
     with open_shell(monitor.host) as shell:
-        samples = query_prometheus(shell, get_program_cli(monitor, PROMETHEUS), scrape_targets_query(cluster.name))
+        if shell.run(f"test -x {shlex.quote(prometheus.tool)}", check=False).code:
+            message = f"its version {program_release(monitor, PROMETHEUS).version} is not installed"
+            raise CommandFailed(message, host=monitor.host.name, remedy=cluster.command("enable-monitoring"))
+        samples = query_prometheus(shell, prometheus, scrape_targets_query(cluster.name))
     targets = parse_scrape_targets([(host.name, host.scrape_url) for host in cluster.hosts], samples)
     health_by_member = probe_health_endpoints(cluster, monitor.host, cert_paths)
     return tuple(replace(target, health=health_by_member[target.member]) for target in targets)

@@ -155,7 +155,7 @@ def _list_older_choices(inventory: Inventory) -> list[DataCopy]:
 
 def _choice_error(state: ClusterState, choices: Iterable[DataCopy], reason: str) -> Refused:
     """The error that lists copies with time, revision and number of keys, and the command that restores each."""
-    commands = (f"{format_restore_command(state.cluster, copy)} ({copy.details})" for copy in choices)
+    commands = (f"{format_restore_command(state, copy)} ({copy.details})" for copy in choices)
     return Refused(
         f"it is not certain which data is the cluster's newest, since {reason}",
         remedy=f"choose the data to restore: {'; or '.join(commands)}",

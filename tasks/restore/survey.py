@@ -124,8 +124,7 @@ class DataSurvey:
     ) -> set[str]:
         if head.kind == "member":
             return {name for name, data_hash in expected.items() if self.members.contradicts(head.host, data_hash)}
-        read_dir = self.read_dirs.get(head.name)
-        if read_dir and read_dir.etcd_starts:
+        if read_dir := self.read_dirs.get(head.name):
             return compare_hashes(self.reader.serve(read_dir), expected)
         if source and source.path and source.bytes <= MAX_HASHED_BYTES:
             tools = fetch_worker_tools(self.state.cluster)

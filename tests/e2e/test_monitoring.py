@@ -47,6 +47,11 @@ def site(lab: Lab, make_product: MakeProduct, hook: WebhookSink) -> Iterator[Mon
         yield monitored
 
 
+def read_monitoring_finding(site: MonitoredCluster) -> str:
+    checks = site.product.run("check-cluster").json["findings"]
+    return next(str(check["text"]) for check in checks if check["check"] == "monitoring")
+
+
 def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     site: MonitoredCluster, hook: WebhookSink
 ) -> None:
@@ -63,6 +68,7 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
         "test the receivers",
     ]
     assert site.watcher.exec("ls /etc/prometheus /opt/etcd-flows 2>/dev/null; true") == ""
+    assert read_monitoring_finding(site).endswith("is not installed")
 
     result = site.enable()
     assert {(target["state"], target["health"]) for target in result.json["targets"]} == {("up", "healthy")}
@@ -170,14 +176,10 @@ def test_another_node_exporter_on_the_port_is_named_before_anything_changes(site
 
 
 def test_a_prometheus_that_is_down_is_noticed(site: MonitoredCluster) -> None:
-    def monitoring_finding() -> str:
-        checks = site.product.run("check-cluster").json["findings"]
-        return next(str(check["text"]) for check in checks if check["check"] == "monitoring")
-
     site.watcher.exec("systemctl stop prometheus")
-    assert "Prometheus does not respond" in monitoring_finding()
+    assert "Prometheus does not respond" in read_monitoring_finding(site)
     site.watcher.exec("systemctl start prometheus")
-    eventually(lambda: monitoring_finding() == "Prometheus has metrics from all members", "that it is back")
+    eventually(lambda: read_monitoring_finding(site) == "Prometheus has metrics from all members", "that it is back")
 
 
 def test_a_cluster_that_never_ran_pages_nobody(

@@ -116,7 +116,8 @@ def make_read_only(site: Site, hosts: list[LabHost]) -> None:
     """Make the data disk read-only, as the kernel does after an error."""
     _while_stopped(site, hosts, f"mount -o remount,ro {DATA_DISK}")
     remount = partial(site.try_script, script=f"mount -o remount,rw {DATA_DISK}")
-    site.repairs.append(Repair("make the disks writable", "read-only", partial(on_each, hosts, remount)))
+    repair = Repair("make the disks writable", "read-only", partial(on_each, hosts, remount))
+    site.repairs.insert(0, repair)  # no space can be freed before it
 
 
 def fill_disk(site: Site, hosts: list[LabHost]) -> None:

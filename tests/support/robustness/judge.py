@@ -53,6 +53,7 @@ class Judge:
         self._traceless: set[str] = set()
         self._reports = ""
         self._named_snapshots: set[str] = set()
+        self._is_choice_unfinished = False
 
     def note_report(self, command: Sequence[str], result: CliResult) -> None:
         """Note what the operator has read, and which snapshots it names as having data that is given up.
@@ -60,10 +61,15 @@ class Judge:
         A plain backup gives up nothing, and a restore of "the newest data" must not: whatever these name is no excuse.
         """
         self._reports += result.output
-        has_choice = any(word.startswith("--") and word not in ("--confirm", "--json") for word in command)
-        if command[0] in ("snapshot-backup", "disaster-restore") and not has_choice and result.code == 0:
+        finishes_choice = command[0] == "disaster-restore" and self._is_choice_unfinished
+        is_plain = command[0] in ("snapshot-backup", "disaster-restore") and not _has_choice(command)
+        if is_plain and result.code == 0 and not finishes_choice:
             return
         self._named_snapshots |= {name for name in self._site.list_snapshots() if name in result.output}
+
+    def note_killed_run(self, command: Sequence[str]) -> None:
+        """Note a run that was killed. If it was a restore of chosen data, the next restore stores what it gave up."""
+        self._is_choice_unfinished |= command[0] == "disaster-restore" and _has_choice(command)
 
     def note_fault(self, *, is_traceless: bool) -> None:
         """Note which writes are on no readable copy after a fault: the product can't be asked to keep those.
@@ -132,6 +138,10 @@ class Judge:
         unannounced = missing - self._traceless
         if unannounced and _RESTORE.search(self._reports) and not _LOSS.search(self._reports):
             raise Violation(Rule.LOSS_ANNOUNCED, _describe(unannounced, acknowledged))
+
+
+def _has_choice(command: Sequence[str]) -> bool:
+    return any(word.startswith("--") and word not in ("--confirm", "--json") for word in command)
 
 
 def _read_database(path: Path) -> set[str]:

@@ -104,6 +104,10 @@ class Operator:
             errors = [finding for finding in report["findings"] if finding["level"] == "error"]
             text += "".join(f"{finding['text']}: {finding['remedy']}\n" for finding in errors)
         self._site.note(f"  {' | '.join(text.splitlines())}")
+        # That the store is missing is only a warning, but only its backups show whether the cluster has all data.
+        warnings = "\n".join(finding["text"] for finding in report["findings"] if finding["check"] == "backups")
+        if report["ok"] and self._find_repairs(warnings):
+            return Advice(False, warnings, [])
         # Other findings have their command only in their remedy.
         commands = find_commands("\n".join([report["command"], *report["alternatives"]])) or find_commands(text)
         return Advice(report["ok"], text, [words for words in commands if words[0] != "check-cluster"])
@@ -184,7 +188,9 @@ class Operator:
         site.outputs.append(result.output)
         if "Traceback (most recent call last)" in result.stderr:
             raise Violation(Rule.NO_CRASH, result.stderr[-1000:])
-        if result.code != -signal.SIGKILL:
+        if result.code == -signal.SIGKILL:
+            self._judge.note_killed_run(command)
+        else:
             self._judge.note_report(command, result)
         if _is_error(result):
             site.note(f"  exit {result.code}: {' | '.join(_join_errors(result).splitlines())}")
