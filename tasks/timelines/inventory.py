@@ -222,6 +222,8 @@ def _find_containers(copies: Sequence[DataCopy], decided_at: float) -> dict[Data
 
 def _have_common_history(copy: DataCopy, other: DataCopy, rollback_times: Mapping[DataCopy, float]) -> bool:
     """Whether nothing contradicts that one of two copies of an etcd cluster is an earlier state of the other."""
+    if copy.hash and copy.hash == other.hash and copy.hash.revision == copy.revision == other.revision:
+        return True  # also if both differ from a third copy
     if copy.is_split or other.is_split:
         return False
     if copy.hash and copy.hash.contradicts(other.hash):

@@ -28,6 +28,16 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("force-new-cluster 1; advised @catch-up", marks=pytest.mark.extended),
         # The last copy of the newest writes would be on the host of a removed member.
         pytest.param("remove 1; empty 2 3", marks=pytest.mark.extended),
+        # The same with a member that was rebuilt.
+        pytest.param("kill 1; replace 1; damage-database 1 2 3", marks=pytest.mark.extended),
+        # Only hashes show that databases without a log have other writes than the backup; etcd keeps changing them.
+        pytest.param("backup; reset 1 2 3; damage-log 1 2 3", marks=pytest.mark.extended),
+        # A restore is offered while a host is off.
+        pytest.param("restore-by-hand 1; power-off 2", marks=pytest.mark.extended),
+        # A member has to join while the member list has an old address of another one.
+        pytest.param("new-address 3; damage-database 1", marks=pytest.mark.extended),
+        # Most hosts have an older version than the cluster.
+        pytest.param("upgrade; force-new-cluster 3; reset 1 2", marks=pytest.mark.extended),
     ],
 )
 def test_the_advice_ends_in_a_healthy_cluster_and_keeps_the_writes(site: Site, history: str) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import shlex
 import shutil
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
     from tasks.etcd.client import EtcdClient
 
 _READ_BYTES = 1 << 20
+#: An etcd that can't use its data exits within this time, unless the database is large.
+_EXIT_SECONDS = 3.0
 
 #: Files that etcd reads when it starts; incomplete and damaged files have other names.
 _ETCD_FILE_PATTERNS = ("*.wal", "*.snap", "db")
@@ -185,12 +188,21 @@ def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) ->
 
 
 def is_etcd_crash_looping(shell: Shell) -> bool:
-    """Whether etcd is restarted repeatedly; false while it loads its data."""
-    with translate_parse_errors(shell.host.name):
-        active, _, restarts = shell.run(get_service_manager(shell.host).status(), what="checking etcd").text.split()
-        # supervisor reports a loading etcd as active
-        restarts_often = int(restarts) >= MAX_SERVICE_RESTARTS or shell.host.service == "supervisor"
-    return active == "activating" and restarts_often
+    """Whether etcd waits for its next start, exits soon, or is restarted repeatedly; false while it loads its data.
+
+    The number of restarts is not enough: it starts from 0 after :func:`stop_etcd_temporarily`.
+    """
+    deadline = time.monotonic() + _EXIT_SECONDS
+    while time.monotonic() < deadline:
+        status = shell.run(get_service_manager(shell.host).status(), what="checking etcd").text
+        with translate_parse_errors(shell.host.name):
+            active, pid, restarts = status.split()
+            # supervisor reports a loading etcd as active
+            has_failed = pid == "0" or int(restarts) >= MAX_SERVICE_RESTARTS or shell.host.service == "supervisor"
+        if active != "activating" or has_failed:
+            return active == "activating"
+        time.sleep(0.2)
+    return False
 
 
 @contextlib.contextmanager

@@ -50,6 +50,11 @@ EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
         "b",
     ),
     "a member has served on its own": ([backup("a", 27, 1), on_host("b", 80, 2, is_split=True)], [], "b a"),
+    "two members have served on their own, together": (
+        [backup("a", 80, 1), *(on_host(name, 27, 2, hash=DataHash(27, -1, 1), is_split=True) for name in "bc")],
+        [],
+        "c a",
+    ),
     "a restore supersedes newer data": ([backup("a", 80, 1), backup("b", 27, 11, **RESTORED)], [RESTORE], "b"),
     "machines are reset to before a restore": (
         [backup("a", 80, 1), backup("b", 27, 11, **RESTORED), backup("c", 80, 12)],
