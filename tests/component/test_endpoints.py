@@ -91,6 +91,7 @@ def test_the_readme_backs_up_drills_and_undoes_a_deletion(newcomer: EndpointsRea
     assert result["safety_snapshot"]
 
 
+@pytest.mark.extended  # each of them has tests of its own
 def test_all_commands_that_need_no_ssh_work_with_endpoints(newcomer: EndpointsReader, tmp_path: Path) -> None:
     changes = newcomer.start("continuous-backup", "--minutes", "1")
     newcomer.cluster.ctl("put", "later", "stored")  # now: the commands below can take longer than that minute

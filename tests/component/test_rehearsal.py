@@ -63,6 +63,7 @@ def rehearse(members: LoopbackCluster, *versions: str, place: DrillHost | None =
     return rehearse_upgrade(cluster, gather_all_facts(cluster), versions, drill_host=place)
 
 
+@pytest.mark.extended  # tests/e2e/test_upgrade.py passes through the same versions
 def test_copies_of_all_members_pass_through_all_versions_without_touching_the_cluster(
     members: LoopbackCluster, tmp_path: Path
 ) -> None:

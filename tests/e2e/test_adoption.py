@@ -28,9 +28,8 @@ def fingerprint_host(host: LabHost) -> tuple[list[str], tuple[str, str]]:
     return [line for line in footprint(host).splitlines() if "/member/" not in line], main_pid(host)
 
 
-@pytest.mark.parametrize(
-    "tool", ["etcdadm", *(pytest.param(name, marks=pytest.mark.extended) for name in LAYOUTS)]
-)  # etcdadm's files are where ours are, so it has the most to put back
+@pytest.mark.extended  # three minutes for each tool; tests/unit/members/test_adoption.py has the plans
+@pytest.mark.parametrize("tool", ["etcdadm", *LAYOUTS])
 def test_adoption_and_return_to_the_previous_setup_keep_members_and_data(
     tool: str, lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries
 ) -> None:

@@ -133,6 +133,7 @@ def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
     pods.product.must("snapshot-backup")  # a backup of another version would need a decision
 
 
+@pytest.mark.extended  # like the replacement of members of our own
 def test_an_emptied_host_is_rebuilt(pods: ExternalCluster) -> None:
     host = pods.hosts[2]
     host.exec(LOSE_DATA)

@@ -71,6 +71,7 @@ def _metrics_are_shown_on_the_other_network(hosts: list[LabHost]) -> None:
         assert "etcd_server_has_leader 1" in host.exec("curl -sf http://127.0.0.1:2381/metrics")
 
 
+@pytest.mark.extended  # tests/unit/flows has the steps that undo a change
 def test_a_bad_setting_stops_at_the_first_member_and_is_rolled_back(trio: RunningCluster) -> None:
     hosts, good = trio.hosts, trio.product.file.read_text()
     paths = ("/etc/etcd/etcd.env", "/etc/systemd/system/etcd.service")
@@ -87,6 +88,7 @@ def test_a_bad_setting_stops_at_the_first_member_and_is_rolled_back(trio: Runnin
     assert trio.product.bootstrap("--plan").json["plan"]["empty"]
 
 
+@pytest.mark.extended  # the next test defragments, too
 def test_defragmentation_fails_no_write(trio: RunningCluster) -> None:
     product, hosts = trio.product, trio.hosts
     hosts[0].exec(FILL.format(40) + "etcdctl put fill/$n </tmp/value >/dev/null || exit 1; done")
@@ -137,6 +139,7 @@ def test_certificates_are_renewed_without_a_restart(trio: RunningCluster) -> Non
     assert_healthy(hosts)
 
 
+@pytest.mark.extended  # like the renewal that succeeds
 def test_a_member_that_does_not_read_the_new_files_is_noticed(trio: RunningCluster) -> None:
     product, (first, second, third) = trio.product, trio.hosts
     env = "/etc/etcd/etcd.env"

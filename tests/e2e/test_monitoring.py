@@ -175,6 +175,7 @@ def test_another_node_exporter_on_the_port_is_named_before_anything_changes(site
     site.watcher.exec("systemctl stop theirs")
 
 
+@pytest.mark.extended  # the first test has one that is not installed
 def test_a_prometheus_that_is_down_is_noticed(site: MonitoredCluster) -> None:
     site.watcher.exec("systemctl stop prometheus")
     assert "Prometheus does not respond" in read_monitoring_finding(site)
@@ -196,7 +197,8 @@ def test_a_cluster_that_never_ran_pages_nobody(
     assert describe_tree(site.watcher, *CONFIG) == before
 
 
-@pytest.mark.parametrize("verb", ["bootstrap-cluster", pytest.param("replace-member", marks=pytest.mark.extended)])
+@pytest.mark.extended  # it waits for several scrapes
+@pytest.mark.parametrize("verb", ["bootstrap-cluster", "replace-member"])
 def test_targets_follow_a_member_that_moved(site: MonitoredCluster, verb: str) -> None:
     """As after a new address in the cluster file: Prometheus is not reloaded."""
     (moved, *_), pids = site.hosts, site.pids()

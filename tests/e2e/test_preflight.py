@@ -81,6 +81,7 @@ def waived(lab: Lab, make_product: MakeProduct, prefect_server: PrefectServer) -
     return WaivedBootstrap(product, lab.fresh(3))
 
 
+@pytest.mark.extended  # its fixture runs four bootstraps
 def test_two_errors_are_reported_together_and_nothing_is_changed(waived: WaivedBootstrap) -> None:
     assert waived.refused.code == 3
     message_by_host = {error["host"]: error["message"].partition(":")[0] for error in waived.refused.errors}
@@ -91,6 +92,7 @@ def test_two_errors_are_reported_together_and_nothing_is_changed(waived: WaivedB
     assert {tuple(line[:3]) for line in table} >= {("error", "disk-space", "etcd-01"), ("error", "ports", "etcd-03")}
 
 
+@pytest.mark.extended  # its fixture runs four bootstraps
 def test_a_plan_reports_preflight_errors(waived: WaivedBootstrap) -> None:
     assert waived.planned.code == 3
     assert "prepare the hosts" in waived.planned.stdout
@@ -98,6 +100,7 @@ def test_a_plan_reports_preflight_errors(waived: WaivedBootstrap) -> None:
     assert "[::]:2379 is in use" in waived.planned.stderr
 
 
+@pytest.mark.extended  # its fixture runs four bootstraps
 def test_a_waiver_lets_the_bootstrap_continue_and_is_recorded(
     waived: WaivedBootstrap, prefect_server: PrefectServer
 ) -> None:
@@ -117,6 +120,7 @@ def test_a_waiver_lets_the_bootstrap_continue_and_is_recorded(
     assert "waived" in str(kept["prod-a-preflight"])
 
 
+@pytest.mark.extended  # its fixture runs four bootstraps
 def test_a_converged_cluster_gets_no_preflight(waived: WaivedBootstrap) -> None:
     for host in waived.hosts:
         host.exec("journalctl --rotate -q; journalctl --vacuum-time=1s -q")
@@ -126,6 +130,7 @@ def test_a_converged_cluster_gets_no_preflight(waived: WaivedBootstrap) -> None:
     assert all("etcd-flows-preflight" not in host.exec("journalctl --no-pager") for host in waived.hosts)
 
 
+@pytest.mark.extended  # its fixture runs four bootstraps
 def test_a_running_member_is_not_disturbed(waived: WaivedBootstrap) -> None:
     before = [host.exec("systemctl show etcd -p MainPID -p NRestarts") for host in waived.hosts]
     result = waived.product.must("preflight-cluster", "--waive", "disk-space")

@@ -116,11 +116,12 @@ def test_a_restore_under_writes_ends_watches_and_can_be_undone(scenario: Restore
 
 #: What happens in the middle of which step, and the data that the advice leads to.
 INTERRUPTIONS = [
-    pytest.param("done/etcd-02/hold", KILLED, "killed", AFTER, marks=pytest.mark.extended),  # like test_robustness.py
+    ("done/etcd-02/hold", KILLED, "killed", AFTER),
     ("in/etcd-02/start", POWER, "done without etcd-02", BEFORE),
 ]
 
 
+@pytest.mark.extended  # test_robustness.py interrupts a restore, too
 @pytest.mark.parametrize(("point", "kind", "outcome", "expected_data"), INTERRUPTIONS, ids=["all kept", "all restored"])
 def test_advice_after_an_interruption_keeps_or_restores_all_data(
     scenario: RestoreScenario, point: str, kind: InterruptionKind, outcome: str, expected_data: dict[str, str]
@@ -134,6 +135,7 @@ def test_advice_after_an_interruption_keeps_or_restores_all_data(
     assert_one_cluster(scenario.hosts, expected_data)
 
 
+@pytest.mark.extended  # test_robustness.py empties two members, too
 def test_the_survivor_restores_two_members_that_lost_their_data(scenario: RestoreScenario) -> None:
     """Power off, two empty data directories, and those two boot first: they form no new cluster."""
     scenario.write_more()

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pyrage
+import pytest
 import yaml
 
 from tasks.etcd.client import connect_etcd
@@ -34,6 +35,7 @@ def cli(product: ClusterCli, *words: str) -> str:
     return result.stdout
 
 
+@pytest.mark.extended  # test_restore.py restores onto new machines, too
 def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     lab: Lab, make_product: MakeProduct, tmp_path: Path
 ) -> None:

@@ -98,6 +98,7 @@ def test_an_upgrade_passes_through_all_minor_versions_without_losing_a_write(
     assert_healthy(trio.hosts)
 
 
+@pytest.mark.extended  # the same steps as an upgrade
 def test_a_downgrade_needs_its_flag_and_loses_no_write(trio: RunningCluster, writer: BackgroundWriter) -> None:
     trio.change(version=NEXT)
     assert trio.product.run("upgrade-cluster").code == 3

@@ -209,6 +209,7 @@ def test_an_old_backup_is_an_alert_until_a_new_one_is_listed(scraped: ScrapedClu
     server.eventually(lambda: not any(name == "EtcdBackupTooOld" for name, _ in server.alerts()), 60)
 
 
+@pytest.mark.extended  # alert_cases.py has the rule
 def test_a_backup_that_fails_is_an_alert_and_what_was_known_stays(scraped: ScrapedCluster) -> None:
     members, server = scraped.members, scraped.prometheus
     taken = value(scraped, "snapshot_taken_timestamp_seconds")

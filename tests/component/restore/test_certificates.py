@@ -42,11 +42,12 @@ def copy(members: LoopbackCluster) -> tuple[str, ...]:
     return NAMES[1:]
 
 
+@pytest.mark.extended  # it needs a cluster of its own
 @pytest.mark.parametrize(
     ("spoil", "headline", "finding"),
     [
         (expire, "have expired", "expired on "),
-        pytest.param(copy, "are for other hosts", "is not valid for 127.", marks=pytest.mark.extended),
+        (copy, "are for other hosts", "is not valid for 127."),
     ],
 )
 def test_unusable_certificates_are_reported_and_the_advice_repairs_them(

@@ -91,6 +91,7 @@ def foreign_snapshot(directory: Path, version: str, *, auth: bool = False) -> Pa
     return file
 
 
+@pytest.mark.extended  # tests/unit/restore/test_contents.py has the refusals
 def test_a_snapshot_that_would_not_serve_is_refused_before_members_stop(
     members: LoopbackCluster, tmp_path: Path
 ) -> None:

@@ -184,7 +184,8 @@ def test_a_failed_hook_after_the_verification_is_reported_and_stays_pending(back
     assert backed_up.hooks() == (["stop", "start"], ())
 
 
-@pytest.mark.parametrize("error_class", [CommandFailed, pytest.param(LockLost, marks=extended)])
+@extended  # the other tests here fail at earlier points
+@pytest.mark.parametrize("error_class", [CommandFailed, LockLost])
 def test_a_failed_final_backup_only_warns(backed_up: BackedUpCluster, error_class: type[EtcdFlowsError]) -> None:
     with failing_step("back-up", error_class) as events:
         report = backed_up.restore()
