@@ -81,11 +81,11 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
     """Return the phases that are left until the host has a voting member."""
     start_as_learner = [
         phases.prepare_host(join),
-        *phases.update_addresses_of_peers(join),
         phases.compare_other_members(join),
         phases.stop_previous_member(join),
         phases.store_previous_data(join, accept),
         *phases.with_quorum_check(join, phases.remove_previous_member(join)),
+        *phases.update_addresses_of_peers(join),
         phases.create_empty_data_dir(join),
         *phases.with_quorum_check(join, phases.add_learner(join)),
         phases.start_learner(join),

@@ -23,7 +23,7 @@ class JoinReport(PlannedReport):
     """The members that respond afterwards; empty if the plan was not applied."""
     phases: list[PhaseTiming]
     previous_data: str = ""
-    """Id of the snapshot of the member's previous data; empty unless it may have writes that the others lack."""
+    """Id of the snapshot of the member's previous data; empty if it had none that can be read."""
     seconds: RenderOnly[float] = 0.0
 
     @classmethod

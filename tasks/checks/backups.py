@@ -14,7 +14,7 @@ from tasks.cluster.fault_advice import (
     describe_hosts_to_bring_back,
     with_required_disk_space,
     with_required_store,
-    without_failed_restores,
+    without_damaged_source,
 )
 from tasks.cluster.inspect import summarize_backups
 from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
@@ -52,7 +52,7 @@ def check_backups(inspection: HealthInspection) -> BackupCheck:
         findings.insert(0, Finding("error", "backups", describe_missing_heads(heads)))
         advice = advise_on_missing_heads(cluster, inspection.state, heads, advice)
     if inspection.state:
-        advice = without_failed_restores(inspection.state, advice)
+        advice = without_damaged_source(inspection.state, advice)
         added_flows = advice.flows - inspection.advice.flows
         advice = with_required_disk_space(inspection.state, advice, added_flows, backup.db_bytes if backup else 0)
     if backup and inspection.state and all(catalog.state == "missing" for catalog in catalogs):

@@ -42,7 +42,11 @@ def check_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
     finding = _compare_data(inspection, deep=deep)
     if finding is None:
         return DataCheck([], inspection.advice)
-    if finding.level != "error" or inspection.advice.action != "none":
+    # A member that does not serve is rebuilt only from members that agree.
+    needs_equal_data = inspection.advice.action == "replace" and inspection.views.keys().isdisjoint(
+        inspection.advice.members
+    )
+    if finding.level != "error" or not (inspection.advice.action == "none" or needs_equal_data):
         return DataCheck([finding], inspection.advice)
     headline = f"DATA DIFFERS: {finding.text}."
     if finding.host and inspection.cluster.hosts:

@@ -160,7 +160,7 @@ def _advise_manual_fix(state: ClusterState) -> Advice | None:
                 f"{plural(tolerated_failures, 'failure')} now. "
                 f"To remove it: {remove}. To keep it, add its host to the cluster file, and replace it."
             )
-            return Advice("fix", headline)
+            return Advice("fix", headline, alternatives=(remove,))
         headline = f"The cluster has members that are not in the cluster file: {others}. Add them to the file"
         name = quorum.unlisted_voters[0].name
         if not name:
@@ -340,7 +340,7 @@ def _advise_replacement(state: ClusterState) -> Advice:
             f"{step.host.name} can't join while the learner at {_join(stranger.peer_urls)} is listed, which is not in "
             f"the cluster file. To remove it: {remove}"
         )
-        return Advice("fix", headline, members=(step.host.name,))
+        return Advice("fix", headline, members=(step.host.name,), alternatives=(remove,))
     name = next((name for name, entry in entries.items() if entry.learner), step.host.name)
     if name in state.unreachable_hosts:
         return _advise_on_unreachable_hosts(state)

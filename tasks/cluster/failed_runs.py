@@ -44,6 +44,7 @@ class FailedRun:
         summary: What has failed, and where.
         remedy: What to correct; empty if that is unknown.
         unready_members: Names of the members that it has waited for in vain.
+        damaged_data_dir: The source of a restore that could not be read, as ``HOST:PATH``; empty if there is none.
     """
 
     flow: str
@@ -51,6 +52,7 @@ class FailedRun:
     summary: str
     remedy: str = ""
     unready_members: tuple[str, ...] = ()
+    damaged_data_dir: str = ""
 
 
 class _Notes(BaseModel):
@@ -95,15 +97,26 @@ def noting_outcome(cluster: Cluster, flow: str) -> Iterator[None]:
 def noting_refusal(cluster: Cluster, flow: str) -> Iterator[None]:
     """For a whole run: if check-cluster has recommended this flow, note an error from before it has applied a plan.
 
-    Other refusals are not noted: "no restore is needed" must not be quoted once one is needed. Damaged data always is,
-    since it may have been offered as an alternative.
+    Other refusals are not noted: "no restore is needed" must not be quoted once one is needed.
     """
     try:
         yield
     except EtcdFlowsError as error:
-        was_advised = not isinstance(error, LockHeld) and _read_notes(cluster).advised_flow == flow
-        if flow in REPAIR_FLOW_NAMES and (was_advised or isinstance(error, SnapshotDamaged)):
+        if flow in REPAIR_FLOW_NAMES and not isinstance(error, LockHeld) and _read_notes(cluster).advised_flow == flow:
             _note_failure(cluster, flow, error)
+        raise
+
+
+@contextmanager
+def noting_damage(cluster: Cluster, data_dir: str) -> Iterator[None]:
+    """For the block that reads the directory of ``--from-data-dir``: note if it is damaged.
+
+    The advice may have offered it as an alternative, and does not read directories.
+    """
+    try:
+        yield
+    except SnapshotDamaged as error:
+        _note_failure(cluster, "disaster-restore", error, data_dir)
         raise
 
 
@@ -113,10 +126,10 @@ def find_unready_members(error: EtcdFlowsError) -> tuple[str, ...]:
     return tuple(cause.host for cause in errors if isinstance(cause, HealthCheckFailed) and cause.host)
 
 
-def _note_failure(cluster: Cluster, flow: str, error: EtcdFlowsError) -> None:
+def _note_failure(cluster: Cluster, flow: str, error: EtcdFlowsError, damaged_data_dir: str = "") -> None:
     first_error = error.errors[0] if isinstance(error, MultipleErrors) else error
     failed_run = FailedRun(
-        flow, time.time(), first_error.summary, first_error.remedy or "", find_unready_members(error)
+        flow, time.time(), first_error.summary, first_error.remedy or "", find_unready_members(error), damaged_data_dir
     )
     runs = (*(run for run in read_failed_runs(cluster) if run.flow != flow), failed_run)
     _write_notes(cluster, _Notes(failed_runs=runs))

@@ -10,7 +10,6 @@ from statistics import mode
 from tasks.cluster import faults
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
-from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.findings import Finding
 from tasks.output.units import format_age, format_size
@@ -243,18 +242,20 @@ def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
     run = state.last_failure_of(advice.flow)
     if run is None:
         return advice
-    return replace(advice, headline=f"{advice.headline} {_describe_failure(run)}")
-
-
-def without_failed_restores(state: ClusterState, advice: Advice) -> Advice:
-    """Return the advice; if a restore has just failed, without restores as alternatives to another command."""
-    run = state.last_failure_of("disaster-restore")
-    if run is None or run.flow not in advice.flows or advice.flow in ("", run.flow):
-        return advice
-    return replace(advice, headline=f"{advice.headline} But {_describe_failure(run)}", alternatives=())
-
-
-def _describe_failure(run: FailedRun) -> str:
     age = format_age(max(0.0, time.time() - run.ended))
     remedy = f" ({run.remedy})" if run.remedy else ""
-    return f"{run.flow} failed {age} ago: {run.summary}. Make sure first that this is corrected{remedy}."
+    warning = f"{run.flow} failed {age} ago: {run.summary}. Make sure first that this is corrected{remedy}."
+    return replace(advice, headline=f"{advice.headline} {warning}")
+
+
+def without_damaged_source(state: ClusterState, advice: Advice) -> Advice:
+    """Return the advice without the alternative to restore a directory that has just been found to be damaged."""
+    run = state.last_failure_of("disaster-restore")
+    if run is None:
+        return advice
+    failed_command = state.restore_command("--from-data-dir", run.damaged_data_dir)
+    if failed_command not in advice.alternatives:
+        return advice
+    alternatives = tuple(command for command in advice.alternatives if command != failed_command)
+    headline = f"{advice.headline} But {run.damaged_data_dir} can't be restored: {run.summary.rstrip('.')}."
+    return replace(advice, headline=headline, alternatives=alternatives)

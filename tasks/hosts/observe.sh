@@ -233,7 +233,7 @@ report_systemd() {
   # A unit in a crash loop has a process for a moment of each round. It is reported as between two rounds, whenever it
   # is observed: otherwise a plan would change from one second to the next.
   case $states in
-    *NRestarts=[1-9]*)
+    *NRestarts=[1-9]* | *ActiveState=activating*)
       if [ "${pid:-0}" != 0 ] && ends_soon "$pid"; then
         pid=0 states=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do
           case $name in MainPID) value=0 ;; ActiveState) value=activating ;; ExecMainCode) value=1 ;; esac

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from tasks.cluster.disk_space import required_bytes_to_join
 from tasks.cluster.quorum import Quorum
@@ -75,10 +75,15 @@ def host_ownership_errors(cluster: Cluster, host: Host, facts: HostFacts) -> lis
     ]
 
 
-def membership_change_errors(cluster: Cluster, host: Host, quorum: Quorum) -> list[EtcdFlowsError]:
+def membership_change_errors(
+    cluster: Cluster, host: Host, quorum: Quorum, moved_peers: Collection[Host] = ()
+) -> list[EtcdFlowsError]:
     """Return the reasons in the member list not to add, replace or remove this member.
 
     They are: another learner, another member with its peer URL, and a CORRUPT alarm that is only about other members.
+
+    Args:
+        moved_peers: The members whose addresses are updated first.
     """
     errors = list[EtcdFlowsError]()
     entry = quorum.membership_of(host)
@@ -86,7 +91,7 @@ def membership_change_errors(cluster: Cluster, host: Host, quorum: Quorum) -> li
     if learner := next((member for member in quorum.members if member.learner and member != entry), None):
         errors.append(_other_learner_error(cluster, quorum, learner))
     for name, member in other_entries.items():
-        if host.peer_url in member.peer_urls:
+        if host.peer_url in member.peer_urls and cluster.host(name) not in moved_peers:
             message = f"{name} still has the peer URL {host.peer_url} in the member list"
             remedy = f"update the address of {name} first: {cluster.command('bootstrap-cluster')}"
             errors.append(Refused(message, host=host.name, remedy=remedy))

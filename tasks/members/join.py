@@ -53,6 +53,7 @@ class MemberJoin:
         timeline: The current timeline of the cluster.
         data_dir: Path of the new member's data directory.
         is_learner_running: Whether an interrupted run has already started the new member as a learner.
+        moved_peers: The healthy members that already run at another address than the one in the member list.
         preparation: The steps that bootstrap-cluster would run on the host: user, programs, certificates, settings.
         first_timeline_phases: If etcd-flows did not create the cluster, the phases that record its first timeline on
             the other hosts, without a restart.
@@ -65,6 +66,7 @@ class MemberJoin:
     timeline: Timeline
     data_dir: str
     is_learner_running: bool
+    moved_peers: tuple[Host, ...]
     preparation: tuple[Step, ...]
     first_timeline_phases: tuple[Phase, ...]
     authority: AuthorityChange
@@ -92,17 +94,6 @@ class MemberJoin:
             for name, entry in self.quorum.membership_by_host.items()
             if name != self.host.name and self.quorum.has_corrupt_alarm(entry.member_id)
         )
-
-    @property
-    def moved_peers(self) -> tuple[Host, ...]:
-        """The healthy members that already run at another address than the one in the member list."""
-        moved = []
-        for peer in map(self.state.cluster.host, self.healthy_peers):
-            settings = effective_etcd_settings(peer, self.state.facts[peer.name])
-            is_running_there = settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS") == peer.peer_url
-            if is_running_there and peer.peer_url not in self.quorum.membership_by_host[peer.name].peer_urls:
-                moved.append(peer)
-        return tuple(moved)
 
     @property
     def via(self) -> str:
@@ -137,7 +128,10 @@ def prepare_join(
     if flow == "add-member" and entry is not None and not entry.learner:
         remedy = f"rebuild it: {cluster.member_change_command('replace-member', host.name)}"
         raise Refused(f"{host.name} is already a member, but it is not healthy", host=host.name, remedy=remedy)
-    raise_if_errors([*membership_change_errors(cluster, host, quorum), *quorum_loss_errors(cluster, host, quorum)])
+    moved_peers = _find_moved_peers(state, quorum, host)
+    raise_if_errors(
+        [*membership_change_errors(cluster, host, quorum, moved_peers), *quorum_loss_errors(cluster, host, quorum)]
+    )
     is_learner_running = _can_learner_resume(state, host, entry)
     if not is_learner_running:
         raise_if_errors(joining_host_errors(cluster, host, facts, quorum))
@@ -156,6 +150,7 @@ def prepare_join(
         timeline=timeline,
         data_dir=facts.data_dir.path if is_learner_running else new_data_dir,
         is_learner_running=is_learner_running,
+        moved_peers=moved_peers,
         preparation=preparation,
         first_timeline_phases=tuple(first_timeline_phases),
         authority=pki.authority,
@@ -181,6 +176,17 @@ def _is_healthy_member(state: ClusterState, quorum: Quorum, host: Host) -> bool:
     cluster = cluster_with_running_settings(state.cluster.with_only_hosts(state.facts), state.facts)
     peers = [cluster.host(name) for name in quorum.other_healthy_members(host)]
     return not has_member_diverged(cluster.host(host.name), peers)
+
+
+def _find_moved_peers(state: ClusterState, quorum: Quorum, host: Host) -> tuple[Host, ...]:
+    """See :attr:`MemberJoin.moved_peers`. One whose address has changed only in the cluster file is not among them."""
+    moved_peers = []
+    for peer in map(state.cluster.host, quorum.other_healthy_members(host)):
+        settings = effective_etcd_settings(peer, state.facts[peer.name])
+        is_running_there = settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS") == peer.peer_url
+        if is_running_there and peer.peer_url not in quorum.membership_by_host[peer.name].peer_urls:
+            moved_peers.append(peer)
+    return tuple(moved_peers)
 
 
 def _can_learner_resume(state: ClusterState, host: Host, entry: MemberListEntry | None) -> bool:

@@ -112,8 +112,9 @@ def store_data_of_member(state: ClusterState, reader: DataDirReader, host_name: 
         is_split = is_missing and data.cluster_id in ("", serving.cluster_id)
     try:
         snapshot_id = reader.store_as_snapshot(copy)
-    except StoreError as error:
-        if is_missing or not (has_equal_hash or _shares_member_list(state, host_name)):
+    except EtcdFlowsError as error:
+        seems_behind = isinstance(error, StoreError) and not is_missing and _shares_member_list(state, host_name)
+        if not (has_equal_hash or seems_behind):
             raise
         emit("warning", f"its data seems to be only behind, and stays in {path}: {error.message}", host=host_name)
         return ""

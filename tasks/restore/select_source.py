@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.cluster.failed_runs import noting_damage
 from tasks.cluster.inspect import summarize_backups
 from tasks.cluster.inventory import format_restore_command, read_running_members
 from tasks.cluster.state import (
@@ -179,7 +180,9 @@ def _add_comparison(
         notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
     # Each acknowledged write is on a majority, so only the data of all members shows that none is lost.
     compared_hosts = {copy.host for copy in compared if copy.kind != "prepared"}
-    last_known_state = LastKnownState(0, "all members", len(compared_hosts) == len(state.cluster.hosts), unread_members)
+    # etcd does not flush its log for a new commit index alone (wal.Save), and a copy starts without later entries.
+    witnesses = "all members (but if they have crashed together, their very last write may be missing)"
+    last_known_state = LastKnownState(0, witnesses, len(compared_hosts) == len(state.cluster.hosts), unread_members)
     return replace(fetched, source=source, notes=notes, last_known_state=last_known_state, other_heads=())
 
 
@@ -193,7 +196,8 @@ def _fetch_named_data_dir(
             with suppress(SnapshotError):
                 return _fetch_from_member(state, members.statuses[name], choice, accept, scratch, plan_only=plan_only)
     reader = DataDirReader(state.cluster, state.facts, scratch, "for a restore of this data")
-    read_dir = copy_named_data_dir(state, choice.data_dir, reader)
+    with noting_damage(state.cluster, choice.data_dir):
+        read_dir = copy_named_data_dir(state, choice.data_dir, reader)
     return _fetch_from_copy(state, read_dir, reader, choice, accept, plan_only=plan_only)
 
 

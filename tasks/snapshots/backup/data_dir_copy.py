@@ -327,11 +327,10 @@ def _enable_auth_in_stream(pieces: Iterator[bytes], path: Path) -> Iterator[byte
 
 
 def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> SnapshotDamaged:
-    """The error for a data directory on which etcd does not start."""
-    database = format_command("disaster-restore", "--from-data-dir", f"{listing.where}/member/snap/db", "--plan")
+    """The error for a data directory of which not even the database can be read."""
     return SnapshotDamaged(
         f"etcd does not start on a copy of {listing.where}: {error.message}",
         host=listing.host or None,
         state="nothing was changed",
-        remedy=f"use another member's data, or a snapshot; or only this one's database: {database}",
+        remedy=f"use another member's data, or a snapshot: {format_command('snapshots list')}",
     )

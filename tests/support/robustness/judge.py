@@ -19,7 +19,7 @@ from tests.support.robustness.site import DATA_DISK, Site, serves
 
 #: At offset 16 of a database that can be opened (bbolt, ``internal/common/types.go``).
 _BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
-_LOSS = re.compile(r"(?<!nothing )(?<!nothing else )(was|were|will be|are) lost|UNKNOWN")
+_LOSS = re.compile(r"(?<!nothing )(?<!nothing else )(?<!If they )(was|were|will be|are) lost|UNKNOWN|very last write")
 _RESTORE = re.compile(r'"restored": \{')
 
 

@@ -14,7 +14,7 @@ import pytest
 from tasks.cluster.advice import NewestBackup, advise_next_step
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.failed_runs import FailedRun
-from tasks.cluster.fault_advice import with_required_store
+from tasks.cluster.fault_advice import with_required_store, without_damaged_source
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
@@ -225,6 +225,29 @@ def test_a_member_that_was_restored_alone_is_not_taken_for_a_second_cluster(
     advice = advise_next_step(build_cluster_state(CLUSTER, facts, state.host_errors, state.views))
     assert ("TWO CLUSTERS" in advice.headline) == is_split
     assert advice.alternatives == (() if is_split else ("etcd-flows add-member prod-a etcd-02 --confirm prod-a",))
+
+
+def test_an_offered_restore_gives_up_hosts_that_are_off_and_says_to_bring_them_back_first() -> None:
+    advice = advise_next_step(make_cluster_state("alone", "stopped", "off"))
+    assert "First bring etcd-03 back" in advice.headline
+    assert [command.endswith("--dead etcd-03 --plan") for command in advice.alternatives] == [True]
+
+
+@pytest.mark.parametrize(("damaged_host", "is_offered"), [("etcd-02", False), ("etcd-03", True)])
+def test_a_directory_that_was_found_damaged_is_not_offered_again(damaged_host: str, is_offered: bool) -> None:
+    state = make_cluster_state("alone", "stopped", "stopped")
+    data_dir = f"{damaged_host}:{state.facts[damaged_host].data_dir.path}"
+    failed_run = FailedRun("disaster-restore", time.time(), "it is no database", damaged_data_dir=data_dir)
+    advice = without_damaged_source(replace(state, failed_runs=(failed_run,)), advise_next_step(state))
+    assert bool(advice.alternatives) == is_offered
+
+
+def test_a_learner_without_a_host_is_removed_before_a_member_joins() -> None:
+    state = make_cluster_state("runs", "runs", "emptied")
+    learner = MemberListEntry("beef", "", ("https://192.0.2.99:2380",), (), learner=True)
+    views = {name: replace(view, members=(*view.members, learner)) for name, view in state.views.items()}
+    advice = advise_next_step(build_cluster_state(CLUSTER, state.facts, views=views))
+    assert advice.headline.endswith("etcd-flows etcdctl prod-a -- member remove beef")
 
 
 @pytest.mark.parametrize(("last", "command"), [("stalled", f"etcd-flows {REPLACE}"), ("off", "")])

@@ -94,6 +94,26 @@ def test_a_running_learner_is_only_waited_for_and_promoted() -> None:
     assert list_labels(plan_join_of(build_cluster_state(CLUSTER, facts, views=views), "etcd-03")) == AFTER_START
 
 
+def test_a_member_that_runs_at_the_address_of_the_broken_one_is_updated_after_the_removal() -> None:
+    swapped_urls = {HOSTS[1].name: (HOSTS[2].peer_url,), HOSTS[2].name: (HOSTS[1].peer_url,)}
+    state = make_cluster_state("runs", "runs", "emptied")
+    views = {
+        name: replace(
+            view,
+            members=tuple(
+                replace(entry, peer_urls=swapped_urls.get(entry.name, entry.peer_urls)) for entry in view.members
+            ),
+        )
+        for name, view in state.views.items()
+    }
+    moved = state.facts["etcd-02"]
+    environ = {**(moved.service.environ or {}), "ETCD_INITIAL_ADVERTISE_PEER_URLS": HOSTS[1].peer_url}
+    facts = {**state.facts, "etcd-02": replace(moved, service=replace(moved.service, environ=environ))}
+    plan = plan_join_of(build_cluster_state(CLUSTER, facts, views=views), "etcd-03")
+    changes = [phase.task for phase in plan.phases if phase.task in ("remove-member", "update-address", "add-learner")]
+    assert changes == ["remove-member", "update-address", "add-learner"]
+
+
 def test_data_that_the_others_may_lack_is_stored_between_the_stop_and_the_removal(tmp_path: Path) -> None:
     plan = plan_join_of(with_store(make_cluster_state("runs", "runs", "old"), tmp_path), "etcd-03")
     assert list_labels(plan)[2:6] == ["stop etcd-03", "store data", "check quorum", "remove member"]
