@@ -215,6 +215,8 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
                 error_type, remedy = AccessDenied, "set AllowTcpForwarding yes (or PermitOpen) in its sshd_config"
         except (paramiko.SSHException, OSError, EOFError) as error:
             reason, remedy = str(error), "run again; if it fails again, check the network and sshd on the host"
+            if not isinstance(error, paramiko.SSHException):
+                self.transport.close()  # the socket is broken, which paramiko's thread may not have noticed yet
         raise error_type(
             f"{self.login.target.endpoint} does not forward connections to {bracket_ipv6(address)}:{port} ({reason})",
             host=self.login.host,

@@ -112,6 +112,12 @@ class _Tunnel:
         self._lock = threading.Lock()
 
     def open(self) -> paramiko.Channel:
+        connection = self._ensure_connected()
+        try:
+            return connection.forward(*self._destination)
+        except HostUnreachable:
+            if connection.is_alive:
+                raise
         return self._ensure_connected().forward(*self._destination)
 
     def _ensure_connected(self) -> VerifiedConnection:
