@@ -34,7 +34,7 @@ from tests.support.bench.measure import (
     format_timings,
     wall_seconds,
 )
-from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
+from tests.support.cli.cluster_cli import CLI, CliResult, ClusterCli, assert_healthy
 from tests.support.cli.fixtures import MakeProduct
 
 #: Ansible needs Python on the hosts; all contestants get the same ones.
@@ -90,6 +90,7 @@ def test_bootstrap_time_is_compared_with_plain_ssh_and_ansible(
     lab: Lab, make_product: MakeProduct, tmp_path: Path, members: int
 ) -> None:
     product = make_product()
+    CliResult.of(product.start(*CLI, "--version"))  # the first run of all also starts the tests' fork server
     release = next(product.mirror.glob("v3.6.*/*.tar.gz"))
     ours, again, least, theirs, theirs_again = [], [], [], [], []
     for run in range(RUNS):
