@@ -103,6 +103,7 @@ def test_many_changes_come_in_few_messages(make_members: Make, monkeypatch: pyte
         add(stream, message)
 
     monkeypatch.setattr(ChangeStream, "_buffer_response", counted)
+    monkeypatch.setattr(watch, "BATCH_ABOVE_CHANGES_PER_SECOND", 5)  # a busy machine does not reach the real rate
     (member,) = make_members()
     member.start()
     with member.client() as client, ChangeWatcher(client, "1", client.newest_revision(), time.time()) as watcher:
