@@ -144,7 +144,7 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
 
 def with_blocked_connections(advice: Advice, blocked: Sequence[Finding]) -> Advice:
     """Return the advice, with the connections that its commands check first."""
-    return replace(advice, headline=f"{advice.headline} {_describe_blocked_connections(blocked)} first.")
+    return replace(advice, headline=f"{advice.headline.rstrip('.')}. {_describe_blocked_connections(blocked)} first.")
 
 
 def _describe_blocked_connections(blocked: Sequence[Finding]) -> str:
@@ -257,5 +257,7 @@ def without_damaged_source(state: ClusterState, advice: Advice) -> Advice:
     if failed_command not in advice.alternatives:
         return advice
     alternatives = tuple(command for command in advice.alternatives if command != failed_command)
-    headline = f"{advice.headline} But {run.damaged_data_dir} can't be restored: {run.summary.rstrip('.')}."
+    headline = (
+        f"{advice.headline.rstrip('.')}. But {run.damaged_data_dir} can't be restored: {run.summary.rstrip('.')}."
+    )
     return replace(advice, headline=headline, alternatives=alternatives)
