@@ -14,7 +14,7 @@ from tasks.cluster.fault_advice import (
     describe_hosts_to_bring_back,
     with_required_disk_space,
     with_required_store,
-    without_damaged_source,
+    without_damaged_sources,
 )
 from tasks.cluster.inspect import summarize_backups
 from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
@@ -52,7 +52,7 @@ def check_backups(inspection: HealthInspection) -> BackupCheck:
         findings.insert(0, Finding("error", "backups", describe_missing_heads(heads)))
         advice = advise_on_missing_heads(cluster, inspection.state, heads, advice)
     if inspection.state:
-        advice = without_damaged_source(inspection.state, advice)
+        advice = without_damaged_sources(inspection.state, advice)
         added_flows = advice.flows - inspection.advice.flows
         advice = with_required_disk_space(inspection.state, advice, added_flows, backup.db_bytes if backup else 0)
     if backup and inspection.state and all(catalog.state == "missing" for catalog in catalogs):
@@ -100,14 +100,14 @@ def advise_on_missing_heads(
     else:
         restore_commands = [cluster.command("snapshots fetch", head.name) for head in heads if head.is_stored]
     if state and advice.action == "replace" and not set(restore_commands) <= set(advice.alternatives):
-        headline = (
-            f"{advice.headline} But {describe_missing_heads(heads)}. A member's data is stored before it is rebuilt. "
+        warning = (
+            f"But {describe_missing_heads(heads)}. A member's data is stored before it is rebuilt. "
             f"To restore the missing data instead: {'; or '.join(restore_commands)}."
         )
         if not advice.alternatives:  # otherwise, it says so already
-            headline += describe_hosts_to_bring_back(state)
+            warning += describe_hosts_to_bring_back(state)
         alternatives = tuple(dict.fromkeys([*advice.alternatives, *restore_commands]))
-        return replace(advice, headline=headline, alternatives=alternatives)
+        return replace(advice.with_sentence(warning), alternatives=alternatives)
     if advice.action != "none" or not restore_commands:
         return advice
     confirmation = format_confirmation_command(cluster)

@@ -48,16 +48,26 @@ def check_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
     )
     if finding.level != "error" or not (inspection.advice.action == "none" or needs_equal_data):
         return DataCheck([finding], inspection.advice)
-    headline = f"DATA DIFFERS: {finding.text}."
-    if finding.host and inspection.cluster.hosts:
-        command = inspection.cluster.member_change_command("replace-member", finding.host)
-        advice = Advice("replace", f"{headline} Rebuild it; its data stays on its host.", command, (finding.host,))
-    else:
-        advice = Advice("fix", f"{headline} What to do: {finding.remedy}")
+    advice = _advise_on_different_data(inspection, finding)
     if inspection.state:
         advice = with_required_disk_space(inspection.state, advice, advice.flows, backup_bytes=0)
         advice = advise_if_locked(inspection.state) or with_last_failure(inspection.state, advice)
     return DataCheck([finding], advice)
+
+
+def _advise_on_different_data(inspection: HealthInspection, finding: Finding) -> Advice:
+    cluster, headline = inspection.cluster, f"DATA DIFFERS: {finding.text}."
+    quorum = inspection.state.quorum if inspection.state else None
+    if not finding.host or quorum is None:
+        return Advice("fix", f"{headline} What to do: {finding.remedy}")
+    # etcd allows only one learner, and that can't be finished while the others disagree.
+    learner = next((member for member in quorum.members if member.learner), None)
+    if learner and learner != quorum.membership_by_host.get(finding.host):
+        removal = cluster.command("etcdctl", "--", "member", "remove", learner.member_id)
+        headline += f" It can't be rebuilt while a learner is listed. Remove that, and check again: {removal}"
+        return Advice("fix", headline, members=(finding.host,), alternatives=(removal,))
+    command = cluster.member_change_command("replace-member", finding.host)
+    return Advice("replace", f"{headline} Rebuild it; its data stays on its host.", command, (finding.host,))
 
 
 def _compare_data(inspection: HealthInspection, *, deep: bool) -> Finding | None:

@@ -305,14 +305,19 @@ def _were_never_listed(state: ClusterState, names: Iterable[str]) -> bool:
     return {*state.quorum.membership_by_host, *dict(timeline.members)}.isdisjoint(names)
 
 
+def _list_unlisted_hosts(state: ClusterState) -> list[str]:
+    """The hosts that a serving quorum does not have in its member list."""
+    quorum = state.quorum
+    return [host.name for host in state.cluster.hosts if quorum and host.name not in quorum.membership_by_host]
+
+
 def _describe_split_cluster(state: ClusterState) -> str:
     """A warning if hosts that are not in the member list may have formed a cluster of their own; empty if not.
 
     ``--force-new-cluster`` removes all other members from the list of the member that starts with it. If it runs while
     the others are only unreachable, both halves accept writes.
     """
-    quorum, hosts = state.quorum, state.cluster.hosts
-    unlisted = [host.name for host in hosts if quorum and host.name not in quorum.membership_by_host]
+    hosts, unlisted = state.cluster.hosts, _list_unlisted_hosts(state)
     with_data = [
         name
         for name in unlisted
@@ -380,7 +385,7 @@ def _advise_addition(state: ClusterState, name: str) -> Advice:
     cluster = state.cluster
     add_command = cluster.member_change_command("add-member", name)
     if split_warning := _describe_split_cluster(state):
-        restore_command = format_member_restore_command(state, name)
+        restore_command = format_member_restore_command(state, _select_unlisted_source(state) or name)
         headline = (
             f"{split_warning}.{describe_hosts_to_bring_back(state)} To use their data instead: {restore_command}. "
             f"Otherwise add {name}, whose data is kept."
@@ -388,6 +393,15 @@ def _advise_addition(state: ClusterState, name: str) -> Advice:
         return Advice("replace", headline, add_command, (name,), (restore_command,))
     headline = f"{name} is not a member. (If that is intended, delete it from the cluster file.) The others serve."
     return Advice("replace", headline, add_command, (name,))
+
+
+def _select_unlisted_source(state: ClusterState) -> str:
+    """The first host outside of the member list whose data is not known to be damaged; empty if there is none."""
+    for name in _list_unlisted_hosts(state):
+        facts = state.facts.get(name)
+        if facts and facts.data_dir.has_wal and f"{name}:{facts.data_dir.path}" not in state.damaged_sources:
+            return name
+    return ""
 
 
 def _advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from tasks.errors import Refused
@@ -55,6 +55,10 @@ class Advice:
     def text(self) -> str:
         """Headline and command in one line."""
         return f"{self.headline} Run: {self.command}" if self.command else self.headline
+
+    def with_sentence(self, sentence: str) -> Advice:
+        """Return the advice with one more sentence in its headline, which may have ended with a command."""
+        return replace(self, headline=f"{self.headline.rstrip('.')}. {sentence}")
 
     def to_error(self, state: str = "nothing was changed", otherwise: str = "") -> Refused:
         """Return the advice as a refusal, for a command that must not continue; ``otherwise`` is a further remedy."""

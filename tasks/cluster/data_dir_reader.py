@@ -29,10 +29,11 @@ from tasks.snapshots.backup.importing import ImportableDatabase, import_database
 from tasks.snapshots.backup.run import BackupProgressReporter, build_backup_request
 from tasks.snapshots.backup.take_snapshot import UploadTarget, store_snapshot
 from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.database.contents import is_database_auth_enabled, read_database_contents
+from tasks.snapshots.database.contents import check_local_disk_space, is_database_auth_enabled, read_database_contents
 from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
+    MEMBER_DISK_OVERHEAD_BYTES,
     TemporaryMemberExited,
     inspect_snapshot_file,
     local_scratch_directory,
@@ -194,6 +195,7 @@ class DataDirReader:
     def _copy(self, host: Host, listing: DataDirListing, shell: Shell | None) -> tuple[DataDirListing, Path]:
         emit("start", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
         target = self.scratch / f"copy-{host.name}-{Path(listing.directory).parent.name}"  # the parent of `member`
+        check_local_disk_space(self.scratch, 2 * listing.bytes + MEMBER_DISK_OVERHEAD_BYTES)
         try:
             return listing, data_dir_copy.copy_data_dir(listing, target, shell)
         except (HostError, SnapshotError):

@@ -44,7 +44,7 @@ class FailedRun:
         summary: What has failed, and where.
         remedy: What to correct; empty if that is unknown.
         unready_members: Names of the members that it has waited for in vain.
-        damaged_data_dir: The source of a restore that could not be read, as ``HOST:PATH``; empty if there is none.
+        damaged_source: The data that a restore could not read, as the operator has named it; empty if there is none.
     """
 
     flow: str
@@ -52,7 +52,7 @@ class FailedRun:
     summary: str
     remedy: str = ""
     unready_members: tuple[str, ...] = ()
-    damaged_data_dir: str = ""
+    damaged_source: str = ""
 
 
 class _Notes(BaseModel):
@@ -63,7 +63,10 @@ class _Notes(BaseModel):
 
 
 def read_failed_runs(cluster: Cluster) -> tuple[FailedRun, ...]:
-    """Return the repairs of the last hour that have failed since the last one succeeded; at most one per flow."""
+    """Return the repairs of the last hour that have failed since the last one succeeded, the newest first.
+
+    There is at most one per flow, and one more for each damaged source.
+    """
     return tuple(run for run in _read_notes(cluster).failed_runs if time.time() - run.ended < _MAX_AGE_SECONDS)
 
 
@@ -108,15 +111,15 @@ def noting_refusal(cluster: Cluster, flow: str) -> Iterator[None]:
 
 
 @contextmanager
-def noting_damage(cluster: Cluster, data_dir: str) -> Iterator[None]:
-    """For the block that reads the directory of ``--from-data-dir``: note if it is damaged.
+def noting_damage(cluster: Cluster, source: str) -> Iterator[None]:
+    """For the block that reads the data which the operator has named for a restore: note if it is damaged.
 
-    The advice may have offered it as an alternative, and does not read directories.
+    The advice may have offered it as an alternative, and reads neither directories nor snapshots.
     """
     try:
         yield
     except SnapshotDamaged as error:
-        _note_failure(cluster, "disaster-restore", error, data_dir)
+        _note_failure(cluster, "disaster-restore", error, source)
         raise
 
 
@@ -126,13 +129,13 @@ def find_unready_members(error: EtcdFlowsError) -> tuple[str, ...]:
     return tuple(cause.host for cause in errors if isinstance(cause, HealthCheckFailed) and cause.host)
 
 
-def _note_failure(cluster: Cluster, flow: str, error: EtcdFlowsError, damaged_data_dir: str = "") -> None:
+def _note_failure(cluster: Cluster, flow: str, error: EtcdFlowsError, damaged_source: str = "") -> None:
     first_error = error.errors[0] if isinstance(error, MultipleErrors) else error
     failed_run = FailedRun(
-        flow, time.time(), first_error.summary, first_error.remedy or "", find_unready_members(error), damaged_data_dir
+        flow, time.time(), first_error.summary, first_error.remedy or "", find_unready_members(error), damaged_source
     )
-    runs = (*(run for run in read_failed_runs(cluster) if run.flow != flow), failed_run)
-    _write_notes(cluster, _Notes(failed_runs=runs))
+    other_runs = [run for run in read_failed_runs(cluster) if (run.flow, run.damaged_source) != (flow, damaged_source)]
+    _write_notes(cluster, _Notes(failed_runs=(failed_run, *other_runs)))
 
 
 def _read_notes(cluster: Cluster) -> _Notes:

@@ -144,7 +144,7 @@ def advise_on_blocked_connections(state: ClusterState, blocked: Sequence[Finding
 
 def with_blocked_connections(advice: Advice, blocked: Sequence[Finding]) -> Advice:
     """Return the advice, with the connections that its commands check first."""
-    return replace(advice, headline=f"{advice.headline.rstrip('.')}. {_describe_blocked_connections(blocked)} first.")
+    return advice.with_sentence(f"{_describe_blocked_connections(blocked)} first.")
 
 
 def _describe_blocked_connections(blocked: Sequence[Finding]) -> str:
@@ -166,7 +166,7 @@ def with_separated_clusters(advice: Advice) -> Advice:
         "Members are also cut off from each other. Before any of these commands, stop etcd on the side whose data you "
         "give up, and only then restore the connections (firewall, routes)."
     )
-    return replace(advice, headline=f"{advice.headline.rstrip('.')}. {warning}")
+    return advice.with_sentence(warning)
 
 
 def with_required_disk_space(state: ClusterState, advice: Advice, flows: Collection[str], backup_bytes: int) -> Advice:
@@ -176,8 +176,10 @@ def with_required_disk_space(state: ClusterState, advice: Advice, flows: Collect
         flows: Names of those among the flows of the advice that are to be considered.
         backup_bytes: Size of the database in the newest backup; 0 if unknown.
     """
-    warnings = (_describe_missing_disk_space(state, flow, advice.members, backup_bytes) for flow in sorted(flows))
-    return replace(advice, headline=" ".join([advice.headline, *filter(None, warnings)]))
+    for flow in sorted(flows):
+        if warning := _describe_missing_disk_space(state, flow, advice.members, backup_bytes):
+            advice = advice.with_sentence(warning)
+    return advice
 
 
 def _describe_missing_disk_space(state: ClusterState, flow: str, members: Sequence[str], backup_bytes: int) -> str:
@@ -216,7 +218,7 @@ def with_restore_options(state: ClusterState, advice: Advice, unreadable_reason:
         f"First bring the store back, since it may have newer data: {unreadable_reason.rstrip('.')}. "
         f"Only if that is impossible, run: {without_store}."
     )
-    return replace(advice, headline=f"{advice.headline} {warning}", alternatives=(without_store,))
+    return replace(advice.with_sentence(warning), alternatives=(without_store,))
 
 
 def with_required_store(state: ClusterState, advice: Advice, reason: str) -> Advice:
@@ -234,7 +236,7 @@ def with_required_store(state: ClusterState, advice: Advice, reason: str) -> Adv
     else:
         return advice
     warning = f"First bring the store back, since {purpose}: {reason.rstrip('.')}."
-    return replace(advice, headline=f"{advice.headline.rstrip('.')}. {warning}")
+    return advice.with_sentence(warning)
 
 
 def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
@@ -245,19 +247,15 @@ def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
     age = format_age(max(0.0, time.time() - run.ended))
     remedy = f" ({run.remedy})" if run.remedy else ""
     warning = f"{run.flow} failed {age} ago: {run.summary}. Make sure first that this is corrected{remedy}."
-    return replace(advice, headline=f"{advice.headline} {warning}")
+    return advice.with_sentence(warning)
 
 
-def without_damaged_source(state: ClusterState, advice: Advice) -> Advice:
-    """Return the advice without the alternative to restore a directory that has just been found to be damaged."""
-    run = state.last_failure_of("disaster-restore")
-    if run is None:
-        return advice
-    failed_command = state.restore_command("--from-data-dir", run.damaged_data_dir)
-    if failed_command not in advice.alternatives:
-        return advice
-    alternatives = tuple(command for command in advice.alternatives if command != failed_command)
-    headline = (
-        f"{advice.headline.rstrip('.')}. But {run.damaged_data_dir} can't be restored: {run.summary.rstrip('.')}."
-    )
-    return replace(advice, headline=headline, alternatives=alternatives)
+def without_damaged_sources(state: ClusterState, advice: Advice) -> Advice:
+    """Return the advice without the alternatives to restore data that has just been found to be damaged."""
+    for source, summary in state.damaged_sources.items():
+        failed_commands = {state.restore_command(option, source) for option in ("--from-data-dir", "--snapshot")}
+        alternatives = tuple(command for command in advice.alternatives if command not in failed_commands)
+        if alternatives != advice.alternatives:
+            warning = f"But {source} can't be restored: {summary.rstrip('.')}."
+            advice = replace(advice.with_sentence(warning), alternatives=alternatives)
+    return advice

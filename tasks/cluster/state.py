@@ -92,6 +92,11 @@ class ClusterState:
         names = self.quorum.membership_by_host if self.quorum else self.facts
         return {name: facts for name, facts in self.facts.items() if name in names}
 
+    @property
+    def damaged_sources(self) -> dict[str, str]:
+        """Why restores have just been unable to read data, by its name: ``HOST:PATH``, or that of a snapshot."""
+        return {run.damaged_source: run.summary for run in self.failed_runs if run.damaged_source}
+
     def last_failure_of(self, flow: str) -> FailedRun | None:
         """Return the run of this flow that has just failed; None if there is none."""
         return next((run for run in self.failed_runs if run.flow == flow), None)

@@ -58,7 +58,8 @@ def select_restore_source(
         return _fetch_named_data_dir(state, choice, accept, scratch, plan_only=plan_only)
     if choice.is_explicit:
         has_data = any(member.data or member.etcd for member in state.observed.hosts)
-        return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
+        with noting_damage(cluster, choice.snapshot or choice.file):
+            return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
 
     catalogs = _read_catalogs(cluster, choice.store, uuid, accept)
     reader = DataDirReader(cluster, state.facts, scratch, "before a restore")
@@ -70,7 +71,7 @@ def select_restore_source(
             continue
         fetched = _fetch_head(survey, head, choice, accept, plan_only=plan_only)
         if fetched and not (head.is_stored and survey.find_contradictions(inventory, head, fetched.source)):
-            return _add_comparison(fetched, state, inventory, head, survey.unreadable_dirs)
+            return _add_comparison(fetched, survey, inventory, head)
 
 
 def _fetch_head(
@@ -163,26 +164,21 @@ def _choice_error(state: ClusterState, choices: Iterable[DataCopy], reason: str)
     )
 
 
-def _add_comparison(
-    fetched: FetchedSource, state: ClusterState, inventory: Inventory, head: DataCopy, unreadable: Collection[str]
-) -> FetchedSource:
-    """Add what the head was compared with.
-
-    Args:
-        unreadable: The directories that could not be read, as ``HOST:PATH``.
-    """
+def _add_comparison(fetched: FetchedSource, survey: DataSurvey, inventory: Inventory, head: DataCopy) -> FetchedSource:
+    """Add what the head was compared with."""
     source = replace(fetched.source, timeline=max(fetched.source.timeline, _timeline_of(head)))
-    unread_members = tuple(dict.fromkeys(name.partition(":")[0] for name in unreadable))
+    unread_members = tuple(dict.fromkeys(name.partition(":")[0] for name in survey.unreadable_dirs))
     compared = [copy for copy in inventory.contained_in(head) if not copy.is_stored and copy.revision]
     notes = fetched.notes
     if compared and not head.is_stored:
         revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
         notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
     # Each acknowledged write is on a majority, so only the data of all members shows that none is lost.
-    compared_hosts = {copy.host for copy in compared if copy.kind != "prepared"}
+    compared_hosts = {copy.host for copy in compared if survey.knows_last_write(copy)}
+    is_complete = len(compared_hosts) == len(survey.state.cluster.hosts)
     # etcd does not flush its log for a new commit index alone (wal.Save), and a copy starts without later entries.
     witnesses = "all members (but if they have crashed together, their very last write may be missing)"
-    last_known_state = LastKnownState(0, witnesses, len(compared_hosts) == len(state.cluster.hosts), unread_members)
+    last_known_state = LastKnownState(0, witnesses, is_complete, unread_members)
     return replace(fetched, source=source, notes=notes, last_known_state=last_known_state, other_heads=())
 
 

@@ -110,13 +110,14 @@ class _Tunnel:
         self._connections: list[VerifiedConnection] = []
         self._bytes_transferred = 0
         self._lock = threading.Lock()
+        self._is_closed = False
 
     def open(self) -> paramiko.Channel:
         connection = self._ensure_connected()
         try:
             return connection.forward(*self._destination)
         except HostUnreachable:
-            if connection.is_alive:
+            if connection.is_alive or self._is_closed:
                 raise
         return self._ensure_connected().forward(*self._destination)
 
@@ -160,5 +161,6 @@ class _Tunnel:
             target.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
+        self._is_closed = True
         for connection in self._connections:
             connection.close()

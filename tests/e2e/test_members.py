@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterator
 
 import pytest
@@ -63,6 +64,17 @@ def assert_rebuilt(trio: RunningCluster, host: LabHost, before: dict[str, str], 
     assert trio.product.bootstrap().json["plan"]["empty"]
 
 
+def corrupt_value(host: LabHost) -> None:
+    """Write the key ``precious``, and change its value in this member's database."""
+    etcdctl(host, "put precious good-value")
+    database = f"{data_dir(host)}/member/snap/db"
+    host.exec(
+        f"systemctl stop etcd; LC_ALL=C sed -i s/good-value/evil-value/g {database};"
+        f" chown etcd:etcd {database}; systemctl start etcd"
+    )
+    assert etcdctl(host, "get precious --consistency=s --print-value-only").strip() == "evil-value"
+
+
 def test_a_follower_without_data_is_rebuilt_despite_kills(trio: RunningCluster, writer: BackgroundWriter) -> None:
     """Everybody points the same way; killed in the middle, the same command ends it."""
     product, host = trio.product, trio.others(trio.leader())[0]
@@ -103,14 +115,9 @@ def test_a_corrupt_member_is_rebuilt_and_the_alarm_is_cleared(trio: RunningClust
     trio.change(corruption_checks=False, extra={"ETCD_CORRUPT_CHECK_TIME": "2s"})
     product.bootstrap()
     leader = trio.leader()
-    etcdctl(leader, "put precious good-value")
     host = trio.others(leader)[0]
     old = data_dir(host)
-    host.exec(
-        f"systemctl stop etcd; LC_ALL=C sed -i s/good-value/evil-value/g {old}/member/snap/db;"
-        f" chown etcd:etcd {old}/member/snap/db; systemctl start etcd"
-    )
-    assert etcdctl(host, "get precious --consistency=s --print-value-only").strip() == "evil-value"
+    corrupt_value(host)
     wait_until("etcd raises the alarm", lambda: "CORRUPT" in leader.exec("etcdctl alarm list"), 30)
     assert leader.exec_result("etcdctl put anything 1").returncode != 0
     (command,) = product.follow_advice()
@@ -172,3 +179,20 @@ def test_a_member_moves_to_another_host(trio: RunningCluster, writer: Background
     product.write(good | {"hosts": [*good["hosts"][1:], new.ssh_spec()]})
     assert_healthy(hosts[1:])
     product.bootstrap()
+
+
+@pytest.mark.extended  # a cluster of its own
+def test_a_member_with_other_data_is_rebuilt_although_a_learner_is_listed(lab: Lab, make_product: MakeProduct) -> None:
+    """etcd allows one learner, and a learner is not finished from members that disagree."""
+    hosts, settings = lab.fresh(4), {"etcd": {"corruption_checks": False}}
+    trio = bootstrap_with_store(make_product(), hosts[:3], **settings)
+    product, learner = trio.product, hosts[3]
+    product.describe(hosts, snapshots=product.snapshots, **settings)
+    assert product.run("add-member", learner.name, *CONFIRM, program=(*KILLED, f"done/{learner.name}/start")).code < 0
+    lose_data(learner)
+    corrupt_value(trio.others(trio.leader())[0])
+    (removal,) = product.run("check-cluster").json["alternatives"]
+    product.must("etcdctl", *shlex.split(removal)[3:], as_json=False)
+    product.follow_advice()
+    assert_healthy(hosts)
+    assert {etcdctl(host, "get precious --print-value-only") for host in hosts} == {"good-value\n"}

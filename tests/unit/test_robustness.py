@@ -12,6 +12,7 @@ from tests.support.robustness.histories import (
     parse_history,
     shrink_history,
 )
+from tests.support.robustness.judge import is_loss_announced
 from tests.support.robustness.operator import find_commands
 
 
@@ -57,3 +58,16 @@ def test_shrinking_leaves_only_what_the_failure_needs() -> None:
 )
 def test_the_operator_finds_the_commands_in_a_message(message: str, expected: list[str]) -> None:
     assert [" ".join(words) for words in find_commands(message)] == expected
+
+
+@pytest.mark.parametrize(
+    ("writes", "report", "is_announced"),
+    [
+        ("etcd-01/1 etcd-01/2", "everything written after 12:00 was lost", True),
+        ("etcd-01/1", "nothing was lost", False),
+        ("etcd-01/1 etcd-02/1", "nothing was lost (but their very last write may be missing)", True),
+        ("etcd-01/1 etcd-01/2", "nothing was lost (but their very last write may be missing)", False),
+    ],
+)
+def test_the_judge_excuses_only_the_loss_that_a_report_admits(writes: str, report: str, is_announced: bool) -> None:
+    assert is_loss_announced([f"written/{write}" for write in writes.split()], report) == is_announced

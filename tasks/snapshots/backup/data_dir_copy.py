@@ -29,12 +29,11 @@ from tasks.snapshots.backup.capture import GrpcSnapshotCapture, SnapshotSourceFa
 from tasks.snapshots.database.contents import (
     DatabaseContents,
     DatabaseEdits,
-    check_local_disk_space,
     edit_database,
     is_database_auth_enabled,
 )
 from tasks.snapshots.download.rebuild import write_edited_snapshot
-from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH, MEMBER_DISK_OVERHEAD_BYTES, run_temporary_member
+from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH, run_temporary_member
 from tasks.ssh.shell import Shell
 from tasks.ssh.transfer import pull_file
 from tasks.ssh.validation import UInt64, build_validated, translate_parse_errors
@@ -157,9 +156,8 @@ def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) ->
         shell: Of its host; None for this machine.
 
     Raises:
-        SnapshotError: There is not enough disk space, or the data changed meanwhile: etcd is still running on it.
+        SnapshotError: The data changed meanwhile: etcd is still running on it.
     """
-    check_local_disk_space(target.parent, 2 * listing.bytes + MEMBER_DISK_OVERHEAD_BYTES)
     for file in listing.files:
         target_path = target / "member" / file.path
         target_path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -212,8 +210,8 @@ def stop_etcd_temporarily(shell: Shell) -> Iterator[None]:
     Each restart writes to the data directory, so it can't be copied meanwhile.
     """
     service = get_service_manager(shell.host)
-    shell.run(service.stop(), timeout=120.0, what="stopping etcd")
     try:
+        shell.run(service.stop(), timeout=120.0, what="stopping etcd")
         yield
     finally:
         shell.run(service.start_no_block(), what="starting etcd")

@@ -31,6 +31,10 @@ def client(members: LoopbackCluster) -> EtcdClient:
     return connect_etcd(host.client_url, folder / "ca.crt", *pair, 10.0)
 
 
+def has_in_database(members: LoopbackCluster, name: str, key: bytes) -> bool:
+    return key in (data_dir(members, name) / "member/snap/db").read_bytes()
+
+
 def notes(members: LoopbackCluster) -> str:
     return "\n".join(members.run("disaster-restore", "--snapshot", "latest", "--plan")["plan"]["notes"])
 
@@ -174,3 +178,17 @@ def test_the_amount_of_lost_data_is_unknown_when_all_members_are_lost(members: L
         demo.kill_processes_under(members.root / name)
         shutil.rmtree(data_dir(members, name) / "member")
     assert "UTC will be lost; the amount is unknown" in notes(members)
+
+
+@pytest.mark.extended  # like the test before
+def test_the_amount_of_lost_data_is_unknown_when_the_logs_of_a_majority_are_damaged(members: LoopbackCluster) -> None:
+    """Their databases agree with the third member, but their logs may have had more."""
+    members.ctl(NAMES[0], "put later x")
+    wait_until("all databases have it", lambda: all(has_in_database(members, name, b"later") for name in NAMES), 30)
+    for name in NAMES:
+        demo.kill_processes_under(members.root / name)
+    for name in NAMES[1:]:
+        for log in (data_dir(members, name) / "member/wal").glob("*.wal"):
+            log.write_bytes(b"damaged" * 1000)
+    plan = members.run("disaster-restore", "--plan")["plan"]
+    assert "UTC will be lost; the amount is unknown" in "\n".join(plan["notes"])

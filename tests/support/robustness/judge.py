@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 
@@ -19,7 +19,7 @@ from tests.support.robustness.site import DATA_DISK, Site, serves
 
 #: At offset 16 of a database that can be opened (bbolt, ``internal/common/types.go``).
 _BOLT_MAGIC = (0xED0CDAED).to_bytes(4, "little")
-_LOSS = re.compile(r"(?<!nothing )(?<!nothing else )(?<!If they )(was|were|will be|are) lost|UNKNOWN|very last write")
+_LOSS = re.compile(r"(?<!nothing )(?<!nothing else )(?<!If they )(was|were|will be|are) lost|UNKNOWN")
 _RESTORE = re.compile(r'"restored": \{')
 
 
@@ -136,8 +136,14 @@ class Judge:
             )
             raise Violation(Rule.WRITES_KEPT, evidence)
         unannounced = missing - self._traceless
-        if unannounced and _RESTORE.search(self._reports) and not _LOSS.search(self._reports):
+        if unannounced and _RESTORE.search(self._reports) and not is_loss_announced(unannounced, self._reports):
             raise Violation(Rule.LOSS_ANNOUNCED, _describe(unannounced, acknowledged))
+
+
+def is_loss_announced(keys: Collection[str], reports: str) -> bool:
+    """Whether the reports admit that these writes are missing. The caveat on the last write covers one per client."""
+    clients = {key.split("/")[1] for key in keys}
+    return bool(_LOSS.search(reports)) or ("very last write" in reports and len(keys) == len(clients))
 
 
 def _has_choice(command: Sequence[str]) -> bool:

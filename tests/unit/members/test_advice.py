@@ -14,7 +14,7 @@ import pytest
 from tasks.cluster.advice import NewestBackup, advise_next_step
 from tasks.cluster.advice_model import Advice
 from tasks.cluster.failed_runs import FailedRun
-from tasks.cluster.fault_advice import with_required_store, without_damaged_source
+from tasks.cluster.fault_advice import with_required_store, without_damaged_sources
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
@@ -233,13 +233,21 @@ def test_an_offered_restore_gives_up_hosts_that_are_off_and_says_to_bring_them_b
     assert [command.endswith("--dead etcd-03 --plan") for command in advice.alternatives] == [True]
 
 
-@pytest.mark.parametrize(("damaged_host", "is_offered"), [("etcd-02", False), ("etcd-03", True)])
-def test_a_directory_that_was_found_damaged_is_not_offered_again(damaged_host: str, is_offered: bool) -> None:
+@pytest.mark.parametrize(
+    ("damaged_names", "offered_names"),
+    [(["etcd-02"], ["etcd-03"]), (["etcd-03"], ["etcd-02"]), (["etcd-02", "etcd-03"], [])],
+)
+def test_only_directories_that_were_not_found_damaged_are_offered(
+    damaged_names: list[str], offered_names: list[str]
+) -> None:
     state = make_cluster_state("alone", "stopped", "stopped")
-    data_dir = f"{damaged_host}:{state.facts[damaged_host].data_dir.path}"
-    failed_run = FailedRun("disaster-restore", time.time(), "it is no database", damaged_data_dir=data_dir)
-    advice = without_damaged_source(replace(state, failed_runs=(failed_run,)), advise_next_step(state))
-    assert bool(advice.alternatives) == is_offered
+    sources = {name: f"{name}:{facts.data_dir.path}" for name, facts in state.facts.items()}
+    runs = [FailedRun("disaster-restore", time.time(), "no db", damaged_source=sources[name]) for name in damaged_names]
+    state = replace(state, failed_runs=tuple(runs))
+    advice = without_damaged_sources(state, advise_next_step(state))
+    assert list(advice.alternatives) == [
+        state.restore_command("--from-data-dir", sources[name]) for name in offered_names
+    ]
 
 
 def test_a_learner_without_a_host_is_removed_before_a_member_joins() -> None:

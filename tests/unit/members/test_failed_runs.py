@@ -9,9 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from tasks.cluster.failed_runs import note_advised_flow, noting_outcome, noting_refusal, read_failed_runs
+from tasks.cluster.failed_runs import note_advised_flow, noting_damage, noting_outcome, noting_refusal, read_failed_runs
 from tasks.config.cluster import Cluster
-from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed, LockHeld, MultipleErrors, Refused
+from tasks.errors import (
+    CommandFailed,
+    EtcdFlowsError,
+    HealthCheckFailed,
+    LockHeld,
+    MultipleErrors,
+    Refused,
+    SnapshotDamaged,
+)
 from tests.support.members.member_facts import CLUSTER
 
 
@@ -53,3 +61,10 @@ def test_only_the_refusal_of_an_advised_command_is_noted(
     note_advised_flow(cluster, advised)
     fail(noting_refusal, cluster, "disaster-restore", error)
     assert bool(read_failed_runs(cluster)) == is_noted
+
+
+def test_each_damaged_source_stays_noted(cluster: Cluster) -> None:
+    for source in ("etcd-02:/data", "20260101", "etcd-02:/data"):
+        fail(noting_damage, cluster, source, SnapshotDamaged("it is no database"))
+    fail(noting_outcome, cluster, "disaster-restore", CommandFailed("no sudo"))
+    assert [run.damaged_source for run in read_failed_runs(cluster)] == ["", "etcd-02:/data", "20260101"]
