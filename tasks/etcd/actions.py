@@ -6,28 +6,33 @@ import math
 import re
 import secrets
 import shlex
+from contextlib import suppress
 from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command
-from tasks.errors import AccessDenied, CommandFailed, HealthCheckFailed, Refused
+from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, HealthCheckFailed, Refused
 from tasks.etcd.config import DirectorySpec
 from tasks.etcd.members import (
     ETCDCTL_CERT_NAME,
+    MAX_HASHED_BYTES,
     MemberStatus,
     auth_remedy_or,
     etcdctl_function,
+    get_status_via_etcdctl,
+    hashkv_timeout,
     last_error_line,
     parse_member_status,
     with_running_settings,
 )
+from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactQuery, read_host_facts
 from tasks.hosts.service_logs import explain_service_failure, service_report_script
 from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, get_service_manager
 from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
-from tasks.ssh.shell import FileWrite, ScriptOutput, Shell
+from tasks.ssh.shell import FileWrite, ScriptOutput, Shell, open_shell
 from tasks.ssh.validation import defuse_foreign_text
 
 #: To stop a member and change the owner of its files (some dozens, even with much data).
@@ -142,11 +147,33 @@ class WaitUntilReady(PlainAction):
     allow_nospace: bool = False
     # How to reach a member that still runs with other settings than the cluster file's.
     running_host: Host | None = None
+    # Whether the member was just restarted while the others serve; see :func:`wait_for_hashing_peer`.
+    after_restart: bool = False
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :func:`wait_until_ready`."""
-        wait_until_ready(shell, seconds=self.seconds, allow_nospace=self.allow_nospace, running=self.running_host)
+        status = wait_until_ready(
+            shell, seconds=self.seconds, allow_nospace=self.allow_nospace, running=self.running_host
+        )
         check_runs_given_data(shell)
+        if self.after_restart and status.db_bytes > MAX_HASHED_BYTES:
+            for peer in context.cluster.hosts:
+                if peer.name != host.name:
+                    wait_for_hashing_peer(peer, hashkv_timeout(status.db_bytes))
+
+
+def wait_for_hashing_peer(peer: Host, seconds: float) -> None:
+    """Wait up to ``seconds`` until a running member responds again, after another one was restarted.
+
+    A member that starts asks the others for the hash of their data. It waits only :data:`PEER_HASH_SECONDS` for each,
+    but they continue, and respond to no client meanwhile (seen with 8 GiB). A peer that is broken is left to the next
+    step: an error here would roll back the restarted member, which is healthy.
+    """
+    with suppress(EtcdFlowsError), open_shell(peer) as shell:
+        facts = _read_member_facts(shell)
+        if facts.service.running:
+            emit("info", "wait until it has hashed its data for the restarted member", host=peer.name)
+            get_status_via_etcdctl(Shell(with_running_settings(peer, facts)), seconds)
 
 
 def check_runs_given_data(shell: Shell) -> None:
@@ -167,12 +194,15 @@ def check_runs_given_data(shell: Shell) -> None:
 
 def shell_for_running_member(shell: Shell) -> Shell:
     """The shell for requests to its member, which may still run with the cluster file's previous settings."""
-    host = shell.host
-    query = FactQuery.for_host(host, user="root", stat=[f"{host.paths.pki_dir}/{ETCDCTL_CERT_NAME}.crt"], contents=())
     try:
-        return Shell(with_running_settings(host, read_host_facts(shell, query)), shell.guard)
+        return Shell(with_running_settings(shell.host, _read_member_facts(shell)), shell.guard)
     except (AccessDenied, CommandFailed, Refused):  # about something else on the host; the member may still respond
         return shell
+
+
+def _read_member_facts(shell: Shell) -> HostFacts:
+    certificate = f"{shell.host.paths.pki_dir}/{ETCDCTL_CERT_NAME}.crt"
+    return read_host_facts(shell, FactQuery.for_host(shell.host, user="root", stat=[certificate], contents=()))
 
 
 READINESS_KEY_PREFIX = "etcd-flows/gate/"

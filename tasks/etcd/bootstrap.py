@@ -228,19 +228,25 @@ def plan_start_member(cluster: Cluster, host: Host, facts: HostFacts, *, unchang
 
 
 def plan_readiness_check(
-    cluster: Cluster, host: Host, facts: HostFacts | None = None, *, allow_nospace: bool = True
+    cluster: Cluster,
+    host: Host,
+    facts: HostFacts | None = None,
+    *,
+    allow_nospace: bool = True,
+    after_restart: bool = False,
 ) -> Step:
     """Wait until the member serves reads and writes.
 
     Args:
         facts: Set if the member will still run with its current settings, not with the cluster file's.
-        allow_nospace: See :class:`tasks.etcd.actions.WaitUntilReady`.
+        allow_nospace, after_restart: See :class:`tasks.etcd.actions.WaitUntilReady`.
     """
     running_host = with_running_settings(host, facts) if facts else host
     action = WaitUntilReady(
         readiness_timeout(cluster),
         allow_nospace=allow_nospace,
         running_host=running_host if running_host != host else None,
+        after_restart=after_restart,
     )
     return Step(host.name, "gate", f"read and write through {running_host.client_url}", action)
 

@@ -339,14 +339,16 @@ def etcdctl_function(host: Host, *, timeout: float = 5.0) -> str:
     return shell_function("run_etcdctl", f'{etcdctl_command(host, timeout=timeout)} "$@"')
 
 
-def get_status_via_etcdctl(shell: Shell) -> MemberStatus:
-    """Read a member's status; changes nothing.
+def get_status_via_etcdctl(shell: Shell, seconds: float = 5.0) -> MemberStatus:
+    """Read a member's status, with a timeout in seconds; changes nothing.
 
     Raises:
         CommandFailed: The member does not respond, or there is no etcdctl.
     """
     host = shell.host
-    output = shell.run(f"{etcdctl_command(host)} endpoint status -w json\n", timeout=10, check=False)
+    output = shell.run(
+        f"{etcdctl_command(host, timeout=seconds)} endpoint status -w json\n", timeout=seconds + 5, check=False
+    )
     if output.code != 0:
         raise CommandFailed(
             f"no response from the member on {host.client_url}: {last_error_line(output.stderr)}",

@@ -133,7 +133,7 @@ def _plan_unit_switch(adoption: Adoption, host: Host) -> tuple[Step, ...]:
         plan_on_previous_setup(setup, stop),
         Step(host.name, "config", "write settings, unit and etcdctl wrapper", write_config),
         Step(host.name, "start", f"give the data to the user {user}, and start etcd", start),
-        bootstrap.plan_readiness_check(cluster, host),
+        bootstrap.plan_readiness_check(cluster, host, after_restart=True),
     )
 
 
@@ -160,7 +160,7 @@ def restrict_peers(adoption: Adoption, host: Host) -> Phase:
             _plan_leadership_move(host),
             Step(host.name, "restrict", f"set {_ALLOWED_PEER_SETTING}", write_config),
             Step(host.name, "restart", "restart etcd", StartMember(restart=True), destructive=True),
-            bootstrap.plan_readiness_check(cluster, host),
+            bootstrap.plan_readiness_check(cluster, host, after_restart=True),
         )
         steps = wrap_in_restart_hooks(cluster, host, restart_steps)
     return host_phase("restrict-peers", f"let {host.name} accept only members as peers", steps)

@@ -82,7 +82,7 @@ def _restart_steps(changes: BootstrapChanges, host: Host) -> Iterator[Step]:
     if changes.restarts_without_quorum:
         yield plan_liveness_check(cluster, host)
     else:
-        yield bootstrap.plan_readiness_check(cluster, host)
+        yield bootstrap.plan_readiness_check(cluster, host, after_restart=host.name in changes.state.statuses)
 
 
 def _restart_healthy_member(changes: BootstrapChanges, host: Host) -> Iterator[Phase]:

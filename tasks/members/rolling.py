@@ -124,21 +124,18 @@ def plan_rolling_restart(
         )
     )
     hosts = sorted((host for host in cluster.hosts if host.name in steps), key=lambda host: host.name == leader)
-
-    def plan_readiness_check(host: Host) -> Step:
-        return bootstrap.plan_readiness_check(cluster, host, facts[host.name])
-
     phases = [
         pending_hooks,
         HostPhase(
             "check-member",
             "verify that all members are healthy",
-            tuple(plan_readiness_check(host) for host in cluster.hosts),
+            tuple(bootstrap.plan_readiness_check(cluster, host, facts[host.name]) for host in cluster.hosts),
         ),
     ]
     for host in hosts:
         move_leadership = Step(host.name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership())
-        restart = wrap_in_restart_hooks(cluster, host, (move_leadership, *steps[host.name], plan_readiness_check(host)))
+        gate = bootstrap.plan_readiness_check(cluster, host, facts[host.name], after_restart=True)
+        restart = wrap_in_restart_hooks(cluster, host, (move_leadership, *steps[host.name], gate))
         undo_steps = (*undo[host.name], *wrap_in_restart_hooks(cluster, host, (), after=True)) if undo else ()
         phases.append(HostPhase("restart-member", f"restart {host.name}", restart, undo=undo_steps))
     return phases

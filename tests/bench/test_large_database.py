@@ -98,8 +98,6 @@ def measure_flows(lab: Lab, product: ClusterCli, mib: int) -> dict[str, RunCosts
     costs["`replace-member`"] = measure_run(product, "replace-member", hosts[2].name, *CONFIRM)
     costs["`maintain-cluster --all` of three members"] = measure_run(product, "maintain-cluster", "--all")
 
-    # A member that starts asks the others for their hashes, which takes minutes if their data is not in the cache.
-    hosts[0].exec("until etcdctl endpoint health --cluster; do sleep 1; done", timeout=900)
     assert_healthy(hosts)
     assert [count_keys(host) for host in hosts] == [key_count] * 3
     return costs
