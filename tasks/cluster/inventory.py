@@ -165,6 +165,7 @@ def describe_read_data_dir(unread: DataCopy, read: DataDirCopy) -> DataCopy:
         time=read.data.last_write_time,
         hash=to_data_hash(read.hashkv),
         keys=read.keys,
+        lacks_log=not read.etcd_starts,
     )
 
 

@@ -192,9 +192,12 @@ fi
 """
 
     def start_no_block(self) -> str:
-        """Start without waiting; a running program is not restarted."""
+        """Start without waiting; a running program is not restarted. As with systemd, it is no error if it exits."""
         return f"""{self.reload()}
-output=$(ctl start etcd 2>&1) || case $output in *"already started"*) ;; *) echo "$output" >&2; exit 1 ;; esac
+output=$(ctl start etcd 2>&1) || case $output in
+  *"already started"* | *"spawn error"* | *"abnormal termination"*) ;;
+  *) echo "$output" >&2; exit 1 ;;
+esac
 """
 
     def restart(self) -> str:

@@ -174,7 +174,7 @@ def _add_comparison(fetched: FetchedSource, survey: DataSurvey, inventory: Inven
         revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
         notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
     # Each acknowledged write is on a majority, so only the data of all members shows that none is lost.
-    compared_hosts = {copy.host for copy in compared if survey.knows_last_write(copy)}
+    compared_hosts = {copy.host for copy in compared if copy.kind != "prepared" and not copy.lacks_log}
     is_complete = len(compared_hosts) == len(survey.state.cluster.hosts)
     # etcd does not flush its log for a new commit index alone (wal.Save), and a copy starts without later entries.
     witnesses = "all members (but if they have crashed together, their very last write may be missing)"

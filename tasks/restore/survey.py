@@ -48,13 +48,6 @@ class DataSurvey:
         """The directories that could not be read, as ``HOST:PATH``."""
         return [name for name, read_dir in self.read_dirs.items() if read_dir is None]
 
-    def knows_last_write(self, copy: DataCopy) -> bool:
-        """Whether a copy shows how far its member has come. A database alone does not: its log may have had more."""
-        if copy.kind == "member":
-            return True
-        read_dir = self.read_dirs.get(copy.name)
-        return copy.kind == "directory" and read_dir is not None and read_dir.etcd_starts
-
     def take_inventory(self) -> Inventory:
         """Read all directories whose data has not been given up, and return the inventory.
 

@@ -62,6 +62,7 @@ class DataCopy:
         known_since: Unix time from which a restore or a confirmation supersedes it; never for data that is in use.
         is_split: Whether it was seen to differ from the cluster that it has the id of.
         host: Name of the member or host that has it; empty for a snapshot.
+        lacks_log: Whether it is a directory of which only the database can be read; its log may have had more.
     """
 
     name: str
@@ -76,6 +77,7 @@ class DataCopy:
     known_since: float = math.inf
     is_split: bool = False
     host: str = ""
+    lacks_log: bool = False
 
     @property
     def is_stored(self) -> bool:
@@ -204,12 +206,12 @@ def _complete_origins(copies: Sequence[DataCopy]) -> list[DataCopy]:
 def _find_containers(copies: Sequence[DataCopy], decided_at: float) -> dict[DataCopy, DataCopy]:
     """See :attr:`Inventory.containers`; all copies are of one etcd cluster."""
 
-    def rank(copy: DataCopy) -> tuple[int, bool, bool, int, float, str]:
+    def rank(copy: DataCopy) -> tuple[int, bool, bool, bool, int, float, str]:
         # With equal revisions: what a cluster has served since a decision counts, but not data that was left behind.
         is_superseded = copy.known_since < decided_at
         was_served_since = copy.cluster_revision is not None and not is_superseded
         kind_rank = -_KINDS_BEST_FIRST.index(copy.kind)
-        return copy.revision, was_served_since, is_superseded, kind_rank, copy.time, copy.name
+        return copy.revision, was_served_since, is_superseded, not copy.lacks_log, kind_rank, copy.time, copy.name
 
     rollback_times = _find_rollback_times(copies)
     containers, tips = dict[DataCopy, DataCopy](), list[DataCopy]()

@@ -14,10 +14,10 @@ import pytest
 from deployments.cli.commands import demo
 from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tasks.etcd.client import EtcdClient, connect_etcd
-from tests.lab.releases import binaries
+from tests.lab.releases import VERSIONS, binaries
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
-from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster
+from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, loopback
 from tests.support.ports import free_ports
 from tests.support.prefect.restore_deployment import data_dir
 
@@ -180,15 +180,19 @@ def test_the_amount_of_lost_data_is_unknown_when_all_members_are_lost(members: L
     assert "UTC will be lost; the amount is unknown" in notes(members)
 
 
-@pytest.mark.extended  # like the test before
-def test_the_amount_of_lost_data_is_unknown_when_the_logs_of_a_majority_are_damaged(members: LoopbackCluster) -> None:
+@pytest.mark.extended  # it needs a cluster of its own
+def test_the_amount_of_lost_data_is_unknown_when_the_logs_of_a_majority_are_damaged(etcd_release_dir: Path) -> None:
     """Their databases agree with the third member, but their logs may have had more."""
-    members.ctl(NAMES[0], "put later x")
-    wait_until("all databases have it", lambda: all(has_in_database(members, name, b"later") for name in NAMES), 30)
-    for name in NAMES:
-        demo.kill_processes_under(members.root / name)
-    for name in NAMES[1:]:
-        for log in (data_dir(members, name) / "member/wal").glob("*.wal"):
-            log.write_bytes(b"damaged" * 1000)
-    plan = members.run("disaster-restore", "--plan")["plan"]
-    assert "UTC will be lost; the amount is unknown" in "\n".join(plan["notes"])
+    with loopback(etcd_release_dir, VERSIONS[0], {}) as members:
+        members.ctl(NAMES[0], "put later x")
+        wait_until("all have stored it", lambda: all(has_in_database(members, name, b"later") for name in NAMES), 30)
+        for name in NAMES:
+            demo.kill_processes_under(members.root / name)
+        for name in NAMES[1:]:
+            for log in (data_dir(members, name) / "member/wal").glob("*.wal"):
+                log.write_bytes(b"damaged" * 1000)
+        members.run("bootstrap-cluster", code=1)  # shows that they do not start
+        plan = members.run("disaster-restore", "--accept", "failed-start", "--plan")["plan"]
+    text = "\n".join(plan["notes"])
+    assert "UTC will be lost; the amount is unknown" in text
+    assert "without its write-ahead log" not in text, "of equal copies, the intact one is restored"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import ssl
 import time
-import urllib.request
 from base64 import b64encode
+from http.client import OK, HTTPException, HTTPSConnection
 from threading import Event, Thread
 
 from tests.lab.hosts import LabHost
@@ -28,6 +28,7 @@ class BackgroundWriter(Thread):
         self.written, self.most_rounds, self.longest = 0, 0, 0.0
         self.trust = ssl.create_default_context(cafile=product.state / "ca.crt")
         self.trust.load_cert_chain(product.state / "client.crt", product.state / "client.key")
+        self._connections: dict[str, HTTPSConnection] = {}  # by address; a TLS handshake costs more than a write
 
     def run(self) -> None:
         while not self.ended.is_set():
@@ -38,17 +39,24 @@ class BackgroundWriter(Thread):
             self.written += 1
             self.most_rounds = max(self.most_rounds, rounds)
             self.longest = max(self.longest, time.monotonic() - began)
-            time.sleep(0.02)
+            time.sleep(0.05)
+        for connection in self._connections.values():
+            connection.close()
 
     def _put(self, host: LabHost) -> bool:
         pair = {"key": f"stream/{self.written}", "value": "x"}
         data = json.dumps({name: b64encode(text.encode()).decode() for name, text in pair.items()}).encode()
+        if host.address not in self._connections:
+            self._connections[host.address] = HTTPSConnection(host.address, 2379, timeout=5, context=self.trust)
+        connection = self._connections[host.address]
         try:
-            url = f"https://{host.address}:2379/v3/kv/put"
-            with urllib.request.urlopen(url, data, timeout=5, context=self.trust) as answer:
-                return bool(answer.status == 200)
-        except OSError:
+            connection.request("POST", "/v3/kv/put", data)
+            response = connection.getresponse()
+            response.read()
+        except (OSError, HTTPException):
+            connection.close()  # the next request connects again
             return False
+        return response.status == OK
 
     def __enter__(self) -> BackgroundWriter:
         self.start()

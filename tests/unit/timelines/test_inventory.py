@@ -34,6 +34,11 @@ EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
     "a member without a quorum is behind": ([backup("a", 80, 1), on_host("b", 27, 2)], [], "a"),
     "a member without a quorum is ahead": ([backup("a", 27, 1), on_host("b", 80, 2)], [], "b"),
     "with equal data, the backup is used": ([backup("a", 27, 1), on_host("b", 27, 2)], [], "a"),
+    "with equal data, an intact directory is used": (
+        [on_host("a", 27, 1), on_host("b", 27, 2, lacks_log=True)],
+        [],
+        "a",
+    ),
     "a database has no cluster id": ([backup("a", 27, 1), on_host("b", 80, 2, cluster_id="")], [], "b"),
     "the cluster was emptied": ([backup("a", 80, 1), backup("b", 1, 2)], [], "a"),
     "and has writes of its own": ([backup("a", 80, 1), backup("b", 2, 2)], [], "b a"),
