@@ -147,33 +147,45 @@ class WaitUntilReady(PlainAction):
     allow_nospace: bool = False
     # How to reach a member that still runs with other settings than the cluster file's.
     running_host: Host | None = None
-    # Whether the member was just restarted while the others serve; see :func:`wait_for_hashing_peer`.
+    # Whether the member was just restarted while the others serve; see :func:`wait_for_hashing_peers`.
     after_restart: bool = False
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :func:`wait_until_ready`."""
-        status = wait_until_ready(
-            shell, seconds=self.seconds, allow_nospace=self.allow_nospace, running=self.running_host
-        )
+        if self.after_restart:
+            wait_for_hashing_peers(shell, context.cluster, self.seconds)
+        wait_until_ready(shell, seconds=self.seconds, allow_nospace=self.allow_nospace, running=self.running_host)
         check_runs_given_data(shell)
-        if self.after_restart and status.db_bytes > MAX_HASHED_BYTES:
-            for peer in context.cluster.hosts:
-                if peer.name != host.name:
-                    wait_for_hashing_peer(peer, hashkv_timeout(status.db_bytes))
 
 
-def wait_for_hashing_peer(peer: Host, seconds: float) -> None:
-    """Wait up to ``seconds`` until a running member responds again, after another one was restarted.
+def wait_for_hashing_peers(shell: Shell, cluster: Cluster, seconds: float) -> None:
+    """Wait until a restarted member with a large database has started, and the running others respond again.
 
     A member that starts asks the others for the hash of their data. It waits only :data:`PEER_HASH_SECONDS` for each,
-    but they continue, and respond to no client meanwhile (seen with 8 GiB). A peer that is broken is left to the next
-    step: an error here would roll back the restarted member, which is healthy.
+    but they continue, and meanwhile serve neither their clients nor its reads (seen with 8 GiB).
+
+    This only waits. What is broken is reported by the checks that follow: an error about a peer would roll back the
+    restarted member.
+
+    Args:
+        seconds: How long the member may take to start, not counting the time in which it loads its data.
     """
-    with suppress(EtcdFlowsError), open_shell(peer) as shell:
+    with suppress(EtcdFlowsError):
+        db_bytes = _read_member_facts(shell).data_dir.database_bytes
+        if db_bytes <= MAX_HASHED_BYTES:
+            return
+        run_member_wait_script(shell, _start_wait_script(shell.host, seconds), seconds)
+        for peer in cluster.hosts:
+            if peer.name != shell.host.name:
+                _wait_for_response(peer, hashkv_timeout(db_bytes))
+
+
+def _wait_for_response(host: Host, seconds: float) -> None:
+    with suppress(EtcdFlowsError), open_shell(host) as shell:
         facts = _read_member_facts(shell)
         if facts.service.running:
-            emit("info", "wait until it has hashed its data for the restarted member", host=peer.name)
-            get_status_via_etcdctl(Shell(with_running_settings(peer, facts)), seconds)
+            emit("info", "wait until it has hashed its data for the restarted member", host=host.name)
+            get_status_via_etcdctl(Shell(with_running_settings(host, facts)), seconds)
 
 
 def check_runs_given_data(shell: Shell) -> None:
@@ -262,7 +274,7 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
     Raises:
         CommandFailed: The script could not run.
     """
-    while (output := shell.run(script, timeout=seconds + 20, check=False)).code == _EXIT_STILL_LOADING:
+    while (output := shell.run(script, timeout=2 * seconds + 20, check=False)).code == _EXIT_STILL_LOADING:
         emit("info", "etcd is still loading its data", host=shell.host.name)
     if output.code not in (0, EXIT_MEMBER_FAILS, _EXIT_TIMED_OUT):
         raise CommandFailed(
@@ -280,16 +292,17 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
 
 
 def readiness_script(host: Host, nonce: str, seconds: float, *, allow_nospace: bool = False) -> str:
-    """Return a script that waits for the member, writes a key, reads and deletes it, and prints the status.
-
-    With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve. The
-    rest of the script verifies that.
-    """
-    wait = member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")
+    """Return a script that waits for the member, writes a key, reads and deletes it, and prints the status."""
+    wait = _start_wait_script(host, seconds)
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
     accepted_error = "database space exceeded" if allow_nospace else "not accepted"
     values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, nonce=nonce, accepted_error=accepted_error)
     return wait + values + etcdctl_function(host, timeout=3) + _CHECK_READINESS_SCRIPT
+
+
+def _start_wait_script(host: Host, seconds: float) -> str:
+    """With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve."""
+    return member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")
 
 
 def wait_until_ready(
@@ -298,7 +311,7 @@ def wait_until_ready(
     """Wait until the member serves reads and writes; returns its status.
 
     Args:
-        seconds: Maximum duration, not counting the time in which the member loads its data.
+        seconds: Maximum duration of its start, without the time in which it loads its data; and again of the check.
         allow_nospace: Whether a member with a full database passes if it can commit a deletion.
         running: How to reach a member that still runs with other settings than the cluster file's.
 

@@ -1,9 +1,10 @@
 # shellcheck shell=sh
 # Writes $nonce to $key, reads it back (linearizable), deletes it, and prints the member's status. Runs after
-# wait_for_member.sh, and tries until the same deadline. Needs the function run_etcdctl.
+# wait_for_member.sh, with a deadline of its own. Needs the function run_etcdctl.
 # If the write fails with $accepted_error, a deletion has to be committed instead.
-: "${key?}" "${nonce?}" "${accepted_error?}" "${end?}"
+: "${key?}" "${nonce?}" "${accepted_error?}" "${centiseconds?}"
 
+end=$(( $(now) + centiseconds ))  # loading a large database may have used up most of the first one
 while :; do
   echo >&2
   response=$(run_etcdctl put "$key" "$nonce" 2>&1) || :
