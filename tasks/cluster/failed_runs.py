@@ -16,7 +16,15 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, HealthCheckFailed, LockHeld, MultipleErrors, PkiError, SnapshotDamaged
+from tasks.errors import (
+    EtcdFlowsError,
+    HealthCheckFailed,
+    LockHeld,
+    MultipleErrors,
+    PkiError,
+    SnapshotDamaged,
+    StoreCorrupt,
+)
 from tasks.pki.state_dir import cluster_state_dir, write_file_atomically
 
 #: The flows that the advice recommends to get a healthy cluster.
@@ -118,7 +126,7 @@ def noting_damage(cluster: Cluster, source: str) -> Iterator[None]:
     """
     try:
         yield
-    except SnapshotDamaged as error:
+    except (SnapshotDamaged, StoreCorrupt) as error:
         _note_failure(cluster, "disaster-restore", error, source)
         raise
 

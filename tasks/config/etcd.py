@@ -255,7 +255,8 @@ class EtcdSettings(ConfigSection):
     )
     start_timeout: float = config_field(
         120.0,
-        "Seconds a member may take to become healthy, not counting the time to load its data. Default: 120.",
+        "Seconds a member may take to start, not counting the time to load its data, and again to become healthy. "
+        "Default: 120.",
         300,
         gt=0,
         le=3600,

@@ -18,6 +18,7 @@ from tasks.etcd.members import (
     MAX_HASHED_BYTES,
     MemberStatus,
     auth_remedy_or,
+    etcdctl_command,
     etcdctl_function,
     get_status_via_etcdctl,
     hashkv_timeout,
@@ -153,12 +154,12 @@ class WaitUntilReady(PlainAction):
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """See :func:`wait_until_ready`."""
         if self.after_restart:
-            wait_for_hashing_peers(shell, context.cluster, self.seconds)
+            wait_for_hashing_peers(shell, self.running_host or host, context.cluster, self.seconds)
         wait_until_ready(shell, seconds=self.seconds, allow_nospace=self.allow_nospace, running=self.running_host)
         check_runs_given_data(shell)
 
 
-def wait_for_hashing_peers(shell: Shell, cluster: Cluster, seconds: float) -> None:
+def wait_for_hashing_peers(shell: Shell, host: Host, cluster: Cluster, seconds: float) -> None:
     """Wait until a restarted member with a large database has started, and the running others respond again.
 
     A member that starts asks the others for the hash of their data. It waits only :data:`PEER_HASH_SECONDS` for each,
@@ -168,15 +169,17 @@ def wait_for_hashing_peers(shell: Shell, cluster: Cluster, seconds: float) -> No
     restarted member.
 
     Args:
-        seconds: How long the member may take to start, not counting the time in which it loads its data.
+        host: How to reach the restarted member.
+        seconds: How long it may take to start, not counting the time in which it loads its data.
     """
     with suppress(EtcdFlowsError):
         db_bytes = _read_member_facts(shell).data_dir.database_bytes
         if db_bytes <= MAX_HASHED_BYTES:
             return
-        run_member_wait_script(shell, _start_wait_script(shell.host, seconds), seconds)
+        responds = f'[ "$1" = active ] && {etcdctl_command(host, timeout=3)} endpoint status >/dev/null 2>&1'
+        run_member_wait_script(shell, member_wait_script(host, seconds, responds), seconds)
         for peer in cluster.hosts:
-            if peer.name != shell.host.name:
+            if peer.name != host.name:
                 _wait_for_response(peer, hashkv_timeout(db_bytes))
 
 
@@ -292,17 +295,16 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
 
 
 def readiness_script(host: Host, nonce: str, seconds: float, *, allow_nospace: bool = False) -> str:
-    """Return a script that waits for the member, writes a key, reads and deletes it, and prints the status."""
-    wait = _start_wait_script(host, seconds)
+    """Return a script that waits for the member, writes a key, reads and deletes it, and prints the status.
+
+    With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve. The
+    rest of the script verifies that.
+    """
+    wait = member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
     accepted_error = "database space exceeded" if allow_nospace else "not accepted"
     values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, nonce=nonce, accepted_error=accepted_error)
     return wait + values + etcdctl_function(host, timeout=3) + _CHECK_READINESS_SCRIPT
-
-
-def _start_wait_script(host: Host, seconds: float) -> str:
-    """With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve."""
-    return member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")
 
 
 def wait_until_ready(

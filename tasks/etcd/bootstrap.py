@@ -362,7 +362,7 @@ def plan_restart_with_previous_settings(cluster: Cluster, host: Host, facts: Hos
     return [
         plan_config_rollback(cluster, host, facts),
         plan_restart_member(cluster, host, facts, ("previous settings restored",), rolled_back=True),
-        plan_readiness_check(cluster, host, facts),
+        plan_readiness_check(cluster, host, facts, after_restart=True),
     ]
 
 

@@ -200,7 +200,7 @@ def plan_restarts_with_new_version(change: VersionChange) -> list[Phase]:
             plan_activate_release(host, running_version),
             bootstrap.plan_config_rollback(cluster, host, host_facts),
             bootstrap.plan_restart_member(cluster, host, host_facts, (undo_reason,), rolled_back=True),
-            bootstrap.plan_readiness_check(cluster, host, host_facts),
+            bootstrap.plan_readiness_check(cluster, host, host_facts, after_restart=True),
         ]
     phases = plan_rolling_restart(cluster, facts, change.quorum, change.leader, steps, undo_steps)
     if steps and _is_new_minor_version(change):

@@ -184,10 +184,10 @@ def test_a_member_moves_to_another_host(trio: RunningCluster, writer: Background
 @pytest.mark.extended  # a cluster of its own
 def test_a_member_with_other_data_is_rebuilt_although_a_learner_is_listed(lab: Lab, make_product: MakeProduct) -> None:
     """etcd allows one learner, and a learner is not finished from members that disagree."""
-    hosts, settings = lab.fresh(4), {"etcd": {"corruption_checks": False}}
-    trio = bootstrap_with_store(make_product(), hosts[:3], **settings)
+    hosts, settings = lab.fresh(4), {"corruption_checks": False}
+    trio = bootstrap_with_store(make_product(), hosts[:3], etcd=settings)
     product, learner = trio.product, hosts[3]
-    product.describe(hosts, snapshots=product.snapshots, **settings)
+    product.describe(hosts, snapshots=product.snapshots, etcd=settings)
     assert product.run("add-member", learner.name, *CONFIRM, program=(*KILLED, f"done/{learner.name}/start")).code < 0
     lose_data(learner)
     corrupt_value(trio.others(trio.leader())[0])

@@ -209,8 +209,8 @@ def test_members_are_asked_as_they_run_until_new_settings_are_in_force(
     assert before.action.running_host
     words = etcdctl_command_line(before.action.running_host)
     assert words.startswith("/opt/bin/etcdctl --endpoints=https://127.0.0.1:2379 --cacert=/etc/etcd/pki/ca.crt ")
-    assert undone == [before.action]
-    assert after == [replace(before.action, running_host=None)]
+    assert undone == [replace(before.action, after_restart=True)]
+    assert after == [replace(before.action, running_host=None, after_restart=True)]
 
 
 @pytest.mark.parametrize("action", [MoveLeadership(), AddLearner("", ""), CompactHistory(), DisarmAlarm("NOSPACE", "")])
