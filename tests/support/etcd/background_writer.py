@@ -13,6 +13,19 @@ from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import ClusterCli, etcdctl
 
 
+def put_key(connection: HTTPSConnection, key: str) -> bool:
+    """Write a key, and return whether that was acknowledged. After a failure, the next request connects again."""
+    body = {"key": b64encode(key.encode()).decode(), "value": b64encode(b"x").decode()}
+    try:
+        connection.request("POST", "/v3/kv/put", json.dumps(body))
+        response = connection.getresponse()
+        response.read()
+    except (OSError, HTTPException):
+        connection.close()
+        return False
+    return response.status == OK
+
+
 class BackgroundWriter(Thread):
     """Writes keys during a ``with`` block, each through the first host that accepts it.
 
@@ -44,19 +57,9 @@ class BackgroundWriter(Thread):
             connection.close()
 
     def _put(self, host: LabHost) -> bool:
-        pair = {"key": f"stream/{self.written}", "value": "x"}
-        data = json.dumps({name: b64encode(text.encode()).decode() for name, text in pair.items()}).encode()
         if host.address not in self._connections:
             self._connections[host.address] = HTTPSConnection(host.address, 2379, timeout=5, context=self.trust)
-        connection = self._connections[host.address]
-        try:
-            connection.request("POST", "/v3/kv/put", data)
-            response = connection.getresponse()
-            response.read()
-        except (OSError, HTTPException):
-            connection.close()  # the next request connects again
-            return False
-        return response.status == OK
+        return put_key(self._connections[host.address], f"stream/{self.written}")
 
     def __enter__(self) -> BackgroundWriter:
         self.start()

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import json
 import re
 import ssl
 import time
-from base64 import b64encode
 from threading import Event, Thread
 
 from tests.lab.system import LabError, wait_until
+from tests.support.etcd.background_writer import put_key
 from tests.support.robustness.site import Site, has_started
 
 _KEY = re.compile(rb"written/etcd-\d\d/\d{6}")
@@ -75,7 +74,7 @@ class RecordingClient:
         while not self._has_ended.wait(_PAUSE_SECONDS):
             number += 1
             key = f"written/{name}/{number:06d}"
-            if _put(connection, key):
+            if put_key(connection, key):
                 self._writes_by_host[name][key] = time.monotonic() - self._site.started
             else:
                 connection.close()
@@ -85,14 +84,3 @@ class RecordingClient:
     def _connect(self, name: str) -> http.client.HTTPSConnection:
         address = self._site.addresses[name]
         return http.client.HTTPSConnection(address, 2379, timeout=_REQUEST_SECONDS, context=self._tls)
-
-
-def _put(connection: http.client.HTTPSConnection, key: str) -> bool:
-    body = {"key": b64encode(key.encode()).decode(), "value": b64encode(b"x").decode()}
-    try:
-        connection.request("POST", "/v3/kv/put", json.dumps(body))
-        response = connection.getresponse()
-        response.read()
-    except (OSError, http.client.HTTPException):
-        return False
-    return response.status == http.client.OK
