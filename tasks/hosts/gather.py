@@ -113,7 +113,7 @@ def build_facts_script(query: FactQuery) -> str:
         if query.existing and setting:
             path_words = f'"$(etcd_file {setting} {path_words})" read_as_member'
         calls.append(f"report_file {number} {'content' if path in query.contents else 'stat'} {path_words}")
-    calls += _list_data_calls(query)
+    calls += [*_list_data_calls(query), "report_data_disk"]
     calls.append(f"report_data_users {shlex.quote(query.data_dir)}")
     if query.existing:
         calls.append('blob etcd "$(etcd_version)"')

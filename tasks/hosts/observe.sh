@@ -134,13 +134,7 @@ report_data_dir() {
       "$(read_file "$record" count=65536 2>/dev/null | base64 -w0)"
   done
   blob data_path "$current"
-  [ ! -d "$base" ] || plain data_base_owner "$(stat -L -c %U -- "$base")"
-  [ ! -d "$base" ] || [ -w "$base" ] || plain data_read_only yes
   set -- "$current"
-  near=$1
-  while [ -n "$near" ] && [ ! -e "$near" ]; do near=${near%/*}; done
-  free=$(df -B1 --output=avail -- "${near:-/}" 2>/dev/null | tail -n 1) && plain data_free "$free"
-  report_mount "$1" "${near:-/}"
   if [ ! -e "$1" ] && [ ! -L "$1" ]; then
     if surely_absent "$1"; then plain data_dir absent; else plain data_dir denied; fi
     return 0
@@ -148,7 +142,6 @@ report_data_dir() {
   if [ ! -d "$1" ]; then plain data_dir foreign; blob data_entry "${1##*/}"; return 0; fi
   if [ ! -r "$1" ] || [ ! -x "$1" ]; then plain data_dir denied; return 0; fi
   plain data_attributes "$(stat -L -c '%a %U' -- "$1")"
-  [ "$(stat -c %m -- "$1")" != "$(readlink -f -- "$1")" ] || plain data_mount yes
   kind=empty count=0
   for entry in "$1"/* "$1"/.[!.]* "$1"/..?*; do
     if [ ! -e "$entry" ] && [ ! -L "$entry" ]; then continue; fi
@@ -162,6 +155,17 @@ report_data_dir() {
   done
   if [ "$kind" = empty ] && [ "$count" -gt 0 ] && [ "$1" = "$base" ]; then kind=foreign; fi
   plain data_dir "$kind"
+}
+
+# After report_data_dir, which sets base and current: the file system of the data directory in use.
+report_data_disk() {
+  [ ! -d "$base" ] || plain data_base_owner "$(stat -L -c %U -- "$base")"
+  [ ! -d "$base" ] || [ -w "$base" ] || plain data_read_only yes
+  near=$current
+  while [ -n "$near" ] && [ ! -e "$near" ]; do near=${near%/*}; done
+  free=$(df -B1 --output=avail -- "${near:-/}" 2>/dev/null | tail -n 1) && plain data_free "$free"
+  report_mount "$current" "${near:-/}"
+  [ ! -d "$current" ] || [ "$(stat -c %m -- "$current")" != "$(readlink -f -- "$current")" ] || plain data_mount yes
 }
 
 report_record_copies() {

@@ -1,7 +1,7 @@
 """Transfer a snapshot with limited memory: member -> hash -> zstd -> age -> hash -> stores.
 
 The caller's thread only reads from the source, since Python's gRPC is the slowest part. Two threads process blocks of
-about 256 KiB, so that hashlib and zstd run without Python's lock: one hashes and compresses, the other encrypts,
+about 1 MiB, so that hashlib and zstd run without Python's lock: one hashes and compresses, the other encrypts,
 hashes the result and writes it to a file that the stores read. A few blocks wait between the threads.
 """
 
@@ -23,7 +23,8 @@ from tasks.snapshots.format.age import age_encrypt
 from tasks.snapshots.format.codec import SnapshotCodec, make_compressor
 from tasks.snapshots.stores.base import ObjectUpload
 
-PIPELINE_BLOCK_BYTES = 256 * 1024
+#: After each block, a thread waits for Python's lock again; with 256 KiB, a backup takes 6 % longer.
+PIPELINE_BLOCK_BYTES = 1024 * 1024
 _QUEUE_BLOCKS = 3  # maximum blocks between two threads
 _PROGRESS_INTERVAL_SECONDS = 0.5  # seconds, while waiting
 
@@ -282,7 +283,7 @@ class _Transfer:
 
 
 def _join_into_blocks(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Join pieces of any size into blocks of about 256 KiB."""
+    """Join pieces of any size into blocks of about 1 MiB."""
     buffered: list[bytes] = []
     size = 0
     for piece in pieces:
