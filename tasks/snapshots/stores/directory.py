@@ -3,8 +3,8 @@
 Stored files survive a power failure: a file gets its name only when its bytes are on the disk, and no operation reports
 success before the name is on the disk (rename(2), fsync(2)). A file being written has a hidden name in the same
 directory.
-Files are 0600, directories 0700: snapshots contain every secret of the cluster. No symbolic link is followed (see
-:mod:`.no_symlink_tree`).
+Files are 0600, directories 0700: snapshots contain every secret of the cluster. No other user's symbolic link is
+followed (see :mod:`tasks.local.no_links`).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 from tasks.config.commands import format_command
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 from tasks.local.durable import fsync_directory_fd
-from tasks.local.no_links import inherit_owner
+from tasks.local.no_links import ForeignLinkError, NoSymlinkTree, inherit_owner
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
     LastSeenRecord,
@@ -40,7 +40,6 @@ from tasks.snapshots.stores.base import (
     join_object_chunks,
     note_object_change,
 )
-from tasks.snapshots.stores.no_symlink_tree import NoSymlinkTree
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _NOT_FOUND_ERRNOS = {errno.ENOENT, errno.ENOTDIR}
@@ -378,6 +377,9 @@ class DirectoryStore:
             )
         if error.errno in _NOT_FOUND_ERRNOS:
             return StoreMissing(message, state="nothing was written", remedy=f"create {root}, or mount its file system")
+        if isinstance(error, ForeignLinkError):
+            remedy = "if the snapshots belong where that link leads, put that path into the cluster file"
+            return StoreError(message, state="root does not follow it", remedy=remedy)
         if error.errno in _PERMISSION_ERRNOS:
             (blocking_path, owner), user = _find_blocking_path(Path(error.filename or root)), os.geteuid()
             remedy = "run all commands as one user, and give that user all files, as root: "

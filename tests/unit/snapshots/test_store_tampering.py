@@ -21,6 +21,7 @@ from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.snapshots.stores.directory import DirectoryStore
+from tests.support.skips import NOT_RUN
 from tests.support.snapshots.segments import LINEAGE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import (
     KEY,
@@ -110,6 +111,17 @@ def test_links_in_a_store_are_not_followed(store: DirectoryStore, tmp_path: Path
         store.put("restores/new.json", b"{}")
     store.sweep(NOW + 9999 * HOUR)
     assert sorted(path.name for path in secrets.iterdir()) == ["ca.key", "x.json"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason=f"{NOT_RUN}needs root")
+@pytest.mark.parametrize("base", ["link", "link/new"])
+def test_root_does_not_follow_another_users_link_to_a_store(base: str, tmp_path: Path) -> None:
+    (victim := tmp_path / "victim").mkdir()
+    (link := tmp_path / "link").symlink_to(victim)
+    os.lchown(link, 65534, 65534)
+    with pytest.raises(StoreError, match="link is a link of another user"):
+        DirectoryStore("local", tmp_path / base, "prod-a").put("restores/new.json", b"{}")
+    assert not list(victim.iterdir())
 
 
 def test_only_signed_objects_are_copied(store: DirectoryStore, tmp_path: Path) -> None:
