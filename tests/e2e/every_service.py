@@ -22,7 +22,9 @@ from tests.lab.releases import cache_dir
 from tests.lab.system import run_outside_lab, wait_until
 from tests.support.ci.wheel import build_wheel
 from tests.support.prefect.operator_host import HOME, PACKAGES, OperatorHost
-from tests.support.skips import NOT_RUN
+from tests.support.skips import NOT_RUN, needs_real_power_cuts
+
+pytestmark = needs_real_power_cuts()
 
 NAME = "prefect.example.com"
 LOGIN = "admin:of-the-server"
@@ -125,7 +127,9 @@ def set_up_machines(lab: Lab, mirror: Path, tmp_path: Path, packages: Path | Non
         Image(extra_packages=(*PACKAGES, "postgresql", "nginx-light")),
         *2 * [Image(extra_packages=PACKAGES)],
     )
-    member, server, worker, second = (OperatorHost(host) for host in lab.boot_fresh_hosts(4, images))
+    member, server, worker, second = (
+        OperatorHost(host) for host in lab.boot_fresh_hosts(4, images, real_power_cuts=True)
+    )
     wheel, backups = build_wheel(tmp_path), tmp_path / "backups"
     backups.mkdir()
     for machine in (server, worker, second):
@@ -141,6 +145,8 @@ def test_server_and_workers_as_services_survive_power_cuts(lab: Lab, etcd_releas
     assert_roles_are_enforced(server.host)
 
     set_up_worker(worker, server, member.host)
+    for machine in (server, worker):
+        machine.host.sync_disks()  # the installation, but nothing that a flow writes
     worker.run_cli("deploy")
     worker.run_cli("trigger", "bootstrap-cluster", "prod-a")
     wait_until("a backup by schedule", lambda: bool(worker.snapshot_ids()), 240, max_interval=2)

@@ -73,7 +73,14 @@ class Disk:
         self.mount()
 
     def shut_down(self) -> None:
-        """Keep anything more from reaching the disk, even when it is unmounted."""
+        """Keep anything more from reaching the disk, even when it is unmounted.
+
+        Raises:
+            LabError: The disk is not mounted. The request would shut down a file system of this machine instead.
+        """
+        devices = run("losetup", "--noheadings", "--output", "NAME", "--associated", self.image).split()
+        if self.mount_point.stat().st_dev not in [Path(device).stat().st_rdev for device in devices]:
+            raise LabError(f"{self.image} is not mounted at {self.mount_point}")
         descriptor = os.open(self.mount_point, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _EXT4_IOC_SHUTDOWN, _NOLOGFLUSH)

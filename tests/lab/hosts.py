@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from tests.lab.machine import NICS, Machine
-from tests.lab.system import LabError, Process, mounts_below, run, thaw_below, unmount_below, wait_until
+from tests.lab.system import LabError, Process, run, thaw_below, unmount_below, wait_until
 
 Sudo = Literal["none", "nopasswd", "password"]
 _RELAY = Path(__file__).with_name("relay.py")
@@ -257,7 +257,7 @@ class LabHost(Machine):
         The host may be running. Disks made by :meth:`add_disk` are then frozen for the copy; the root file system is
         not.
         """
-        mounts = mounts_below(self.root)[:-1]
+        mounts = [self._get_added_disk(path).mount_point for path in self._list_mount_points()]
         directory.mkdir(parents=True)
         run("cp", "-a", self.changes_dir, directory)
         try:

@@ -72,7 +72,7 @@ class Machine:
         base: The installed system, the lowest layer of the host's overlay.
         layers: Additional overlay layers after a reset to an image, topmost first.
         has_real_power_cuts: Whether a power cut loses all unsynced data. That includes what a test has written to the
-            running host, until :meth:`sync_disks`. Only disks can be mounted on such a host, no directories.
+            running host, until :meth:`sync_disks`.
     """
 
     lab_context: LabContext
@@ -86,6 +86,7 @@ class Machine:
     used: bool = False
     layers: tuple[Path, ...] = ()
     has_real_power_cuts: bool = False
+    _shared_paths: list[str] = field(default_factory=list, repr=False)
 
     # --- names, addresses and paths -----------------------------------------------------------------------------
 
@@ -145,7 +146,11 @@ class Machine:
 
     def _list_mount_points(self) -> tuple[str, ...]:
         """Return where the added disks are mounted, as paths on the host, the outermost first."""
-        return tuple(mount.removeprefix(str(self.root)) for mount in reversed(mounts_below(self.root)[:-1]))
+        paths = (mount.removeprefix(str(self.root)) for mount in reversed(mounts_below(self.root)[:-1]))
+        return tuple(path for path in paths if self._get_added_disk(path).image.exists())
+
+    def _get_shared_dir(self, path: str) -> Path:
+        return self.directory / "shared" / path.lstrip("/")
 
     @property
     def host_key(self) -> str:
@@ -199,6 +204,21 @@ class Machine:
         options = f"lowerdir={lower},upperdir={self.changes_dir},workdir={work_dir}"
         run("mount", "-t", "overlay", "-o", options, "overlay", self.root)
         run("mount", "--make-shared", self.root)  # so that disks mounted later are visible on the host
+
+    def share_directory(self, directory: Path, path: str, *, writable: bool = False) -> None:
+        """Mount a directory of this machine at ``path``. As with NFS, a power cut loses nothing in it."""
+        shared_dir = self._get_shared_dir(path)
+        shared_dir.mkdir(parents=True)
+        run("mount", "--bind", directory, shared_dir)
+        if not writable:
+            run("mount", "-o", "remount,bind,ro", shared_dir)
+        self._shared_paths.append(path)
+        self._mount_shared_dir(path)
+
+    def _mount_shared_dir(self, path: str) -> None:
+        mount_point = self.root / path.lstrip("/")
+        mount_point.mkdir(parents=True, exist_ok=True)
+        run("mount", "--bind", self._get_shared_dir(path), mount_point)
 
     def replace_host_key(self, reload: bool = True) -> None:
         """Give sshd a new host key, as after a reinstallation or in an impersonation attack."""
@@ -341,6 +361,8 @@ class Machine:
         for disk in added_disks:
             disk.wait_until_released()
             disk.mount()
+        for path in self._shared_paths:
+            self._mount_shared_dir(path)
 
     def sync_disks(self) -> None:
         """Make all that was written so far survive a power cut, such as what a test has prepared."""
@@ -377,6 +399,7 @@ class Machine:
         self.stop_helpers()
         self._kill_processes()
         unmount_below(self.directory)
+        self._shared_paths.clear()
         self._unplug()
         shutil.rmtree(self.directory)
 

@@ -48,12 +48,12 @@ class OperatorHost:
         Args:
             packages: A directory of packages that take precedence over the tests' own.
         """
-        self._bind_mount(Path(sysconfig.get_path("purelib")), _LENT)
-        self._bind_mount(mirror, _MIRROR)
+        self.host.share_directory(Path(sysconfig.get_path("purelib")), _LENT)
+        self.host.share_directory(mirror, _MIRROR)
         if packages:
-            self._bind_mount(packages, _OTHERS)
+            self.host.share_directory(packages, _OTHERS)
         if Path("/usr") != _BASE:
-            self._bind_mount(_BASE, _PYTHON)
+            self.host.share_directory(_BASE, _PYTHON)
             # In case Python links a shared libpython.
             self.host.write("/etc/ld.so.conf.d/lent.conf", f"{_PYTHON}/lib\n")
             self.host.exec("ldconfig")
@@ -74,15 +74,6 @@ class OperatorHost:
         install = f"/opt/{name}/bin/pip install --no-index --no-deps --ignore-installed *.whl"
         self.host.exec(f"cd /root/{name} && {install}", timeout=300)
 
-    def _bind_mount(self, directory: Path, place: str, *, writable: bool = False) -> None:
-        backing_dir, point = self.host.directory / "lent" / Path(place).name, self.host.root / place.lstrip("/")
-        for mount_point in (backing_dir, point):
-            mount_point.mkdir(parents=True)
-        run("mount", "--bind", directory, backing_dir)
-        if not writable:
-            run("mount", "-o", "remount,bind,ro", backing_dir)
-        run("mount", "--bind", backing_dir, point)  # visible on the host, since its root is a shared mount
-
     def run_documented_commands(
         self, mark: str, *members: LabHost, checkout: str = "etcd-flows", stdin: str = ""
     ) -> None:
@@ -99,7 +90,7 @@ class OperatorHost:
 
     def mount_shared_store(self, directory: Path) -> None:
         """Mount a directory as the store that several operators share."""
-        self._bind_mount(directory, "/srv/backups", writable=True)
+        self.host.share_directory(directory, "/srv/backups", writable=True)
 
     def write_cluster_file(self, member: LabHost, schedule: str) -> None:
         """Write a cluster file for one member, reached with the operator's key, with a writable store."""
