@@ -13,9 +13,10 @@ from tests.lab.lab import Lab
 from tests.lab.system import wait_until
 from tests.support.ci.wheel import build_wheel
 from tests.support.prefect.operator_host import HOME, PACKAGES, OperatorHost
+from tests.support.skips import needs_real_power_cuts
 
 # Extended: tests/component/test_serve.py serves, and test_cluster.py cuts the power.
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, *needs_real_power_cuts()]
 
 UNIT = "etcd-flows-serve"
 
@@ -23,13 +24,14 @@ UNIT = "etcd-flows-serve"
 def test_serve_backs_up_by_schedule_before_and_after_a_power_cut(
     lab: Lab, etcd_release_dir: Path, tmp_path: Path
 ) -> None:
-    member, host = lab.boot_fresh_hosts(2, (Image(), Image(extra_packages=PACKAGES)))
+    member, host = lab.boot_fresh_hosts(2, (Image(), Image(extra_packages=PACKAGES)), real_power_cuts=True)
     machine = OperatorHost(host)
     machine.install(build_wheel(tmp_path), etcd_release_dir)
     machine.run_documented_commands("serve")
     machine.write_cluster_file(member, "* * * * *")
     host.exec(f"rm {HOME}/.ssh/known_hosts")  # created by the guide's commands
     machine.run_documented_commands("start", member)
+    host.sync_disks()  # systemctl enable does not
     assert machine.exposure(UNIT) < 2.0
 
     def journal() -> str:
