@@ -41,3 +41,5 @@ class Override(StrEnum):
     NO_REHEARSAL = "no-rehearsal"
     #: Restore Kubernetes objects that are encrypted with a key that the API server may no longer have.
     OLD_ENCRYPTION_KEY = "old-encryption-key"
+    #: Leave out Kubernetes objects whose node ports, cluster IPs or other allocated values are no longer available.
+    LEAVE_OUT_TAKEN = "leave-out-taken"

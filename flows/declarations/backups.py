@@ -314,7 +314,9 @@ class RestoreKeys(FlowOptions):
     )
     store: str = store_option()
     scratch: str = scratch_option()
-    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.OLD_ENCRYPTION_KEY)
+    accept: tuple[str, ...] = accept_option(
+        Override.NO_SAFETY_SNAPSHOT, Override.OLD_ENCRYPTION_KEY, Override.LEAVE_OUT_TAKEN
+    )
     show: int = option(
         "Maximum number of keys in each list: the keys to change, and those that differ but stay unchanged.",
         20,

@@ -39,6 +39,8 @@ _OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, str]] = {
         f"their controller exists; to restore them too, run again with {format_options('--resource')}",
     ),
     "terminating": ("unchanged: terminating", "Kubernetes was already deleting them, and would do so again"),
+    "allocator": ("unchanged: allocator", "reserve node ports and cluster IPs; they are updated with the Services"),
+    "taken": ("unchanged: taken", "their allocated values are not available, or they depend on such an object"),
 }
 _DIFF_SIGNS: Mapping[KeyOutcome, str] = {"add": "+", "overwrite": "~", "delete": "-"}
 _MAX_PREFIX_ROWS = 30
@@ -232,6 +234,8 @@ class KeysWrittenReport(KeysReport):
     too_large: int
     lost: int
     """Keys that were written and deleted again before the end of the run."""
+    duplicates: int
+    """Objects that were written, and share an allocated value with one that has got it during the run."""
     keys_left: list[UnrestoredKey]
     """The first keys that were not restored."""
 
@@ -250,6 +254,7 @@ class KeysWrittenReport(KeysReport):
             left=progress.left,
             too_large=progress.too_large,
             lost=progress.lost,
+            duplicates=progress.duplicates,
             keys_left=[
                 UnrestoredKey(**KeyName.from_bytes(key).model_dump(), why=why)
                 for key, why in progress.unwritten_reasons
@@ -259,7 +264,7 @@ class KeysWrittenReport(KeysReport):
     @property
     def exit_code(self) -> int:
         """1 if some keys were not restored."""
-        return 1 if self.left or self.too_large or self.lost else 0
+        return 1 if self.left or self.too_large or self.lost or self.duplicates else 0
 
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""
@@ -272,11 +277,17 @@ class KeysWrittenReport(KeysReport):
             yield Text(f"the previous state is snapshot {self.safety_snapshot}", indent=2)
         if RESTART_CONTROLLERS_WARNING in self.warnings and self.done["add"]:
             yield Text(RESTART_CONTROLLERS_WARNING, "warning", indent=2)
+        if taken_count := self.counts["taken"].key_count:
+            yield Text(f"left out, as accepted: {plural(taken_count, 'key')}; the plan lists why", "warning", indent=2)
         if self.exit_code:
             yield from self._render_unrestored_keys()
 
     def _render_unrestored_keys(self) -> Iterator[Block]:
-        counts = ((self.left + self.too_large, "left unchanged"), (self.lost, "deleted again since"))
+        counts = (
+            (self.left + self.too_large, "left unchanged"),
+            (self.lost, "deleted again since"),
+            (self.duplicates, "in conflict with other objects"),
+        )
         summary = ", ".join(f"{plural(count, 'key')} {text}" for count, text in counts if count)
         yield Text(f"NOT restored: {summary}", "error", indent=2)
         yield Verbatim("\n".join(f"    {replace_unprintable(key.key)}: {key.why}" for key in self.keys_left))

@@ -26,6 +26,7 @@ from tasks.etcd.failover import MemberClients
 from tasks.etcd.rpc import ConditionalWrite, KeyValue
 from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyWriteKind
 from tasks.keys.plan import PlannedWrite, SavedKeyPlan
+from tasks.keys.reservations import Reservations
 from tasks.keys.volumes import is_volume_safe_to_write, parse_volume_claim
 from tasks.output.units import plural
 
@@ -45,11 +46,14 @@ class KeyWriteProgress:
     done: dict[KeyWriteKind, int] = field(default_factory=lambda: dict.fromkeys(KEY_WRITE_KINDS, 0))
     # Keys that already had the planned value: an earlier run wrote them, or this run did and got no response.
     already: int = 0
-    left: int = 0  # keys not written: changed since the plan was created, or a volume whose claim does not exist
+    # Keys not written: changed since the plan was created, a volume whose claim does not exist, or a Service whose
+    # values were allocated to another one during the run.
+    left: int = 0
     too_large: int = 0
     lost: int = 0  # keys that were written, but no longer existed at the end of the run
+    duplicates: int = 0  # keys that were written, but shared an allocated value with another one at the end of the run
     unwritten: set[bytes] = field(default_factory=set, repr=False)  # keys counted in `left` and `too_large`
-    # The first keys of `left`, `too_large` and `lost`, with reasons.
+    # The first keys of `left`, `too_large`, `lost` and `duplicates`, with reasons.
     unwritten_reasons: list[tuple[bytes, str]] = field(default_factory=list)
 
     @property
@@ -79,11 +83,13 @@ def apply_key_plan(
         pause: Seconds to wait after each wave of a plan that has owners and dependents.
 
     Raises:
+        Refused: Since the plan was created, other objects have got node ports or other allocated values that it needs.
         SnapshotError: A value in the snapshot differs from the plan.
         EtcdFlowsError: The cluster failed; ``state`` reports the progress.
     """
     progress = KeyWriteProgress()
     kinds: dict[bytes, KeyWriteKind] = {}
+    reservations = Reservations.check_plan(plan, snapshot, live, limits.operations)
     try:
         for wave in range(max(plan.waves.values(), default=0) + 1):
             written_before = sum(progress.done.values())
@@ -91,11 +97,12 @@ def apply_key_plan(
                 _skip_unclaimed_volumes(_iter_wave_writes(plan, snapshot, kinds, wave), live, progress), limits
             ):
                 before_each(progress)
-                _apply_batch(batch, kinds, live, progress)
+                _apply_batch(_reserve_values(batch, reservations, progress), kinds, live, progress)
                 for write in batch:
                     del kinds[write.key]
             if plan.waves and sum(progress.done.values()) > written_before:
                 time.sleep(pause)
+        _finish_reservations(reservations, progress)
         _count_lost_keys(plan, live, limits, progress)
     except EtcdFlowsError as error:
         written = sum(progress.done.values())
@@ -106,6 +113,26 @@ def apply_key_plan(
             error.command = f"restore-keys with the same options and {format_options('--apply', plan.short)}"
         raise
     return progress
+
+
+def _reserve_values(
+    batch: Sequence[ConditionalWrite], reservations: Reservations, progress: KeyWriteProgress
+) -> list[ConditionalWrite]:
+    """Reserve the values of a batch's Services, and return its writes without those whose values are taken."""
+    conflicts = {conflict.key: conflict for conflict in reservations.reserve(write.key for write in batch)}
+    for key, conflict in conflicts.items():
+        progress.left += 1
+        progress.unwritten.add(key)
+        progress.record_unwritten(key, str(conflict))
+    return [write for write in batch if write.key not in conflicts]
+
+
+def _finish_reservations(reservations: Reservations, progress: KeyWriteProgress) -> None:
+    """Release the values that Services have lost, and find written objects that share a value with another one."""
+    conflicts = {conflict.key: conflict for conflict in reservations.finish(progress.unwritten)}
+    for key, conflict in conflicts.items():
+        progress.duplicates += 1
+        progress.record_unwritten(key, f"written, but {conflict} too; re-create one of them")
 
 
 def _count_lost_keys(

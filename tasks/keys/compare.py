@@ -18,6 +18,13 @@ from tasks.cluster.keyspace import (
 from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused, raise_if_errors
 from tasks.etcd.rpc import KeyValue
+from tasks.keys.allocations import (
+    NOTHING_LEFT_OUT,
+    LeftOutObjects,
+    PlannedAllocations,
+    allocation_conflict_error,
+    read_allocations,
+)
 from tasks.keys.outcomes import KEY_OUTCOMES, KEY_WRITE_KINDS, KeyOutcome
 from tasks.keys.plan import (
     KeyPlanHeader,
@@ -98,6 +105,7 @@ def compare_keyspaces(
     get: Callable[[bytes], bytes | None],
     undo: ChangesToUndo | None = None,
     show: int = 20,
+    left_out: LeftOutObjects = NOTHING_LEFT_OUT,
 ) -> KeyComparison:
     """Read the snapshot and the cluster in parallel, and write the plan; the cluster is not changed.
 
@@ -105,10 +113,11 @@ def compare_keyspaces(
         get: Returns the value of a key in the cluster; None if the key does not exist.
         undo: The changes to undo. Then the snapshot is the state before them, and only their keys are selected.
         show: How many changed keys to list, and how many that are left unchanged.
+        left_out: Objects that are not restored, because an earlier pass has found that their values are taken.
 
     Raises:
-        Refused: If the plan was applied, objects would lack their namespace, or Kubernetes would delete disks, or
-            might be unable to read its objects.
+        Refused: If the plan was applied, objects would lack their namespace or share allocated values with others, or
+            Kubernetes would delete disks, or might be unable to read its objects.
         TransientHostError: The cluster does not respond, or compacts too often.
         SnapshotError: The snapshot can't be read.
         InputError: The plan can't be written.
@@ -121,6 +130,7 @@ def compare_keyspaces(
     # Controllers can't have replaced anything in a missing namespace, even if an interrupted run has restored them.
     namespace_keys = [namespace_key(name, selection.registry) for name in selection.namespaces]
     is_frozen = bool(namespace_keys) and all(get(key) is None for key in namespace_keys)
+    allocations = PlannedAllocations()
     with open_key_plan_writer(directory, header) as writer:
         for pair in pair_by_key(snapshot.items(selection.ranges_to_read), current.items(selection.ranges_to_read)):
             change = KeyDiff.from_pair(pair)
@@ -133,19 +143,37 @@ def compare_keyspaces(
             replaces = policy.delete_extra and not undo
             if old_item and outcome == "add" and not (replaces or is_frozen or selection.is_named(old_item.key)):
                 outcome = "controlled" if impact.has_live_controller(old_item, snapshot, get) else outcome
+            outcome = "taken" if change.key in left_out.keys else outcome
             tally.add(ListedKeyChange(change, outcome))
             impact.record_key(pair, outcome)
             if write := plan_key_write(pair, outcome):
                 writer.add(write)
+                allocations.record_write(write, old_item)
                 tree.add(change.key, outcome)
+        conflicts = allocations.find_conflicts(read_allocations(current, allocations.by_key))
+        if conflicts and Override.LEAVE_OUT_TAKEN in policy.accept:
+            left_out = left_out.with_conflicts(conflicts, snapshot, impact._owned)
+            return compare_keyspaces(
+                snapshot,
+                current,
+                selection,
+                policy,
+                header,
+                directory,
+                get=get,
+                undo=undo,
+                show=show,
+                left_out=left_out,
+            )
         reasons = impact.missing_namespace_errors(get) or impact.disk_loss_errors(get, selection, header)
+        reasons += [allocation_conflict_error(conflicts)] if conflicts else []
         raise_if_errors(
             reasons
             if Override.OLD_ENCRYPTION_KEY in policy.accept
             else [*reasons, *impact.old_encryption_key_errors(current)]
         )
         revisions = (snapshot.revision, current.revision)
-        notes = (*snapshot.notes, *impact.warnings(get))
+        notes = (*snapshot.notes, *left_out.warnings(), *allocations.warnings(), *impact.warnings(get))
         plan = writer.finish(tally.counts, notes, revisions, directory, impact.assign_waves())
     return KeyComparison(plan, tree, (*tally.written, *tally.skipped))
 

@@ -75,11 +75,11 @@ class NamespaceVolumes:
 
     A volume that still exists is never written: Kubernetes binds a released volume again as soon as its claim, with the
     same UID, is back (syncVolume in pv_controller.go). So a reclaim policy that was changed to save the disk stays.
+    One that is bound to another claim now is a conflict, which :mod:`tasks.keys.allocations` finds.
     """
 
     to_restore: list[bytes] = field(default_factory=list)
     disk_deleted: list[bytes] = field(default_factory=list)  # Kubernetes has deleted their disks, or is doing so
-    taken: list[bytes] = field(default_factory=list)  # they are bound to other claims now
     replaced: list[bytes] = field(default_factory=list)  # their claims were created again, and are kept
     unreadable: list[bytes] = field(default_factory=list)
 
@@ -91,7 +91,6 @@ class NamespaceVolumes:
                 "the data of {} is probably lost: with the reclaim policy Delete, Kubernetes deletes the disks, which "
                 "are not in etcd. Restore them from the backups of your storage, or delete their claims to start empty",
             ),
-            (self.taken, "other claims use {} now; the restored claims will have no volume"),
             (
                 self.replaced,
                 (
@@ -143,9 +142,7 @@ def sort_namespace_volumes(
         elif volume is None:
             result.to_restore.append(key)
             result.disk_deleted += [key] if claim.deletes else []
-        elif binding and binding.uid != claim.uid:
-            result.taken.append(key)
-        elif binding and binding.released:
+        elif binding and binding.uid == claim.uid and binding.released:
             result.disk_deleted.append(key)
     return result
 

@@ -26,6 +26,7 @@ from tasks.errors import InputError
 from tasks.etcd.rpc import KeyValue
 from tasks.keys.outcomes import KEY_OUTCOMES, KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
 from tasks.keys.volumes import parse_volume_claim
+from tasks.kubernetes.allocations import is_allocator_record
 from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.local.durable import rename_durably
 from tasks.local.state_dir import make_private_dir
@@ -69,6 +70,8 @@ def decide_key_outcome(
     old_item, current_item = pair
     if old_item is not None and current_item is not None and old_item.value == current_item.value:
         return "unchanged"
+    if any(side is not None and is_allocator_record(side, exists=current_item is not None) for side in pair):
+        return "allocator"
     if old_item is not None and (parse_kubernetes_metadata(old_item.value).terminating or _is_released(old_item)):
         return "terminating"
     if not policy.with_leased and any(side is not None and side.lease for side in pair):
@@ -101,7 +104,7 @@ def plan_key_write(pair: OldAndNewKey, outcome: KeyOutcome) -> PlannedWrite | No
 
 
 #: Raise it with the format, and with every rule that refuses or changes plans: a saved plan may break the new rule.
-_FORMAT = 5
+_FORMAT = 6
 _SHORT_DIGEST_LENGTH = 12  # characters of the digest that operators type
 _RETENTION_SECONDS = 14 * 86400.0  # seconds for which a plan is kept
 

@@ -21,8 +21,9 @@ from tests.support.cli.outputs import invoke
 from tests.support.etcd.members import raw_client
 from tests.support.keys.seeded_cluster import SeededCluster, back_up_with_changes, create_seeded_cluster
 from tests.support.kubernetes.apiserver import ApiServer, controller_manager, run_api_server
+from tests.support.kubernetes.cluster import list_etcd_options
+from tests.support.kubernetes.services import SERVICE_SPECS, create_service, list_available_values
 from tests.support.kubernetes.workloads import WIDGETS, create_random_workload, make_controller, make_manifest
-from tests.support.snapshots.backup_runner import client_tls_files
 
 pytestmark = [pytest.mark.component, pytest.mark.timeout(900)]
 #: In `make test`, tests/unit/keys has the rules, and the first test here has a real API server.
@@ -42,10 +43,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory, etcd_release_dir: Path) -> It
 
 @pytest.fixture(scope="module")
 def api(etcd: SeededCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
-    files = client_tls_files(etcd.member)
-    options = [f"--etcd-servers={etcd.member.host.client_url}", "--etcd-compaction-interval=0"]
-    options += [f"--etcd-cafile={files.ca}", f"--etcd-certfile={files.cert}", f"--etcd-keyfile={files.key}"]
-    with run_api_server(options, tmp_path_factory.mktemp("api")) as server:
+    with run_api_server(list_etcd_options(etcd), tmp_path_factory.mktemp("api")) as server:
         yield server
 
 
@@ -89,6 +87,15 @@ def test_a_change_is_shown_as_fields_with_the_program_that_wrote_them(etcd: Seed
     ]
     output = run(etcd, "history", "--resource", "deploy", "--show", revision)
     assert yaml.safe_load(output) == yaml.safe_load(api.kubectl("get", "deployment", "web", "-oyaml"))
+
+
+def test_the_api_server_gives_the_values_of_a_restored_service_to_no_other(etcd: SeededCluster, api: ApiServer) -> None:
+    service = create_service(api, "default", "web", **SERVICE_SPECS["dual-stack"])
+    api.kubectl("delete", "service", "web")
+    words = ("--from", f"revision {service['metadata']['resourceVersion']}", "--resource", "services", "--json")
+    plan = json.loads(invoke(["restore-keys", str(etcd.file), *words]).stdout)["plan"]
+    run(etcd, "restore-keys", "--apply", plan, "--confirm", "prod-a")
+    assert list_available_values(api, service) == []
 
 
 @extended

@@ -142,7 +142,7 @@ def run_api_server(options: Sequence[str], directory: Path) -> Iterator[ApiServe
     ]
     argv += ["--service-account-issuer=https://test", f"--service-account-signing-key-file={key}"]
     argv += [f"--service-account-key-file={key}", "--authorization-mode=AlwaysAllow", f"--token-auth-file={tokens}"]
-    argv += ["--service-cluster-ip-range=10.0.0.0/24", "--disable-admission-plugins=ServiceAccount"]
+    argv += ["--service-cluster-ip-range=10.0.0.0/24,fd00::/112", "--disable-admission-plugins=ServiceAccount"]
     argv += ["--advertise-address=192.0.2.1"]  # unused, but the default would need a default route, which the lab lacks
     with (directory / "apiserver.log").open("wb") as log:
         server = subprocess.Popen(argv, stdout=log, stderr=log)

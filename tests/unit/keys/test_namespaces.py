@@ -70,7 +70,7 @@ def test_pods_are_restored_after_an_interrupted_run_has_written_their_controller
             {PV: protobuf_volume("pv", "shop/data", "u1", phase="Released")},
             {"disk_deleted"},
         ),
-        (protobuf_volume("pv", "shop/data", "u1"), {PV: protobuf_volume("pv", "lab/data", "u2")}, {"taken"}),
+        (protobuf_volume("pv", "shop/data", "u1"), {PV: protobuf_volume("pv", "lab/data", "u2")}, set()),
         (protobuf_volume("pv", "shop/data", "u1"), {PVC: json_claim("data", "u2", "other")}, {"replaced"}),
         (protobuf_volume("pv", "shop/data", "u0", "Retain", "Released"), {}, set()),
         (protobuf_volume("pv", "shop2/data", "u1"), {}, set()),

@@ -1,0 +1,200 @@
+"""Restored objects must not have values that Kubernetes has given to other objects since, such as node ports.
+
+:mod:`tasks.kubernetes.allocations` says which values these are; :mod:`tasks.keys.reservations` reserves them.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from tasks.cluster.keyspace import Keyspace, prefix_key_range
+from tasks.config.commands import format_options
+from tasks.errors import Refused
+from tasks.etcd.rpc import KeyValue
+from tasks.keys.plan import PlannedWrite
+from tasks.kubernetes.allocations import (
+    AllocatedValue,
+    Allocations,
+    Holder,
+    list_competing_prefixes,
+    parse_allocations,
+)
+from tasks.kubernetes.keys import KubernetesMetadata, parse_kubernetes_metadata
+from tasks.output.units import plural
+from tasks.overrides import Override
+
+_MAX_LISTED_CONFLICTS = 10
+_NO_ALLOCATIONS = Allocations()
+
+AllocationsByKey = Mapping[bytes, Allocations]
+
+
+class AllocationConflict(NamedTuple):
+    """A value that a restored object can't have."""
+
+    key: bytes
+    value: AllocatedValue
+    holder: Holder  # according to the restored object
+    other_holder: Holder | None  # None if the value is outside the ranges from which Kubernetes allocates
+
+    def __str__(self) -> str:
+        subject = f"{self.value} of {self.holder}"
+        if self.other_holder is None:
+            return f"{subject} is outside the cluster's ranges"
+        if str(self.other_holder) == str(self.holder):
+            return f"{subject} is allocated to another {self.holder.kind} of that name"
+        return f"{subject} is allocated to {self.other_holder}"
+
+
+@dataclass
+class PlannedAllocations:
+    """The allocated values that a plan writes."""
+
+    # Each with the revision that its key must still have to be written; without values if the key is deleted.
+    by_key: dict[bytes, Allocations] = field(default_factory=dict)
+
+    def record_write(self, write: PlannedWrite, old_item: KeyValue | None) -> None:
+        """Process one write of the plan; ``old_item`` is its key in the snapshot."""
+        if list_competing_prefixes(write.key):
+            allocations = parse_allocations(old_item) if old_item else _NO_ALLOCATIONS
+            self.by_key[write.key] = replace(allocations, mod_revision=write.mod_revision)
+
+    def find_pending(self, current: AllocationsByKey) -> dict[bytes, Allocations]:
+        """The writes that can still happen: their keys have not changed since the plan was created."""
+        return {
+            key: allocations
+            for key, allocations in self.by_key.items()
+            if allocations.mod_revision == current.get(key, _NO_ALLOCATIONS).mod_revision
+        }
+
+    def find_conflicts(self, current: AllocationsByKey) -> list[AllocationConflict]:
+        """The conflicts that there would be after the pending writes. Pure."""
+        pending = self.find_pending(current)
+        future = {**current, **pending}
+        return [*find_duplicate_values(pending, future), *_find_values_out_of_range(pending, current, future)]
+
+    def warnings(self) -> list[str]:
+        """Warnings to show with the plan."""
+        count = sum(allocations.is_encrypted for allocations in self.by_key.values())
+        if not count:
+            return []
+        return [
+            f"not checked, because of encryption at rest: whether other objects have the node ports, cluster IPs, pod "
+            f"CIDRs, volumes or names of {plural(count, 'restored object')}. The API server needs up to 3 minutes to "
+            "reserve the values of such Services; create no others until then"
+        ]
+
+
+@dataclass(frozen=True)
+class LeftOutObjects:
+    """The objects that ``--accept leave-out-taken`` leaves out of a plan."""
+
+    conflicts: tuple[AllocationConflict, ...] = ()
+    keys: frozenset[bytes] = frozenset()  # of the objects with these conflicts, and of those that depend on them
+
+    def with_conflicts(
+        self, conflicts: Sequence[AllocationConflict], snapshot: Keyspace, owned: Mapping[bytes, KubernetesMetadata]
+    ) -> LeftOutObjects:
+        """Also leave out the objects with these conflicts, and what Kubernetes would delete without them.
+
+        Args:
+            owned: The objects to write that have owners, by key.
+        """
+        keys = {conflict.key for conflict in conflicts}
+        uids = {parse_kubernetes_metadata(snapshot.get(key) or b"").uid for key in keys}
+        while dependents := {
+            key: metadata.uid
+            for key, metadata in owned.items()
+            if key not in keys and all(owner.uid in uids for owner in metadata.owners)
+        }:
+            keys.update(dependents)
+            uids.update(dependents.values())
+        return LeftOutObjects((*self.conflicts, *conflicts), self.keys | keys)
+
+    def warnings(self) -> list[str]:
+        """Warnings to show with the plan."""
+        return [f"NOT restored: {describe_conflicts(self.conflicts)}"] if self.conflicts else []
+
+
+NOTHING_LEFT_OUT = LeftOutObjects()
+
+
+def read_allocations(
+    keyspace: Keyspace, keys: Iterable[bytes], known: AllocationsByKey | None = None
+) -> dict[bytes, Allocations]:
+    """Read all objects that may have the same values as those with these keys, and the records of their allocators.
+
+    Args:
+        known: An earlier result; objects that have not changed since are not decoded again.
+
+    Raises:
+        TransientHostError: The cluster does not respond, or compacts too often.
+    """
+    prefixes = sorted({prefix for key in keys for prefix in list_competing_prefixes(key)})
+    allocations_by_key = {}
+    for item in keyspace.items(map(prefix_key_range, prefixes)):
+        allocations = (known or {}).get(item.key, _NO_ALLOCATIONS)
+        is_known = allocations.mod_revision == item.mod_revision
+        allocations_by_key[item.key] = allocations if is_known else parse_allocations(item)
+    return allocations_by_key
+
+
+def find_duplicate_values(keys: Iterable[bytes], objects: AllocationsByKey) -> Iterator[AllocationConflict]:
+    """Yield the values of the objects with these keys that any of ``objects`` gives to another holder. Pure."""
+    holders_by_value = defaultdict[AllocatedValue, list[Holder]](list)
+    for allocations in objects.values():
+        for value, holder in allocations.holders.items():
+            holders_by_value[value].append(holder)
+    for key in keys:
+        for value, holder in objects.get(key, _NO_ALLOCATIONS).holders.items():
+            other_holders = [other for other in holders_by_value[value] if other != holder]
+            if other_holders:
+                yield AllocationConflict(key, value, holder, other_holders[0])
+
+
+def _find_values_out_of_range(
+    pending: AllocationsByKey, current: AllocationsByKey, future: AllocationsByKey
+) -> Iterator[AllocationConflict]:
+    """Like the API server, this lets a Service keep the values that it has already."""
+    ranges = {key: entry for key, entry in future.items() if entry.bitmap or entry.service_cidrs}
+    for key, allocations in pending.items():
+        for value, holder in allocations.holders.items():
+            is_new = value not in current.get(key, _NO_ALLOCATIONS).holders
+            if is_new and holder.kind == "Service" and not _is_in_range(value, ranges):
+                yield AllocationConflict(key, value, holder, None)
+
+
+def _is_in_range(value: AllocatedValue, ranges: AllocationsByKey) -> bool:
+    """Also true if no range is known. ServiceCIDRs take precedence: an upgrade leaves the bitmaps behind."""
+    own_ranges = [entry for key, entry in ranges.items() if key.startswith(value.registry)]
+    networks = [network for entry in own_ranges for network in entry.service_cidrs]
+    if networks and value.kind == "cluster IP":
+        return any(ipaddress.ip_address(value.text) in network for network in networks)
+    bitmaps = [entry.bitmap for entry in own_ranges if entry.bitmap and entry.bitmap.kind == value.kind]
+    return not bitmaps or any(bitmap.find_offset(value) is not None for bitmap in bitmaps)
+
+
+def describe_conflicts(conflicts: Collection[AllocationConflict]) -> str:
+    """List the first conflicts, each with the names of both objects."""
+    texts = list(dict.fromkeys(map(str, conflicts)))  # a volume and its claim may have the same conflict
+    more = [f"and {len(texts) - _MAX_LISTED_CONFLICTS} more"] if len(texts) > _MAX_LISTED_CONFLICTS else []
+    return "; ".join([*texts[:_MAX_LISTED_CONFLICTS], *more])
+
+
+def allocation_conflict_error(conflicts: Sequence[AllocationConflict]) -> Refused:
+    """Why a plan must not be created or applied."""
+    object_count = len({conflict.key for conflict in conflicts})
+    steps = []
+    if any(conflict.other_holder for conflict in conflicts):
+        steps.append("free these values, by changing or re-creating the objects that have them now")
+    if not all(conflict.other_holder for conflict in conflicts):
+        steps.append("extend the ranges (a ServiceCIDR, or the API server's --service-node-port-range)")
+    return Refused(
+        f"{plural(object_count, 'object')} can't be restored: {describe_conflicts(conflicts)}",
+        remedy=f"to restore everything else, create a plan with {format_options('--accept', Override.LEAVE_OUT_TAKEN)}"
+        f". Or {' and '.join(steps)}; then run the same command again",
+    )
