@@ -102,7 +102,7 @@ def apply_key_plan(
                     del kinds[write.key]
             if plan.waves and sum(progress.done.values()) > written_before:
                 time.sleep(pause)
-        _finish_reservations(reservations, progress)
+        _finish_reservations(reservations, pause, progress)
         _count_lost_keys(plan, live, limits, progress)
     except EtcdFlowsError as error:
         written = sum(progress.done.values())
@@ -127,9 +127,9 @@ def _reserve_values(
     return [write for write in batch if write.key not in conflicts]
 
 
-def _finish_reservations(reservations: Reservations, progress: KeyWriteProgress) -> None:
+def _finish_reservations(reservations: Reservations, pause: float, progress: KeyWriteProgress) -> None:
     """Release the values that Services have lost, and find written objects that share a value with another one."""
-    conflicts = {conflict.key: conflict for conflict in reservations.finish(progress.unwritten)}
+    conflicts = {conflict.key: conflict for conflict in reservations.finish(progress.unwritten, pause)}
     for key, conflict in conflicts.items():
         progress.duplicates += 1
         progress.record_unwritten(key, f"written, but {conflict} too; re-create one of them")

@@ -6,6 +6,7 @@ in between, the value stays reserved without a Service, and the API server frees
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import methodcaller
@@ -48,6 +49,7 @@ class Reservations:
     max_operations: int  # of one transaction
     initial: AllocationsByKey  # the cluster before the first write
     latest: AllocationsByKey
+    has_written_ip_address: bool = False
 
     @classmethod
     def check_plan(
@@ -88,8 +90,12 @@ class Reservations:
                 return conflicts
         raise _contention_error()
 
-    def finish(self, unwritten: Collection[bytes]) -> list[AllocationConflict]:
+    def finish(self, unwritten: Collection[bytes], pause: float) -> list[AllocationConflict]:
         """After the last write, release the values that Services have lost, and verify those of the restored objects.
+
+        Args:
+            pause: Seconds to wait first. If this machine's clock is behind, the API server may delete a new IPAddress
+                before it sees its Service (seen), and would re-create it only minutes later.
 
         Returns:
             The values that restored objects share with others, which have got them during this run.
@@ -100,6 +106,8 @@ class Reservations:
         keys = [key for key in self.planned.by_key if key not in unwritten]
         if not keys:
             return []
+        if self.has_written_ip_address:
+            time.sleep(pause)
         for _ in poll_for(_RETRY_SECONDS, interval=0.1):
             current = self._read(keys)
             # As they were written: a claim whose volume is taken is soon marked as lost, and then has no volume.
@@ -119,6 +127,7 @@ class Reservations:
 
     def _write(self, writes: Sequence[ConditionalWrite]) -> bool:
         """Return whether all were written; not if the API server has changed one of the records since it was read."""
+        self.has_written_ip_address |= any(b"/ipaddresses/" in write.key for write in writes)
         for first in range(0, len(writes), self.max_operations):
             if not self.live.call_with_failover(methodcaller("write_if", writes[first : first + self.max_operations])):
                 return False

@@ -19,7 +19,7 @@ import re
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Literal, NamedTuple
 
 from tasks.etcd.rpc import KeyValue
@@ -183,12 +183,14 @@ def is_allocator_record(item: KeyValue, *, exists: bool) -> bool:
 def encode_ip_address(value: AllocatedValue, reservation: IpReservation) -> bytes:
     """Create the IPAddress that reserves a cluster IP, as the API server does.
 
-    It has to be new: the API server deletes one whose Service it has not seen yet, unless it is younger than a minute.
+    It has to be new. The API server deletes one whose Service does not have that IP yet, unless it is only seconds old,
+    and younger than that Service (syncIPAddress in repairip.go). Times have whole seconds, so it is rounded up.
     """
+    created = datetime.now(UTC) + timedelta(seconds=1)
     metadata = {
         "name": value.text,
         "uid": str(uuid.uuid4()),
-        "creationTimestamp": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
+        "creationTimestamp": f"{created:%Y-%m-%dT%H:%M:%SZ}",
         "labels": {_FAMILY_LABEL: f"IPv{ipaddress.ip_address(value.text).version}", _MANAGER_LABEL: _MANAGER},
     }
     parent = {"resource": "services", "namespace": reservation.service.namespace, "name": reservation.service.name}
