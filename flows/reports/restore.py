@@ -76,8 +76,18 @@ class LostWritesModel(ReportPart):
     """The snapshot that has them; empty if they are not stored, or not yet."""
 
 
+class NotComparedModel(ReportPart):
+    """Copies of one history that have no hash to compare: only revisions show which writes the restored data has."""
+
+    copies: list[str]
+    """The data directories, as HOST:PATH, or the name of a snapshot."""
+    last_revision: int
+    snapshot: str
+    """The snapshot that has their data; empty if it is not stored, or not yet."""
+
+
 class UnreadCopyModel(ReportPart):
-    """A copy that could not be compared, and may have had further writes."""
+    """A copy that could not be read, and may have had further writes."""
 
     name: str
     """Of a host or a store, or HOST:PATH."""
@@ -85,9 +95,10 @@ class UnreadCopyModel(ReportPart):
 
 
 class LossModel(ReportPart):
-    """What a restore loses. Nothing, if both lists are empty and there are no later writes."""
+    """What a restore loses. Nothing, if all lists are empty and there are no later writes."""
 
     lost: list[LostWritesModel]
+    not_compared: list[NotComparedModel]
     unknown: list[UnreadCopyModel]
     later_writes: bool
     """Whether the members may have accepted more writes after they were compared; these are lost, too."""
@@ -109,8 +120,15 @@ class LossModel(ReportPart):
             )
             for writes in comparison.lost
         ]
+        not_compared = [
+            NotComparedModel(
+                copies=[copy.name for copy in copies], last_revision=copies[0].revision, snapshot=copies[0].snapshot
+            )
+            for copies in comparison.not_compared
+        ]
         return cls(
             lost=lost,
+            not_compared=not_compared,
             unknown=[UnreadCopyModel(name=copy.name, reason=copy.reason) for copy in comparison.unknown],
             later_writes=comparison.has_later_writes,
             last_write_uncertain=comparison.is_last_write_uncertain,

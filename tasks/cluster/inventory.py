@@ -60,10 +60,6 @@ class RunningMembers:
         """Return :meth:`read_hash` for each copy, by the copy's name; each hash is read only once."""
         return {copy.name: cache(partial(self.read_hash, copy.host)) for copy in self.copies.values()}
 
-    def contradicts(self, name: str, expected: DataHash) -> bool:
-        """Whether a member has other data at the revision of this hash; False if it can't tell."""
-        return expected.contradicts(self.read_hash(name, expected.revision))
-
     def without(self, name: str) -> RunningMembers:
         """Return the others, so that this member's data directory counts instead of it."""
         return replace(self, copies={other: copy for other, copy in self.copies.items() if other != name})

@@ -14,7 +14,14 @@ from tasks.etcd.members import MAX_HASHED_BYTES
 from tasks.snapshots.catalog.inventory import StoredCopies, list_stored_copies
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.verify.hashes import open_hash_reader, serve_database
-from tasks.timelines.history import HashReader, group_by_history, infer_common_revision, search_common_revision
+from tasks.timelines.history import (
+    CommonRevision,
+    HashReader,
+    group_by_history,
+    has_snapshot_data,
+    infer_common_revision,
+    search_common_revision,
+)
 from tasks.timelines.host_timelines import known_timeline_numbers
 from tasks.timelines.inventory import DataCopy, Inventory
 from tasks.timelines.loss import ComparedCopy, DataComparison, UnreadCopy
@@ -48,14 +55,15 @@ class SourceComparer:
     read_hash: HashReader
     timelines: Mapping[int, Timeline]
 
-    def find_common_revision(self, copy: DataCopy, read_hash: HashReader, inventory: Inventory) -> int:
-        """Return the last revision of the copy whose writes are all in the restored data; 0 if that is unknown."""
-        source = self.source
-        common_revision = search_common_revision(read_hash, self.read_hash, min(copy.revision, source.revision))
-        if common_revision is not None:
-            return common_revision
-        return infer_common_revision(
-            inventory, self.timelines, (copy.name, copy.revision), (source.name, source.revision)
+    def search_common_revision(self, copy: DataCopy, read_hash: HashReader) -> CommonRevision | None:
+        """Like :meth:`find_common_revision`, but only by hashes; None if they can't be compared."""
+        revision = search_common_revision(read_hash, self.read_hash, min(copy.revision, self.source.revision))
+        return None if revision is None else CommonRevision(revision)
+
+    def find_common_revision(self, copy: DataCopy, read_hash: HashReader, inventory: Inventory) -> CommonRevision:
+        """Return the last revision of the copy whose writes are all in the restored data."""
+        return self.search_common_revision(copy, read_hash) or infer_common_revision(
+            inventory, self.timelines, (copy.name, copy.revision), (self.source.name, self.source.revision)
         )
 
     def compare_heads(self, inventory: Inventory, stored: StoredCopies) -> Iterator[ComparedCopy]:
@@ -67,8 +75,8 @@ class SourceComparer:
             if head.is_stored:  # under load, a manifest has only a range of revisions
                 revision, snapshot = max(revision, stored.entries[head.name].manifest.revision_max), head.name
             with open_hash_reader(None, head.hash) as read_hash:
-                common_revision = self.find_common_revision(head, read_hash, inventory)
-            yield ComparedCopy(head.name, "", head.timeline, revision, common_revision, head.name, snapshot)
+                common_revision, is_assumed = self.find_common_revision(head, read_hash, inventory)
+            yield ComparedCopy(head.name, "", head.timeline, revision, common_revision, head.name, snapshot, is_assumed)
 
 
 @contextmanager
@@ -81,9 +89,7 @@ def open_source_comparer(
     timelines = {record.number: record for record in records if record}
     snapshot_id = source.name.partition("@")[0]
     known_hash = next((copy.hash for copy in stored.copies if copy.name == snapshot_id), None)
-    serve = None
-    if source.database and source.database.stat().st_size <= MAX_HASHED_BYTES:
-        serve = partial(serve_database, state.cluster, source.database, scratch)
+    serve = partial(serve_database, state.cluster, source.database, scratch) if source.database else None
     with open_hash_reader(serve, known_hash) as read_hash:
         yield SourceComparer(source, read_hash, timelines)
 
@@ -93,8 +99,11 @@ def compare_named_source(
 ) -> DataComparison:
     """Compare data that the operator has named with the running members and the stores.
 
-    Directories of members that do not run are read only after the restore, which must not depend on them.
+    Directories of members that do not run are read only after the restore, which must not depend on them. Large
+    databases are hashed only then, too: that would make the outage longer.
     """
+    if source.database and source.database.stat().st_size > MAX_HASHED_BYTES:
+        source = replace(source, database=None)
     members = read_running_members(state.cluster, state, state.views)
     inventory, stored = take_inventory(catalogs, members, state), list_stored_copies(catalogs)
     readers = members.create_hash_readers()
@@ -104,7 +113,12 @@ def compare_named_source(
             comparer = replace(comparer, read_hash=readers[source.name])
         for copies in group_by_history(members.copies.values(), readers):
             common_revision = comparer.find_common_revision(copies[0], readers[copies[0].name], inventory)
-            compared += [to_compared_copy(copy, common_revision, copies[0].name) for copy in copies]
+            for copy in copies:
+                is_verified = copy == copies[0] or _has_hash_of(
+                    readers[copies[0].name], readers[copy.name], copy.revision
+                )
+                own_revision = common_revision if is_verified else common_revision._replace(is_assumed=True)
+                compared.append(to_compared_copy(copy, own_revision, copies[0].name))
         other_heads = [head for head in inventory.heads if not _is_on_member(head, readers.values())]
         compared += comparer.compare_heads(replace(inventory, heads=tuple(other_heads)), stored)
     unread = [
@@ -114,7 +128,17 @@ def compare_named_source(
     ]
     unread += [UnreadCopy(copy.name, "damaged") for copy in compared if copy.snapshot in state.damaged_sources]
     compared = [copy for copy in compared if copy.snapshot not in state.damaged_sources]
-    return _build_comparison(state, inventory, source, compared, sorted(unread, key=lambda copy: copy.name))
+    missing_backups = [
+        backup
+        for backup in inventory.newest_backups
+        if not any(has_snapshot_data(copy, readers[copy.name], backup, inventory) for copy in members.copies.values())
+    ]
+    return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), missing_backups)
+
+
+def _has_hash_of(read_hash: HashReader, read_other_hash: HashReader, revision: int) -> bool:
+    other_hash = read_other_hash(revision)
+    return other_hash is not None and other_hash == read_hash(revision)
 
 
 def _is_on_member(head: DataCopy, readers: Iterable[HashReader]) -> bool:
@@ -124,18 +148,25 @@ def _is_on_member(head: DataCopy, readers: Iterable[HashReader]) -> bool:
     return any(read_hash(head.revision) == head.hash for read_hash in readers)
 
 
-def to_compared_copy(copy: DataCopy, common_revision: int, history: str, snapshot: str = "") -> ComparedCopy:
+def to_compared_copy(copy: DataCopy, common: CommonRevision, history: str) -> ComparedCopy:
     """Describe a member's data; see :class:`~tasks.timelines.loss.ComparedCopy` for the arguments."""
-    common_revision = min(common_revision, copy.revision)
-    return ComparedCopy(copy.name, copy.host, copy.timeline, copy.revision, common_revision, history, snapshot)
+    common_revision = min(common.revision, copy.revision)
+    return ComparedCopy(
+        copy.name, copy.host, copy.timeline, copy.revision, common_revision, history, is_assumed=common.is_assumed
+    )
 
 
 def compare_only_head(
-    state: ClusterState, inventory: Inventory, head: DataCopy, damaged_dirs: Collection[str]
+    state: ClusterState,
+    inventory: Inventory,
+    head: DataCopy,
+    matching_names: Collection[str],
+    damaged_dirs: Collection[str],
 ) -> DataComparison:
     """Describe the restore of the only head, which was compared with all copies that it contains. Pure.
 
     Args:
+        matching_names: The copies whose hashes it has. That it contains the others is an assumption.
         damaged_dirs: The directories that could not be read, as ``HOST:PATH``.
     """
     copies = [copy for copy in inventory.contained_in(head) if copy.kind in ("member", "directory") and copy.revision]
@@ -143,26 +174,29 @@ def compare_only_head(
     unread += [UnreadCopy(copy.name, "no-log") for copy in copies if copy.lacks_log]
     other_hosts = {copy.host for copy in inventory.containers if copy.is_in_use}
     unread += [UnreadCopy(name, "outdated") for name in sorted(other_hosts - {copy.host for copy in copies})]
-    compared = [to_compared_copy(copy, copy.revision, head.name) for copy in copies]
-    return _build_comparison(state, inventory, RestoredState(head.name, head.revision), compared, unread)
+    compared = []
+    for copy in copies:
+        is_assumed = copy != head and copy.name not in matching_names
+        history = copy.name if is_assumed else head.name
+        compared.append(to_compared_copy(copy, CommonRevision(copy.revision, is_assumed), history))
+    highest_revision = max((copy.revision for copy in copies), default=0)
+    missing_backups = [backup for backup in inventory.newest_backups if backup.revision > highest_revision]
+    return _build_comparison(state, compared, unread, missing_backups)
 
 
 def _build_comparison(
     state: ClusterState,
-    inventory: Inventory,
-    source: RestoredState,
     compared: Iterable[ComparedCopy],
     unread: Iterable[UnreadCopy],
+    missing_backups: Iterable[DataCopy],
 ) -> DataComparison:
     """Add to the compared copies which ones there should be. Pure."""
     names = tuple(host.name for host in state.cluster.hosts)
     has_majority = state.quorum is not None and len(state.quorum.healthy) >= state.cluster.quorum
-    source_copy = inventory.find_state(source.name)
-    is_current_backup = source_copy and source_copy.kind == "backup" and source_copy not in inventory.superseded
     return DataComparison(
         compared=tuple(compared),
         unread=(*(UnreadCopy(name, "unreachable") for name in names if name not in state.facts), *unread),
         required_hosts=() if has_majority else names,
         timeline=state.current_timeline_number,
-        backup_revision=source.revision if is_current_backup else 0,
+        missing_backups=tuple(missing_backups),
     )

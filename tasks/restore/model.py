@@ -263,10 +263,14 @@ class Restore:
         return current | self.first_timeline.state_files
 
     @cached_property
-    def comparison(self) -> DataComparison:
-        """The comparison with the paths that the directories have after the restore, which moves another tool's."""
-        new_names = {
+    def moved_dirs(self) -> dict[str, str]:
+        """The restore moves another tool's directories: the new ``HOST:PATH`` of each, by the previous one."""
+        return {
             f"{name}:{self.state.facts[name].data_dir.path}": f"{name}:{state_file.data_dir}"
             for name, state_file in self.first_timeline.state_files.items()
         }
-        return self.source_comparison.renamed(new_names)
+
+    @cached_property
+    def comparison(self) -> DataComparison:
+        """The comparison with the paths that the directories have after the restore."""
+        return self.source_comparison.renamed(self.moved_dirs)

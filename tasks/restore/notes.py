@@ -26,8 +26,9 @@ def restore_notes(restore: Restore) -> Iterator[str]:
 
 def describe_planned_loss(restore: Restore) -> list[str]:
     """The statements about what the restore will lose."""
-    will_be_stored = bool(list_data_dirs_to_store(restore))
-    return describe_loss(restore.source_comparison, is_plan=True, will_be_stored=will_be_stored)
+    to_store = {directory.name for directory in list_data_dirs_to_store(restore)}
+    to_store |= {name for name, new_name in restore.moved_dirs.items() if new_name in to_store}
+    return describe_loss(restore.source_comparison, is_plan=True, to_store=to_store)
 
 
 def _data_notes(restore: Restore) -> Iterator[str]:

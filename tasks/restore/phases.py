@@ -169,7 +169,7 @@ def verify_kubernetes(restore: Restore) -> Phase:
 
 
 def store_last_writes(restore: Restore) -> Phase:
-    """If named data was restored, store what the previous members have that is in no snapshot yet."""
+    """Store what the previous members have, or may have, that is in no snapshot yet."""
     data = restore.data
     source = RestoredState(data.source.name, data.source.revision, None if data.compacted else restore.file)
     replacement = Replacement(data.timeline_number, source, restore.comparison)

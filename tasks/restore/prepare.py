@@ -38,7 +38,7 @@ from tasks.restore.fetch_source import (
 from tasks.restore.hooks import select_hooks
 from tasks.restore.model import Restore, RestoredData, RestoreRequest
 from tasks.restore.revision_bump import compute_revision_bump
-from tasks.restore.select_source import select_restore_source
+from tasks.restore.select_source import compare_approved_source, select_restore_source
 from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.timelines import rules
@@ -59,7 +59,11 @@ def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: 
     upload_pending_changes(state.cluster, request.choice)
     if _needs_safety_snapshot(state, request):
         check_safety_snapshot_store(state.cluster, request.accept)
-    return select_restore_source(state, request.source_to_fetch, request.accept, scratch, plan_only=request.plan_only)
+    choice = request.source_to_fetch
+    fetched = select_restore_source(state, choice, request.accept, scratch, plan_only=request.plan_only)
+    if choice.is_explicit and not request.choice.is_explicit:
+        return compare_approved_source(state, fetched, scratch)
+    return fetched
 
 
 @task("fetch-snapshot")
@@ -82,7 +86,7 @@ def _needs_safety_snapshot(state: ClusterState, request: RestoreRequest) -> bool
 
     Not without a quorum, unless a source is named: their newest data is what is restored, and is stored for that.
     """
-    if state.quorum is None and not request.source_to_fetch.is_explicit:
+    if state.quorum is None and not request.choice.is_explicit:
         return False
     return bool(get_member_statuses(state.cluster, state.facts))
 

@@ -1,8 +1,9 @@
-"""After a restore of named data: store the writes of the previous members that are in no snapshot yet.
+"""After a restore: store the writes of the previous members that are in no snapshot yet.
 
 The safety snapshot is taken while the members still serve, and only of one of them. What they accept until they are
 stopped, and what stopped members and those with other data have, is only in their previous directories. These
-are read once clients can write again, so that the outage is no longer.
+are read once clients can write again, so that the outage is no longer. A restore of the newest data reads only those
+whose hashes it could not compare before.
 
 Each host gets a note about its directory before the commit, which stays until that is done. So if the restore is
 interrupted, check-cluster reports it, and bootstrap-cluster or the next restore does the rest.
@@ -38,6 +39,7 @@ from tasks.restore.previous_snapshots import (
 )
 from tasks.ssh.shell import FileWrite
 from tasks.timelines.host_timelines import get_data_dir_timeline
+from tasks.timelines.loss import UnreadCopy
 
 _PREVIOUS_DATA_TASK = "store-previous-data"
 
@@ -80,14 +82,19 @@ def advise_on_unstored_data(state: ClusterState) -> Advice | None:
 
 
 def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
-    """Return what a restore stores: the directories in use if its data is named, and those left by others. Pure."""
+    """Return what a restore stores: the directories in use that may have other writes, and those left by others. Pure.
+
+    If the data is named, that is all of them, since the members may accept writes until they are stopped.
+    """
     state, request = restore.state, restore.request
     directories = list_unstored_data_dirs(state)
-    if request.choice.is_explicit and Override.NO_SAFETY_SNAPSHOT not in request.accept:
+    if Override.NO_SAFETY_SNAPSHOT not in request.accept:
         for name, state_file in restore.previous_state_files.items():
             in_use = state.facts[name].data_dir.in_use
-            if in_use and not in_use.prepared and (in_use.log or in_use.database):
-                directories.append(PreviousDataDir(name, state_file.data_dir))
+            directory = PreviousDataDir(name, state_file.data_dir)
+            may_differ = request.choice.is_explicit or directory.name in restore.comparison.open_names
+            if may_differ and in_use and not in_use.prepared and (in_use.log or in_use.database):
+                directories.append(directory)
     return sorted(set(directories)) if state.cluster.snapshots.stores else []
 
 
@@ -142,9 +149,12 @@ def _store_and_clear_notes(
     *,
     is_optional: bool,
 ) -> None:
-    reachable = [directory for directory in directories if directory.host not in context.outcome.lost_hosts]
+    outcome = context.outcome
+    reachable = [directory for directory in directories if directory.host not in outcome.lost_hosts]
+    unreachable = [UnreadCopy(directory.name, "unreachable") for directory in directories if directory not in reachable]
+    outcome.comparison = (outcome.comparison or replacement.comparison).updated_with((), unreachable)
     try:
-        store_previous_data_dirs(state, reachable, replacement, context.outcome)
+        outcome.comparison = store_previous_data_dirs(state, reachable, replacement, outcome.comparison)
     except EtcdFlowsError as error:
         if not is_optional:
             waiver = format_command("bootstrap-cluster", "--accept", Override.NO_SAFETY_SNAPSHOT, cluster=state.cluster)

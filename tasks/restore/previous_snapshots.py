@@ -6,7 +6,7 @@ of them were reset to images, and equal or lower revisions don't show it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -18,9 +18,10 @@ from tasks.cluster.state import ClusterState
 from tasks.errors import InputError, SnapshotDamaged
 from tasks.etcd.members import cluster_with_running_settings, hashkv_timeout
 from tasks.etcd.tasks import get_member_hash
+from tasks.hosts.facts import DataDir
 from tasks.output.progress import emit
 from tasks.parallel import run_on_hosts
-from tasks.plans.model import Outcome, RunContext
+from tasks.plans.model import RunContext
 from tasks.restore.comparison import RestoredState, SourceComparer, open_source_comparer, to_compared_copy
 from tasks.restore.model import Restore
 from tasks.restore.verification import read_database_revision
@@ -29,9 +30,10 @@ from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.verify.hashes import open_hash_reader
 from tasks.ssh.shell import open_shell
+from tasks.timelines.history import CommonRevision, HashReader, has_snapshot_data
 from tasks.timelines.host_timelines import get_data_dir_timeline
-from tasks.timelines.inventory import DataCopy
-from tasks.timelines.loss import ComparedCopy, DataComparison, UnreadCopy
+from tasks.timelines.inventory import DataCopy, Inventory
+from tasks.timelines.loss import ComparedCopy, DataComparison, UnreadCopy, UnreadReason
 from tasks.timelines.record import Timeline, timeline_start_time
 
 
@@ -63,17 +65,62 @@ class Replacement:
     was_interrupted: bool = False
 
 
+@dataclass(frozen=True)
+class _ReadHistory:
+    """Directories that were read, of which the first has the hashes of the others at their revisions.
+
+    Args:
+        common: With the restored data.
+        backups: Those of the missing backups whose data the first one has.
+    """
+
+    copies: tuple[DataCopy, ...]
+    common: CommonRevision
+    backups: frozenset[DataCopy]
+
+    def has_any(self, names: Collection[str]) -> bool:
+        """Whether one of its directories has one of these names."""
+        return any(copy.name in names for copy in self.copies)
+
+    def to_compared_copies(self, snapshot: str, followers: Sequence[ComparedCopy]) -> list[ComparedCopy]:
+        """Describe its directories, which are in this snapshot, and those of members that have applied the same log."""
+        copies = [to_compared_copy(copy, self.common, snapshot) for copy in self.copies]
+        for copy in followers:
+            common_revision = min(self.common.revision, copy.revision)
+            copies.append(replace(copy, common_revision=common_revision, is_assumed=self.common.is_assumed))
+        return [replace(copy, history=snapshot, snapshot=snapshot) for copy in copies]
+
+
 def describe_interrupted_replacement(state: ClusterState, directories: Sequence[PreviousDataDir]) -> Replacement:
     """Describe the restore of the current timeline, which has not stored these directories. Pure."""
     timeline = state.find_timeline(state.current_timeline_number)
     source = RestoredState(timeline.source.name, timeline.source.revision) if timeline else RestoredState("", 0)
     noted_hosts = {directory.host for directory in directories}
     unread = [UnreadCopy(directory.name, "not-read") for directory in directories]
-    unread += [UnreadCopy(host.name, "not-read") for host in state.cluster.hosts if host.name not in noted_hosts]
+    other_names = [host.name for host in state.cluster.hosts if host.name not in noted_hosts]
+    unread += [UnreadCopy(name, _explain_missing_note(state, name)) for name in other_names]
     previous_timelines = filter(None, (_find_timeline(state, directory) for directory in directories))
     previous_number = max((previous.number for previous in previous_timelines), default=0)
     comparison = DataComparison(unread=tuple(unread), timeline=previous_number)
     return Replacement(state.current_timeline_number, source, comparison, was_interrupted=True)
+
+
+def _explain_missing_note(state: ClusterState, name: str) -> UnreadReason:
+    """Why the run that finishes a restore does not read the previous data of a host that has no note about it."""
+    if name not in state.facts:
+        return "unreachable"
+    directories = [directory for directory in state.facts[name].data_dir.all if directory.log or directory.database]
+    previous = [directory for directory in directories if not _is_of_current_timeline(state, directory)]
+    if not previous:
+        return "no-data"
+    # A host that was reset lacks the restored data, or has got it by being rebuilt.
+    has_restored_data = len(previous) < len(directories)
+    return "not-read" if has_restored_data and not all(directory.replaced for directory in previous) else "outdated"
+
+
+def _is_of_current_timeline(state: ClusterState, directory: DataDir) -> bool:
+    timeline = get_data_dir_timeline(directory)
+    return timeline is not None and timeline.number == state.current_timeline_number
 
 
 def record_members_in_snapshot(restore: Restore, manifest: Manifest, context: RunContext) -> None:
@@ -99,20 +146,21 @@ def _find_members_with_hash_of(state: ClusterState, manifest: Manifest) -> set[s
 
 
 def store_previous_data_dirs(
-    state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, outcome: Outcome
-) -> None:
-    """Store each directory whose data is in no snapshot and in no other directory, and update the outcome's comparison.
+    state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, comparison: DataComparison
+) -> DataComparison:
+    """Store each directory whose data is in no snapshot and in no other directory; returns the updated comparison.
 
     Raises:
         EtcdFlowsError: A host, a store or this machine has failed. A damaged directory is only reported.
     """
     cluster = state.cluster
-    outcome.comparison = outcome.comparison or replacement.comparison
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         stored = list_stored_copies(repository.catalogs)
-    in_step = _read_revisions_of_stored_members(state, directories, outcome.comparison)
-    selected = _select_to_read(directories, in_step, outcome.comparison)
+    in_step = _read_revisions_of_stored_members(state, directories, comparison)
+    selected = _select_to_read(directories, in_step, comparison)
+    followers = [copy for name, copy in in_step.items() if name not in {directory.name for directory in selected}]
+    missing_backups = set(comparison.missing_backups)
     with (
         restore_scratch_dir(cluster) as scratch,
         open_source_comparer(state, replacement.source, stored, scratch) as comparer,
@@ -120,20 +168,20 @@ def store_previous_data_dirs(
         reader = DataDirReader(cluster, state.facts, scratch, "the data from before a restore")
         read_dirs, unread = _read_data_dirs(state, reader, selected)
         compared = _compare_given_up_heads(stored, replacement, comparer) if replacement.was_interrupted else []
-        for copies in _group_and_compare(reader, read_dirs, comparer, stored, outcome.comparison):
-            newest = next(copy for copy in read_dirs if copy.name == copies[0].name)
-            snapshot = _find_snapshot_with_data(newest, stored, replacement, outcome.comparison)
+        for history in _group_and_compare(reader, read_dirs, comparer, stored, comparison):
+            newest = history.copies[0]
+            snapshot = _find_snapshot_with_data(newest, stored, replacement, comparison)
             if not snapshot:
                 snapshot = reader.store_as_snapshot(read_dirs[newest], superseded_by=replacement.timeline_number)
             emit("info", f"data from before the restore is in snapshot {snapshot}", host=newest.host)
-            if any(copy.name in in_step for copy in copies):
-                copies += [copy for name, copy in in_step.items() if name not in {other.name for other in selected}]
-            compared += [replace(copy, history=snapshot, snapshot=snapshot) for copy in copies]
+            compared += history.to_compared_copies(snapshot, followers if history.has_any(in_step) else ())
+            missing_backups -= history.backups
     # One member that has served shows what the cluster has accepted until it was stopped.
     final_hosts = {copy.host for copy in compared} | {copy.host for copy in in_step.values() if not selected}
-    outcome.comparison = replace(
-        outcome.comparison.updated_with(compared, unread),
-        has_later_writes=outcome.comparison.has_later_writes and final_hosts.isdisjoint(state.serving_members),
+    return replace(
+        comparison.updated_with(compared, unread),
+        has_later_writes=comparison.has_later_writes and final_hosts.isdisjoint(state.serving_members),
+        missing_backups=tuple(backup for backup in comparison.missing_backups if backup in missing_backups),
     )
 
 
@@ -175,7 +223,9 @@ def _select_to_read(
 ) -> list[PreviousDataDir]:
     """Of the members that had the same data, only the one that got furthest: to store it, or to compare others."""
     others = [directory for directory in directories if directory.name not in in_step]
-    if not others and all(copy == comparison.find(name) for name, copy in in_step.items()):
+    is_unchanged = all(copy == comparison.find(name) for name, copy in in_step.items())
+    is_compared = all(copy.has_lost_writes or not copy.has_uncompared_writes for copy in in_step.values())
+    if not others and is_unchanged and is_compared:
         return []
     furthest = max(in_step, key=lambda name: in_step[name].revision, default="")
     return [directory for directory in directories if directory.name == furthest] + others
@@ -216,21 +266,35 @@ def _group_and_compare(
     comparer: SourceComparer,
     stored: StoredCopies,
     comparison: DataComparison,
-) -> Iterator[list[ComparedCopy]]:
-    """Yield each directory that no other contains, followed by those whose hashes it has at their revisions."""
+) -> Iterator[_ReadHistory]:
+    """Yield each directory that no other contains, with those that it contains."""
     remaining = sorted(read_dirs, key=lambda copy: (-copy.revision, copy.lacks_log, copy.name))
     while remaining:
         newest, *others = remaining
+        inventory = stored.take_inventory(datetime.now(UTC), [newest])
         with open_hash_reader(partial(reader.serve, read_dirs[newest]), newest.hash) as read_hash:
             contained = [copy for copy in others if copy.hash and copy.hash == read_hash(copy.revision)]
-            earlier = comparison.find(newest.name)
-            if earlier and earlier.revision >= comparer.source.revision:  # later writes change nothing about that
-                common_revision = earlier.common_revision
-            else:
-                inventory = stored.take_inventory(datetime.now(UTC), [newest])
-                common_revision = comparer.find_common_revision(newest, read_hash, inventory)
+            common = _find_common_revision(newest, read_hash, comparer, inventory, comparison.find(newest.name))
+            backups = frozenset(
+                backup
+                for backup in comparison.missing_backups
+                if has_snapshot_data(newest, read_hash, backup, inventory)
+            )
         remaining = [copy for copy in others if copy not in contained]
-        yield [to_compared_copy(copy, common_revision, newest.name) for copy in (newest, *contained)]
+        yield _ReadHistory((newest, *contained), common, backups)
+
+
+def _find_common_revision(
+    copy: DataCopy, read_hash: HashReader, comparer: SourceComparer, inventory: Inventory, earlier: ComparedCopy | None
+) -> CommonRevision:
+    """Compare a directory with the restored data, unless the comparison from before the restore is as good."""
+    if earlier is None or earlier.revision < min(copy.revision, comparer.source.revision):
+        return comparer.find_common_revision(copy, read_hash, inventory)
+    # Later writes change nothing. Only hashes correct an assumption, which was made with all members in the inventory.
+    earlier_result = CommonRevision(earlier.common_revision, earlier.is_assumed)
+    if earlier.common_revision and not earlier.is_assumed:
+        return earlier_result
+    return comparer.search_common_revision(copy, read_hash) or earlier_result
 
 
 def _find_snapshot_with_data(

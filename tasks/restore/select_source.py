@@ -76,6 +76,30 @@ def select_restore_source(
             return _add_comparison(fetched, survey, inventory, head)
 
 
+def compare_approved_source(state: ClusterState, fetched: FetchedSource, scratch: Path) -> FetchedSource:
+    """Compare a snapshot that was approved as the newest data with all copies, as the attempt that chose it did.
+
+    If it is no longer the newest data, it gets no comparison here, and is treated like data that was named.
+
+    Raises:
+        SnapshotError: A directory can't be read, although it is not damaged.
+    """
+    reader = DataDirReader(state.cluster, state.facts, scratch, "before a restore")
+    survey = DataSurvey(state, fetched.catalogs, read_running_members(state.cluster, state, state.views), reader)
+    inventory = survey.take_inventory()
+    approved = inventory.find(fetched.source.name)
+    if approved is None or inventory.heads_missing_from(approved.name):
+        return fetched
+    head = inventory.containers[approved]
+    if survey.find_contradictions(inventory, head, fetched.source):
+        return fetched
+    # That attempt has stored a member's data, which needs no hash to be compared with itself.
+    origin = find_snapshot(fetched.catalogs, approved.name).manifest.source if approved.kind == "snapshot" else ""
+    if (member := survey.members.copies.get(origin)) and member.revision == approved.revision:
+        survey.matching_names.add(member.name)
+    return _add_comparison(fetched, survey, inventory, head)
+
+
 def _fetch_head(
     survey: DataSurvey, head: DataCopy, choice: SnapshotChoice, accept: Collection[str], *, plan_only: bool
 ) -> FetchedSource | None:
@@ -185,7 +209,7 @@ def _add_comparison(fetched: FetchedSource, survey: DataSurvey, inventory: Inven
     if compared and not head.is_stored:
         revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
         notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
-    comparison = compare_only_head(survey.state, inventory, head, survey.unreadable_dirs)
+    comparison = compare_only_head(survey.state, inventory, head, survey.matching_names, survey.unreadable_dirs)
     return replace(fetched, source=source, notes=notes, comparison=comparison)
 
 

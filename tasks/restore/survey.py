@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -12,12 +13,12 @@ from tasks.cluster.inventory import RunningMembers, take_inventory
 from tasks.cluster.state import ClusterState
 from tasks.config.commands import format_options
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged, SnapshotError
-from tasks.etcd.members import MAX_HASHED_BYTES
 from tasks.output.progress import emit
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.catalog.inventory import select_hashes_to_compare
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.verify.hashes import MemberStarter, open_hash_reader, serve_database
+from tasks.timelines.history import HashReader
 from tasks.timelines.host_timelines import get_data_dir_timeline
 from tasks.timelines.inventory import DataCopy, DataHash, Inventory
 
@@ -30,6 +31,7 @@ class DataSurvey:
         catalogs: Of the stores that can be read, with this cluster's snapshots.
         read_dirs: The directories that were copied to this machine, by ``HOST:PATH``; None for the damaged ones.
         split_names: The copies that differ from one that seemed to contain them.
+        matching_names: The copies whose hashes the head has that was compared last.
     """
 
     state: ClusterState
@@ -38,6 +40,7 @@ class DataSurvey:
     reader: DataDirReader
     read_dirs: dict[str, DataDirCopy | None] = field(default_factory=dict)
     split_names: set[str] = field(default_factory=set)
+    matching_names: set[str] = field(default_factory=set)
 
     @property
     def unreadable_dirs(self) -> list[str]:
@@ -93,16 +96,15 @@ class DataSurvey:
         if head.is_stored and source is None:
             return False
         expected = self._list_contained_hashes(inventory, head)
-        names = set[str]()
-        if head.hash:  # etcd is started only for hashes that can be compared, and not with the one that is known
-            names = {name for name, data_hash in expected.items() if data_hash.contradicts(head.hash)}
+        if head.hash:  # etcd is started only for hashes that can be compared
+            compacted = head.hash.compact_revision
             expected = {
-                name: data_hash
-                for name, data_hash in expected.items()
-                if data_hash.compact_revision == head.hash.compact_revision and data_hash.revision < head.hash.revision
+                name: data_hash for name, data_hash in expected.items() if data_hash.compact_revision == compacted
             }
-        if expected:
-            names |= self._find_differing(head, source, expected)
+        with self._open_hash_reader(head, source) as read_hash:
+            own_hashes = {name: read_hash(data_hash.revision) for name, data_hash in expected.items()}
+        self.matching_names = {name for name, data_hash in expected.items() if data_hash == own_hashes[name]}
+        names = {name for name, data_hash in expected.items() if data_hash.contradicts(own_hashes[name])}
         is_new = not names <= self.split_names
         self.split_names |= names
         return is_new
@@ -118,23 +120,15 @@ class DataSurvey:
                 hashes[copy.name] = data_hash
         return hashes
 
-    def _find_differing(
-        self, head: DataCopy, source: RestoreSource | None, expected: Mapping[str, DataHash]
-    ) -> set[str]:
+    def _open_hash_reader(self, head: DataCopy, source: RestoreSource | None) -> AbstractContextManager[HashReader]:
         if head.kind == "member":
-            return {name for name, data_hash in expected.items() if self.members.contradicts(head.host, data_hash)}
+            return nullcontext(self.members.create_hash_readers()[head.name])
+        serve: MemberStarter | None = None
         if read_dir := self.read_dirs.get(head.name):
-            return _compare_hashes(partial(self.reader.serve, read_dir), expected)
-        if source and source.path and source.bytes <= MAX_HASHED_BYTES:
+            serve = partial(self.reader.serve, read_dir)
+        elif source and source.path:
             serve = partial(serve_database, self.state.cluster, source.path, self.reader.scratch)
-            return _compare_hashes(serve, expected)
-        return set()
-
-
-def _compare_hashes(serve: MemberStarter, expected: Mapping[str, DataHash]) -> set[str]:
-    """Return the names of the copies whose hashes a temporary member contradicts; none if it does not start."""
-    with open_hash_reader(serve, None) as read_hash:
-        return {name for name, data_hash in expected.items() if data_hash.contradicts(read_hash(data_hash.revision))}
+        return open_hash_reader(serve, head.hash)
 
 
 def copy_named_data_dir(state: ClusterState, location: str, reader: DataDirReader) -> DataDirCopy:

@@ -12,6 +12,18 @@ from tasks.timelines.record import Timeline
 HashReader = Callable[[int], DataHash | None]
 
 
+class CommonRevision(NamedTuple):
+    """The last revision of a copy whose writes are all in another one; 0 if that is unknown.
+
+    Args:
+        is_assumed: Whether it follows only from revisions and times. It is then too high if the history was split
+            unnoticed, for example by a reset of machines to images.
+    """
+
+    revision: int
+    is_assumed: bool = False
+
+
 def search_common_revision(read_hash: HashReader, read_other_hash: HashReader, highest: int) -> int | None:
     """Find the last revision, up to ``highest``, at which two copies have the same hash.
 
@@ -72,32 +84,47 @@ class _State(NamedTuple):
     container: DataCopy
     revision: int
     timeline: int
+    name: str  # of the copy that has it; without the revision of stored changes
 
 
 def infer_common_revision(
     inventory: Inventory, timelines: Mapping[int, Timeline], copy: tuple[str, int], source: tuple[str, int]
-) -> int:
-    """Return the last revision of a copy whose writes are all in the source, according to the inventory; 0 if unknown.
+) -> CommonRevision:
+    """Return the last revision of a copy whose writes are all in the source, according to the inventory.
 
-    This is for copies whose hashes can't be compared, such as those of different timelines.
+    This is for copies whose hashes can't be compared, such as those of different timelines. The result is an
+    assumption, unless the records of restores lead from both to the very same copy.
 
     Args:
         timelines: The known records, by number; they say what each timeline was restored from.
         copy: Its name and revision.
         source: Its name and revision.
     """
-    source_revisions = {state.container: state.revision for state in _trace_origins(inventory, timelines, *source)}
+    source_states = {state.container: state for state in _trace_origins(inventory, timelines, *source)}
     later_state = None
     for state in _trace_origins(inventory, timelines, *copy):
-        if state.container not in source_revisions:
+        source_state = source_states.get(state.container)
+        if source_state is None:
             later_state = state
-        elif state.revision > source_revisions[state.container]:
-            return source_revisions[state.container]
-        elif later_state:
-            return timelines[later_state.timeline].first_revision or state.revision
-        else:
-            return state.revision
-    return 0
+            continue
+        revision = min(state.revision, source_state.revision)
+        if later_state and revision == state.revision:
+            revision = timelines[later_state.timeline].first_revision or revision
+        return CommonRevision(revision, is_assumed=state.name != source_state.name)
+    return CommonRevision(0)
+
+
+def has_snapshot_data(copy: DataCopy, read_hash: HashReader, snapshot: DataCopy, inventory: Inventory) -> bool:
+    """Whether a member's data has all writes of a snapshot: by its hash if possible, otherwise by the inventory."""
+    if copy.revision < snapshot.revision:
+        return False
+    own_hash = read_hash(snapshot.hash.revision) if snapshot.hash else None
+    if own_hash and snapshot.hash and own_hash.compact_revision == snapshot.hash.compact_revision:
+        return own_hash == snapshot.hash
+    listed_copy, listed_snapshot = inventory.find(copy.name), inventory.find_state(snapshot.name)
+    if listed_copy is None or listed_snapshot is None:
+        return False
+    return inventory.containers[listed_copy] == inventory.containers[listed_snapshot]
 
 
 def _trace_origins(
@@ -106,7 +133,7 @@ def _trace_origins(
     """Yield a copy, the snapshot that its timeline was restored from, and so on, while the inventory has them."""
     copy = inventory.find_state(name)
     while copy:
-        yield _State(inventory.containers[copy], revision, copy.timeline)
+        yield _State(inventory.containers[copy], revision, copy.timeline, copy.name.partition("@")[0])
         timeline = timelines.get(copy.timeline)
         # Someone may have put other data next to the record.
         if timeline is None or timeline.etcd_id != copy.cluster_id:

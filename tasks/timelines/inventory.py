@@ -156,6 +156,15 @@ class Inventory:
         """Return a head and the copies that it contains, the best one to restore first."""
         return [copy for copy in self.containers if self.containers[copy] == container]
 
+    @property
+    def newest_backups(self) -> list[DataCopy]:
+        """For each head, the newest snapshot in it that was read from a serving cluster, and was not given up."""
+        backups = []
+        for head in self.heads:
+            snapshots = [copy for copy in self.contained_in(head) if copy.is_stored and copy not in self.superseded]
+            backups += [copy for copy in snapshots if copy.kind == "backup" or copy.cluster_revision is not None][:1]
+        return [backup for backup in backups if backup.revision > EMPTY_REVISION]
+
     def heads_missing_from(self, name: str) -> tuple[DataCopy, ...]:
         """Return the heads that have writes which the copy with this name lacks, or may lack."""
         copy = self.find(name)

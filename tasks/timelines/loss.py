@@ -1,17 +1,17 @@
 """What a restore loses: the comparison of the restored data with all previous copies, and its statements. Pure.
 
-There are three statements: nothing was lost; these revisions were, and are in this snapshot; this copy could not be
-read, so it is unknown. The plan has the comparison from before the restore. The phases that store the previous data
-update it, and the report has the result.
+There are four statements: nothing was lost; these revisions were, and are in this snapshot; this copy is not newer,
+but has no hash to compare, and is in this snapshot; this copy could not be read, so it is unknown. The plan has the
+comparison from before the restore. The phases that store the previous data update it, and the report has the result.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from tasks.timelines.inventory import EMPTY_REVISION
+from tasks.timelines.inventory import EMPTY_REVISION, DataCopy
 
 UnreadReason = Literal["unreachable", "no-data", "outdated", "damaged", "no-log", "not-read", "store"]
 _EXPLANATIONS: dict[UnreadReason, str] = {
@@ -36,6 +36,7 @@ class ComparedCopy:
         common_revision: The restored data has all its writes up to this one; 0 if that is unknown.
         history: The same for copies of which one contains the others.
         snapshot: Name of a snapshot that was verified to have its data; empty if there is none.
+        is_assumed: Whether the common revision follows only from revisions and times, since hashes can't be compared.
     """
 
     name: str
@@ -45,11 +46,17 @@ class ComparedCopy:
     common_revision: int
     history: str
     snapshot: str = ""
+    is_assumed: bool = False
 
     @property
     def has_lost_writes(self) -> bool:
         """Whether the restored data lacks any of its writes, or may lack them."""
         return self.revision > max(self.common_revision, EMPTY_REVISION)
+
+    @property
+    def has_uncompared_writes(self) -> bool:
+        """Whether the restored data is only assumed to have some of its writes."""
+        return self.is_assumed and self.common_revision > EMPTY_REVISION
 
 
 @dataclass(frozen=True)
@@ -99,7 +106,8 @@ class DataComparison:
         required_hosts: The hosts whose data is needed to know all acknowledged writes: none if a majority has served,
             otherwise all, since a member may not know yet that a write was committed.
         timeline: Number of the timeline that these hosts must have.
-        backup_revision: If a backup is restored that the cluster should contain: its revision.
+        missing_backups: The newest backups whose data no compared member has. The members that served that data were
+            reset, so nothing shows what they accepted after the backup.
         has_later_writes: Whether members may have accepted writes after they were compared.
     """
 
@@ -107,7 +115,7 @@ class DataComparison:
     unread: tuple[UnreadCopy, ...] = ()
     required_hosts: tuple[str, ...] = ()
     timeline: int = 0
-    backup_revision: int = 0
+    missing_backups: tuple[DataCopy, ...] = ()
     has_later_writes: bool = False
 
     def find(self, name: str) -> ComparedCopy | None:
@@ -139,15 +147,33 @@ class DataComparison:
         return [LostWrites(copies) for copies in histories]
 
     @property
+    def not_compared(self) -> list[tuple[ComparedCopy, ...]]:
+        """The copies of which the restored data is only assumed to have writes, by history; in each, the newest first.
+
+        A snapshot with lost writes is left out: it stays in its store, and is named for those already.
+        """
+        histories = _group_by_history(copy for copy in self.compared if copy.host or not copy.has_lost_writes)
+        return [copies for copies in histories if any(copy.has_uncompared_writes for copy in copies)]
+
+    @property
+    def open_names(self) -> set[str]:
+        """Names of the copies that may have writes which the restored data lacks, and that can still be read."""
+        names = {copy.name for copy in self.compared if copy.has_lost_writes or copy.has_uncompared_writes}
+        return names | self._not_read_names
+
+    @property
+    def _not_read_names(self) -> set[str]:
+        return {copy.name for copy in self.unread if copy.reason == "not-read"}
+
+    @property
     def unknown(self) -> list[UnreadCopy]:
         """The copies that may have had further writes: those that were not read, and those that no longer exist."""
         unread_hosts = {copy.host for copy in self.unread}
         member_copies = [copy for copy in self.compared if copy.host]
-        has_backup = any(copy.common_revision >= self.backup_revision for copy in member_copies)
-        may_have_backup = has_backup or any(copy.reason == "not-read" for copy in self.unread)
+        may_have_backups = not self.missing_backups or bool(self._not_read_names)
         current_hosts = {copy.host for copy in member_copies if copy.timeline == self.timeline}
         outdated_hosts = {copy.host for copy in member_copies}
-        if may_have_backup:
+        if may_have_backups:
             outdated_hosts &= set(self.required_hosts) - current_hosts
         empty_hosts = set(self.required_hosts) - {copy.host for copy in member_copies}
         return [
@@ -162,7 +188,8 @@ class DataComparison:
 
         etcd does not flush its log for a new commit index alone (wal.Save), and a copy starts without later entries.
         """
-        return bool(self.required_hosts)
+        has_member_data = any(copy.host for copy in self.compared) or bool(self._not_read_names)
+        return bool(self.required_hosts) and has_member_data
 
     @property
     def previous_data(self) -> ComparedCopy | None:
@@ -188,19 +215,32 @@ def _group_by_history(copies: Iterable[ComparedCopy]) -> list[tuple[ComparedCopy
     return [tuple(group) for group in groups.values()]
 
 
-def describe_loss(comparison: DataComparison, *, is_plan: bool, will_be_stored: bool = False) -> list[str]:
+def describe_loss(comparison: DataComparison, *, is_plan: bool, to_store: Collection[str] = ()) -> list[str]:
     """Return the statements about what a restore loses, one sentence each.
 
     Args:
         is_plan: Whether the restore has not happened yet.
-        will_be_stored: For a plan: whether the restore stores the members' previous data.
+        to_store: For a plan: the directories that the restore will read and store, as ``HOST:PATH``.
     """
-    statements = [_describe_lost_writes(writes, is_plan, will_be_stored) for writes in comparison.lost]
+    lost_histories = {writes.newest.history for writes in comparison.lost}
+    uncompared_histories = {copies[0].history: copies for copies in comparison.not_compared}
+    statements = [
+        _describe_lost_writes(writes, is_plan, to_store, is_start_assumed=writes.newest.history in uncompared_histories)
+        for writes in comparison.lost
+    ]
     if not statements:
         statements += _describe_kept_writes(comparison, is_plan)
+    statements += [
+        _describe_uncompared_copies(copies, to_store)
+        for history, copies in uncompared_histories.items()
+        if history not in lost_histories
+    ]
     if comparison.has_later_writes:
-        statements.append(_describe_later_writes(is_plan, will_be_stored))
-    return [*statements, *_describe_unknown(comparison.unknown, will_be_stored)]
+        statements.append(_describe_later_writes(is_plan, any(copy.name in to_store for copy in comparison.compared)))
+    statements += _describe_unknown(comparison, to_store)
+    if comparison.is_last_write_uncertain:
+        statements.append("if the members have crashed together, their very last write may be in no copy")
+    return statements
 
 
 def describe_revisions(first: int, last: int) -> str:
@@ -208,37 +248,58 @@ def describe_revisions(first: int, last: int) -> str:
     return f"revision {last}" if first == last else f"revisions {first} to {last}"
 
 
-def _describe_lost_writes(writes: LostWrites, is_plan: bool, will_be_stored: bool) -> str:
-    newest, first_revision = writes.newest, writes.first_revision
-    owners = ", ".join(sorted({copy.host for copy in writes.copies if copy.host}))
-    owners = owners or ("an earlier state" if newest.snapshot else newest.name)
+def _describe_owners(copies: Sequence[ComparedCopy]) -> str:
+    hosts = ", ".join(sorted({copy.host for copy in copies if copy.host}))
+    return hosts or ("an earlier state" if copies[0].snapshot else copies[0].name)
+
+
+def _describe_place(copy: ComparedCopy, to_store: Collection[str], *, is_single: bool) -> str:
+    """Say where the data of a copy is, in a sentence that starts with "it" or "they"."""
+    pronoun, verb = ("it", "is") if is_single else ("they", "are")
+    if copy.snapshot:
+        return f"{pronoun} {verb} in snapshot {copy.snapshot}"
+    if copy.name in to_store:
+        return f"{pronoun} will be stored as a snapshot"
+    return f"{pronoun} {verb} not stored as a snapshot, but still in {copy.name}"
+
+
+def _describe_lost_writes(
+    writes: LostWrites, is_plan: bool, to_store: Collection[str], *, is_start_assumed: bool
+) -> str:
+    newest, first_revision, owners = writes.newest, writes.first_revision, _describe_owners(writes.copies)
     if first_revision is None:
         subject = f"the writes of {owners} that the restored data lacks, up to revision {newest.revision},"
     else:
         subject = f"{describe_revisions(first_revision, newest.revision)} of {owners}"
     is_single = first_revision == newest.revision
-    pronoun, present, past = ("it", "is", "was") if is_single else ("they", "are", "were")
-    if newest.snapshot:
-        place = f"{present} in snapshot {newest.snapshot}"
-    elif will_be_stored and newest.host:
-        place = "will be stored as a snapshot"
-    else:
-        place = f"{present} not stored as a snapshot, but still in {newest.name}"
-    return f"{subject} {'will be' if is_plan else past} lost; {pronoun} {place}"
+    past = "was" if is_single else "were"
+    statement = f"{subject} {'will be' if is_plan else past} lost"
+    if is_start_assumed and first_revision:
+        statement += " (earlier ones could not be compared)"
+    return f"{statement}; {_describe_place(newest, to_store, is_single=is_single)}"
+
+
+def _describe_uncompared_copies(copies: Sequence[ComparedCopy], to_store: Collection[str]) -> str:
+    return (
+        f"the data of {_describe_owners(copies)} is not newer than the restored data, but could not be compared with "
+        f"it by hash; {_describe_place(copies[0], to_store, is_single=True)}"
+    )
 
 
 def _describe_kept_writes(comparison: DataComparison, is_plan: bool) -> Iterator[str]:
-    hosts = ", ".join(sorted({copy.host for copy in comparison.compared if copy.host}))
-    if not hosts:
+    uncompared_hosts = {copy.host for copies in comparison.not_compared for copy in copies}
+    names = {copy.host for copy in comparison.compared if copy.host} - uncompared_hosts
+    if not names:
         return
+    hosts = ", ".join(sorted(names))
     statement = f"the restored data has all writes of {hosts}"
-    if comparison.has_later_writes:
+    if any(copy.host in names for copy in comparison.unknown):
+        yield f"the restored data has all writes that were found on {hosts}"
+    elif comparison.has_later_writes:
         yield f"{statement} so far" if is_plan else f"{statement} up to the start of the restore"
-    elif comparison.unknown:
+    elif comparison.unknown or comparison.not_compared:
         yield statement
     else:
-        if comparison.is_last_write_uncertain:
-            statement += " (if they have crashed together, their very last write may be missing)"
         yield f"nothing {'will be' if is_plan else 'was'} lost: {statement}"
 
 
@@ -249,10 +310,14 @@ def _describe_later_writes(is_plan: bool, will_be_stored: bool) -> str:
     return f"what clients write from now until the members are stopped will be lost; {place}"
 
 
-def _describe_unknown(copies: Sequence[UnreadCopy], will_be_stored: bool) -> Iterator[str]:
-    for reason, explanation in _EXPLANATIONS.items():
-        if names := ", ".join(copy.name for copy in copies if copy.reason == reason):
-            statement = f"UNKNOWN whether {names} had writes that the restored data lacks: {explanation}"
-            if will_be_stored and reason == "not-read":
-                statement += "; it will be read and stored after the restore"
-            yield statement
+def _describe_unknown(comparison: DataComparison, to_store: Collection[str]) -> Iterator[str]:
+    names_by_explanation = dict[str, list[str]]()
+    for copy in sorted(comparison.unknown, key=lambda copy: list(_EXPLANATIONS).index(copy.reason)):
+        explanation = _EXPLANATIONS[copy.reason]
+        if copy.reason == "not-read" and copy.name in to_store:
+            explanation += "; it will be read and stored after the restore"
+        if copy.reason == "outdated" and comparison.missing_backups:
+            explanation += f"; nothing shows what was written after snapshot {comparison.missing_backups[0].name}"
+        names_by_explanation.setdefault(explanation, []).append(copy.name)
+    for explanation, names in names_by_explanation.items():
+        yield f"UNKNOWN whether {', '.join(names)} had writes that the restored data lacks: {explanation}"

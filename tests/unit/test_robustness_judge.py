@@ -27,9 +27,14 @@ def name_lost(copy: str, first: int | None, last: int, snapshot: str = "") -> di
     return {"copies": [copy], "first_revision": first, "last_revision": last, "snapshot": snapshot}
 
 
-def describe_loss(*entries: dict[str, Any], unknown: Mapping[str, str] = {}, **flags: bool) -> dict[str, Any]:
+def name_not_compared(copy: str, last: int, snapshot: str = "") -> dict[str, Any]:
+    return {"copies": [copy], "last_revision": last, "snapshot": snapshot}
+
+
+def describe_loss(*entries: dict[str, Any], unknown: Mapping[str, str] = {}, **fields: object) -> dict[str, Any]:
     unknown_entries = [{"name": name, "reason": reason} for name, reason in unknown.items()]
-    return {"lost": entries, "unknown": unknown_entries, "later_writes": False, "last_write_uncertain": False} | flags
+    flags = {"later_writes": False, "last_write_uncertain": False}
+    return {"lost": entries, "not_compared": [], "unknown": unknown_entries} | flags | fields
 
 
 def describe_restore(source: str, revision: int, loss: dict[str, Any], undo: str = "") -> dict[str, Any]:
@@ -50,6 +55,7 @@ NOTHING_LOST = describe_loss()
 PLANNED_LOSS = describe_loss(name_lost(FIRST, 11, 20), later_writes=True)
 STORED_LOSS = describe_loss(name_lost(FIRST, 11, 22, "last"))
 LOSS_OF_OTHER_SIDE = describe_loss(name_lost(FIRST, 11, 15, "others"))
+OTHER_SIDE_NOT_COMPARED = describe_loss(not_compared=[name_not_compared(FIRST, 15, "others")])
 UNKNOWN_LOSS = describe_loss(unknown={"etcd-01": "no-data", "etcd-02": "no-data"})
 LAST_WRITE_UNCERTAIN = describe_loss(last_write_uncertain=True)
 
@@ -153,6 +159,17 @@ def restore_one_side(
         site.store("others", FIRST)
         site.switch("third")
         report.update(describe_restore("third", 20, loss, undo))
+    site.end()
+
+
+def restore_one_compacted_side(site: Simulation, *, loss: dict[str, Any] = OTHER_SIDE_NOT_COMPARED) -> None:
+    split_the_cluster(site)
+    site.change(FIRST, compacted=12)
+    with site.run(f"disaster-restore F --from-data-dir {THIRD}") as report:
+        site.store("third", THIRD)
+        site.store("others", FIRST)
+        site.switch("third")
+        report.update(describe_restore("third", 20, loss, "others"))
     site.end()
 
 
@@ -289,6 +306,10 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
             finish_killed_rollback, loss=NOTHING_LOST
         ),
         "members that served together are taken to have equal data": partial(restore_one_side, loss=NOTHING_LOST),
+        "a copy without a hash is taken to be contained": partial(restore_one_compacted_side, loss=NOTHING_LOST),
+        "a plan does not compare what it could": partial(
+            roll_back, plan=describe_loss(not_compared=[name_not_compared(FIRST, 20)])
+        ),
         "the data of a rebuilt member stops counting": partial(rebuild_one_side, offered=[]),
         "nothing is lost, according to the only survivor": partial(restore_the_survivor, loss=NOTHING_LOST),
         "the unknown host never had the lost writes": partial(
@@ -323,6 +344,9 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
         "one side's data is said to be in the snapshot of the other": partial(
             restore_one_side, loss=describe_loss(name_lost(FIRST, 11, 15, "third"))
         ),
+        "data that was not compared is said to be in the restored snapshot": partial(
+            restore_one_compacted_side, loss=describe_loss(not_compared=[name_not_compared(FIRST, 15, "third")])
+        ),
         "another member is stored than the one that is rebuilt": partial(rebuild_one_side, stored_copy=FIRST),
     },
     Rule.LOST_IS_TRUE: {
@@ -336,7 +360,8 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
             roll_back, loss=describe_loss(unknown={"etcd-01": reason})
         )
         for reason in ("unreachable", "no-data", "outdated", "damaged", "no-log", "not-read")
-    },
+    }
+    | {"a copy with a hash is called not compared": partial(restore_one_side, loss=OTHER_SIDE_NOT_COMPARED)},
     Rule.UNDO_IS_CURRENT: {
         "the undo names older data than a member had": partial(restore_one_side, undo="backup"),
         "the undo names a snapshot that does not exist": partial(restore_one_side, undo="other"),

@@ -80,8 +80,10 @@ def _parse_database(name: str, data: bytes) -> tuple[Copy, int]:
         key.removeprefix(MARKER_PREFIX): record[3] for key, record in records.items() if key.startswith(MARKER_PREFIX)
     }
     values = {key: record[5].decode() for key, record in records.items() if key.startswith(CHANGED_PREFIX)}
-    applied_index = dict(_walk_bucket(data, buckets[b"meta"])).get(b"consistent_index", b"")
-    return Copy(name, revision, applied, values), int.from_bytes(applied_index, "big")
+    meta = dict(_walk_bucket(data, buckets[b"meta"]))
+    compacted = int.from_bytes(meta.get(b"scheduledCompactRev", b"")[:8], "big")
+    applied_index = int.from_bytes(meta.get(b"consistent_index", b""), "big")
+    return Copy(name, revision, applied, values, compacted=compacted), applied_index
 
 
 def _walk_bucket(data: bytes, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tests.support.robustness import statements
 from tests.support.robustness.observations import (
@@ -210,7 +210,11 @@ class Judge:
         source = truth.copies.get(statements.find_source(command))
         statements.check_loss_claims(loss, source, truth, reads_all_hosts=False)
         uncovered_by_source = [
-            statements.find_uncovered_writes(loss, self._list_lost_writes(truth.start.acknowledged, copy.writes), truth)
+            statements.find_uncovered_writes(
+                statements.without_needless_excuses(loss, copy, truth),
+                self._list_lost_writes(truth.start.acknowledged, copy.writes),
+                truth,
+            )
             for copy in ([source] if source else truth.reachable_copies)
         ]
         if uncovered := min(uncovered_by_source, key=len, default=None):
@@ -223,17 +227,26 @@ class Judge:
         restored_writes = _collect_logged_writes(restored_copies)
         if restored_copies:  # unless a fault has destroyed them
             statements.check_restored_data(command, report, restored_writes, truth)
-        statements.check_loss_claims(loss, truth.copies.get(restored["source"]), truth, reads_all_hosts=True)
+        source = truth.copies.get(restored["source"])
+        statements.check_loss_claims(loss, source, truth, reads_all_hosts=True)
         statements.check_undo(report, truth)
         lost_writes = self._list_lost_writes(self._run[-1].acknowledged, restored_writes)
+        if source:
+            loss = statements.without_needless_excuses(loss, source, truth)
         if uncovered := statements.find_uncovered_writes(loss, lost_writes, truth):
             raise Violation(Rule.LOSS_ANNOUNCED, f"the report leaves out {describe_writes(uncovered)}")
         self._give_up(command, lost_writes, restored_writes, truth)
 
     def _check_finished_restore(self, loss: Document, truth: Truth) -> None:
         """The report of a run that finishes a restore has to cover at least what that run has stored."""
-        statements.check_loss_claims(loss, None, truth, reads_all_hosts=False)
         end = self._run[-1]
+        restored_timelines = {copy.timeline for copy in end.member_copies.values()}
+        previous_places = {
+            copy.place for copy in truth.start.copies.values() if copy.timeline not in restored_timelines
+        }
+        # Its statements are about the data from before the restore, which a host may lack although its member serves.
+        truth = replace(truth, unreadable=truth.unreadable | (set(self._host_names) - previous_places))
+        statements.check_loss_claims(loss, None, truth, reads_all_hosts=False)
         stored_writes = collect_writes(end.snapshots) - collect_writes(truth.start.snapshots)
         lost_writes = (stored_writes & self._announced) - collect_writes(end.member_copies.values())
         if uncovered := statements.find_uncovered_writes(loss, lost_writes, truth):

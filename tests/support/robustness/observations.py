@@ -60,6 +60,7 @@ class Copy:
         uncommitted: Later writes in the log. They may have been acknowledged, since the commit index is saved lazily.
         is_in_use: Whether it is the directory that the host's state file names.
         is_intact: False if the log of a directory is missing or damaged.
+        compacted: The revision up to which the database is compacted; 0 if it never was.
     """
 
     name: str
@@ -70,6 +71,7 @@ class Copy:
     uncommitted: frozenset[Write] = frozenset()
     is_in_use: bool = False
     is_intact: bool = True
+    compacted: int = 0
 
     @property
     def place(self) -> str:
@@ -89,6 +91,11 @@ class Copy:
     def contains(self, other: Copy) -> bool:
         """Return whether this copy has all writes of another one; its revision stands for those of other clients."""
         return self.writes >= other.writes and self.revision >= other.revision
+
+    def can_be_compared_with(self, other: Copy) -> bool:
+        """Return whether etcd has hashes of both at one revision, which are equal if their data is."""
+        is_compacted_equally = self.compacted == other.compacted < min(self.revision, other.revision)
+        return is_compacted_equally and self.is_intact and other.is_intact
 
 
 def collect_writes(copies: Iterable[Copy]) -> set[Write]:

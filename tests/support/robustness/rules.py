@@ -21,7 +21,7 @@ class Rule(StrEnum):
     SOURCE_RESTORED = "a restored cluster has exactly the data of its source"
     STORED_IS_TRUE = "a snapshot has the data that is said to be stored in it"
     LOST_IS_TRUE = "data that is called lost or missing is not in the cluster"
-    UNKNOWN_IS_TRUE = "a copy that is called unknown can't be compared, for the reason that is given"
+    UNKNOWN_IS_TRUE = "a copy that is called unknown or not compared can't be compared, for the reason that is given"
     UNDO_IS_CURRENT = "the command that undoes a restore names no outdated copy"
 
 

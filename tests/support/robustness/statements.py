@@ -146,18 +146,42 @@ def check_loss_claims(loss: Document, source: Copy | None, truth: Truth, *, read
     """
     for entry in loss["lost"]:
         _check_lost_entry(entry, source, truth)
+    for entry in loss["not_compared"]:
+        _check_snapshot_of_entry(entry, truth)
+        # Until its directory is read and stored, a member may refuse to report a hash, as a learner does.
+        if entry["snapshot"] and source and _can_be_compared(entry, source, truth):
+            raise Violation(Rule.UNKNOWN_IS_TRUE, f"{', '.join(entry['copies'])} can be compared with {source.name}")
     for entry in loss["unknown"]:
         if not _is_really_unknown(entry, truth, reads_all_hosts=reads_all_hosts):
             raise Violation(Rule.UNKNOWN_IS_TRUE, f"{entry['name']} is not {entry['reason']}")
 
 
-def _check_lost_entry(entry: Document, source: Copy | None, truth: Truth) -> None:
-    copies = [truth.copies[name] for name in entry["copies"] if name in truth.copies]
+def _list_copies(entry: Document, truth: Truth) -> list[Copy]:
+    return [truth.copies[name] for name in entry["copies"] if name in truth.copies]
+
+
+def _can_be_compared(entry: Document, source: Copy, truth: Truth) -> bool:
+    copies = _list_copies(entry, truth)
+    return bool(copies) and all(copy.can_be_compared_with(source) for copy in copies)
+
+
+def without_needless_excuses(loss: Document, source: Copy, truth: Truth) -> Document:
+    """Return a statement without the copies that it calls not compared, although they can be compared."""
+    entries = [entry for entry in loss["not_compared"] if not _can_be_compared(entry, source, truth)]
+    return {**loss, "not_compared": entries}
+
+
+def _check_snapshot_of_entry(entry: Document, truth: Truth) -> None:
     if entry["snapshot"]:
         snapshot = truth.open_snapshot(entry["snapshot"])
-        for copy in copies:
+        for copy in _list_copies(entry, truth):
             writes = [write for write, revision in copy.applied.items() if revision <= entry["last_revision"]]
             _require_stored(snapshot, writes, copy.name)
+
+
+def _check_lost_entry(entry: Document, source: Copy | None, truth: Truth) -> None:
+    _check_snapshot_of_entry(entry, truth)
+    copies = _list_copies(entry, truth)
     is_certain = entry["first_revision"] is not None
     if is_certain and source and copies and all(source.contains(copy) for copy in copies):
         raise Violation(Rule.LOST_IS_TRUE, f"{source.name} has the data of {', '.join(entry['copies'])}")
@@ -181,7 +205,7 @@ def _is_really_unknown(entry: Document, truth: Truth, *, reads_all_hosts: bool) 
 def find_uncovered_writes(loss: Document, lost_writes: Collection[Write], truth: Truth) -> set[Write]:
     """Return those of the lost writes that a statement does not cover."""
     covered = set[Write]()
-    for entry in loss["lost"]:
+    for entry in (*loss["lost"], *loss["not_compared"]):
         covered |= _list_writes_in_range(entry, truth)
     if loss["later_writes"]:
         covered |= set(lost_writes) - truth.start.acknowledged.keys()
@@ -197,8 +221,8 @@ def find_uncovered_writes(loss: Document, lost_writes: Collection[Write], truth:
 
 
 def _list_writes_in_range(entry: Document, truth: Truth) -> set[Write]:
-    """The writes that an entry of ``lost`` covers. If it names a snapshot, these are only those that it has."""
-    revisions = range(entry["first_revision"] or 0, entry["last_revision"] + 1)
+    """The writes that an entry of ``lost`` or ``not_compared`` covers; if it names a snapshot, only those in it."""
+    revisions = range(entry.get("first_revision") or 0, entry["last_revision"] + 1)
     names = [entry["snapshot"]] if entry["snapshot"] else entry["copies"]
     writes = set[Write]()
     for copy in (truth.copies[name] for name in names if name in truth.copies):

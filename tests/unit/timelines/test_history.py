@@ -6,7 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.timelines.history import HashReader, group_by_history, infer_common_revision, search_common_revision
+from tasks.timelines.history import (
+    CommonRevision,
+    HashReader,
+    group_by_history,
+    has_snapshot_data,
+    infer_common_revision,
+    search_common_revision,
+)
 from tasks.timelines.inventory import DataCopy, DataHash, build_inventory
 from tasks.timelines.record import TimelineSource
 from tests.support.members.member_facts import CURRENT_TIMELINE
@@ -69,18 +76,42 @@ COPIES = {
 @pytest.mark.parametrize(
     ("copy", "source", "expected"),
     [
-        ("safety", "older", 10),
-        ("older", "safety", 10),
-        ("restored", "older", 10),
-        ("restored", "origin", 1000),
-        ("restored", "safety", 1000),
-        ("safety", "restored", 20),
-        ("older", "restored", 10),
-        ("by hand", "origin", 0),
-        ("by hand", "restored", 0),
+        ("safety", "older", CommonRevision(10, is_assumed=True)),
+        ("older", "safety", CommonRevision(10, is_assumed=True)),
+        ("restored", "older", CommonRevision(10, is_assumed=True)),
+        ("restored", "origin", CommonRevision(1000)),
+        ("restored", "safety", CommonRevision(1000, is_assumed=True)),
+        ("safety", "restored", CommonRevision(20, is_assumed=True)),
+        ("older", "restored", CommonRevision(10, is_assumed=True)),
+        ("origin", "restored", CommonRevision(20)),
+        ("by hand", "origin", CommonRevision(0)),
+        ("by hand", "restored", CommonRevision(0)),
     ],
 )
-def test_the_records_of_restores_show_the_last_common_revision(copy: str, source: str, expected: int) -> None:
+def test_the_records_of_restores_show_the_last_common_revision(
+    copy: str, source: str, expected: CommonRevision
+) -> None:
     inventory = build_inventory(COPIES.values(), (), 100.0)
     states = (copy, COPIES[copy].revision), (source, COPIES[source].revision)
     assert infer_common_revision(inventory, TIMELINES, *states) == expected
+
+
+@pytest.mark.parametrize(
+    ("writes", "compacted", "cluster_id", "expected"),
+    [
+        ("abcde", -1, "c1", True),
+        ("abc", -1, "c1", False),
+        ("abxyz", -1, "c1", False),
+        ("abcde", -1, "by hand", True),
+        ("abcde", 5, "c1", True),
+        ("abcde", 5, "by hand", False),
+    ],
+)
+def test_a_member_has_the_data_of_a_backup_by_its_hash_or_else_by_the_inventory(
+    writes: str, compacted: int, cluster_id: str, expected: bool
+) -> None:
+    backup = DataCopy("backup", "backup", "c1", 1, 4, 1.0, hash=make_reader("abcd")(4))
+    copy = DataCopy("a:/data", "directory", cluster_id, 1, len(writes), 2.0)
+    inventory = build_inventory([backup, copy], (), 100.0)
+    assert inventory.newest_backups == [backup]
+    assert has_snapshot_data(copy, make_reader(writes, compacted), backup, inventory) == expected

@@ -7,10 +7,14 @@ from typing import Any
 
 import pytest
 
+from tasks.timelines.inventory import DataCopy
 from tasks.timelines.loss import ComparedCopy, DataComparison, UnreadCopy, describe_loss
 
 HOSTS = ("a", "b", "c")
 UNKNOWN = "UNKNOWN whether {} had writes that the restored data lacks: {}"
+CRASH_CAVEAT = "if the members have crashed together, their very last write may be in no copy"
+NOT_COMPARED = "the data of {} is not newer than the restored data, but could not be compared with it by hash; {}"
+BACKUP = DataCopy("b1", "backup", "c1", 1, 25, 0.0)
 
 
 def member(host: str, revision: int = 20, **changes: Any) -> ComparedCopy:
@@ -29,10 +33,23 @@ REPORTS = {
     ),
     "all members have stopped": (
         compare(*map(member, HOSTS), required_hosts=HOSTS),
-        [
-            "nothing was lost: the restored data has all writes of a, b, c (if they have crashed together, their very "
-            "last write may be missing)"
-        ],
+        ["nothing was lost: the restored data has all writes of a, b, c", CRASH_CAVEAT],
+    ),
+    "all members have stopped, with later revisions": (
+        compare(*(member(host, 21, snapshot="s1") for host in HOSTS), required_hosts=HOSTS),
+        ["revision 21 of a, b, c was lost; it is in snapshot s1", CRASH_CAVEAT],
+    ),
+    "one member has no hash to compare": (
+        compare(member("a"), member("b"), member("c", 15, history="s1", snapshot="s1", is_assumed=True)),
+        ["the restored data has all writes of a, b", NOT_COMPARED.format("c", "it is in snapshot s1")],
+    ),
+    "an empty member needs no hash": (
+        compare(member("a"), member("b", 1, is_assumed=True)),
+        ["nothing was lost: the restored data has all writes of a, b"],
+    ),
+    "a compacted cluster is rolled back": (
+        compare(*(member(host, 30, snapshot="s1", is_assumed=True) for host in HOSTS)),
+        ["revisions 21 to 30 of a, b, c were lost (earlier ones could not be compared); they are in snapshot s1"],
     ),
     "two histories": (
         compare(
@@ -62,20 +79,26 @@ REPORTS = {
             "the restored data has all writes of c",
             UNKNOWN.format("b", "no response; any data stays on the host"),
             UNKNOWN.format("a", "the data is gone"),
+            CRASH_CAVEAT,
         ],
     ),
+    "all hosts are empty": (compare(required_hosts=HOSTS), [UNKNOWN.format("a, b, c", "the data is gone")]),
     "a host has only an earlier timeline": (
         compare(member("a"), member("b"), member("c", 5, timeline=0), required_hosts=HOSTS),
         [
-            "the restored data has all writes of a, b, c",
+            "the restored data has all writes that were found on a, b, c",
             UNKNOWN.format("c", "the data was replaced with other or older data"),
+            CRASH_CAVEAT,
         ],
     ),
     "all members are behind the backup": (
-        compare(*(member(host, 5) for host in HOSTS), backup_revision=20),
+        compare(*(member(host, 5) for host in HOSTS), missing_backups=(BACKUP,)),
         [
-            "the restored data has all writes of a, b, c",
-            UNKNOWN.format("a, b, c", "the data was replaced with other or older data"),
+            "the restored data has all writes that were found on a, b, c",
+            UNKNOWN.format(
+                "a, b, c",
+                "the data was replaced with other or older data; nothing shows what was written after snapshot b1",
+            ),
         ],
     ),
 }
@@ -88,9 +111,20 @@ def test_a_report_says_nothing_or_which_revisions_or_unknown(comparison: DataCom
 
 def test_a_plan_never_says_that_nothing_is_lost_while_clients_can_write() -> None:
     comparison = compare(member("a"), has_later_writes=True)
-    assert describe_loss(comparison, is_plan=True, will_be_stored=True) == [
+    assert describe_loss(comparison, is_plan=True, to_store={"a:/data"}) == [
         "the restored data has all writes of a so far",
         "what clients write from now until the members are stopped will be lost; it will be stored as a snapshot",
+    ]
+
+
+def test_a_plan_promises_a_snapshot_only_for_the_directories_that_it_stores() -> None:
+    copies = (member(host, 15, history=host, is_assumed=True) for host in "ab")
+    comparison = compare(*copies, unread=(UnreadCopy("c:/data", "not-read"), UnreadCopy("c:/other", "not-read")))
+    assert describe_loss(comparison, is_plan=True, to_store={"a:/data", "c:/data"}) == [
+        NOT_COMPARED.format("a", "it will be stored as a snapshot"),
+        NOT_COMPARED.format("b", "it is not stored as a snapshot, but still in b:/data"),
+        UNKNOWN.format("c:/data", "the data was not read; it will be read and stored after the restore"),
+        UNKNOWN.format("c:/other", "the data was not read"),
     ]
 
 
