@@ -30,11 +30,6 @@ def advise_manual_fix(state: ClusterState) -> Advice | None:
     return None
 
 
-def remedy_steps(remedy: str | None, names: tuple[str, ...] = ()) -> tuple[NextStep, ...]:
-    """Return the remedy of an error or a finding as a step for these members; no step if there is no remedy."""
-    return (NextStep("fix", remedy, members=names),) if remedy else ()
-
-
 def remove_member_step(cluster: Cluster, member_id: str, text: str) -> NextStep:
     """Return the step that removes an entry from the member list, given by its hexadecimal id."""
     return run_step(text, format_command("etcdctl", "--", "member", "remove", member_id, cluster=cluster))
@@ -56,7 +51,7 @@ def _advise_on_blocking_errors(state: ClusterState) -> Advice:
             names_by_remedy[error.remedy] = (*names_by_remedy.get(error.remedy, ()), name)
     for remedy, names in reversed(names_by_remedy.items()):
         on_hosts = f"for {', '.join(names)}: {remedy}" if remedy and len(problems) > 1 else remedy
-        advice = advice.with_steps(*remedy_steps(on_hosts, names))
+        advice = advice.with_remedy(on_hosts, names)
     if error_with_steps := _select_error_with_steps(state):
         advice = advice.with_steps(*error_with_steps.steps).with_alternatives(*error_with_steps.alternatives)
     return with_hosts_to_bring_back(state, advice) if advice.command else advice

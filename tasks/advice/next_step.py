@@ -19,7 +19,7 @@ from tasks.advice.faults import (
     with_hosts_to_bring_back,
     with_quorum_prefix,
 )
-from tasks.advice.manual_fixes import advise_manual_fix, remedy_steps, remove_member_step
+from tasks.advice.manual_fixes import advise_manual_fix, remove_member_step
 from tasks.advice.model import Advice, AdvisedAction
 from tasks.advice.prerequisites import with_causes, with_last_failure, with_required_disk_space, with_restore_options
 from tasks.advice.restore import NewestBackup, advise_restore, avoid_damaged_backup, with_salvage
@@ -90,7 +90,8 @@ def advise_from_endpoints(
     if not views and not unreachable:
         causes = describe_reasons({name: error.message for name, error in errors.items()})
         headline = "No member could be asked, so the state of the cluster is unknown."
-        return Advice("fix", headline, remedy_steps(next(iter(errors.values())).remedy), tuple(errors), details=causes)
+        advice = Advice("fix", headline, members=tuple(errors), details=causes)
+        return advice.with_remedy(next(iter(errors.values())).remedy)
     if not views:
         step = NextStep("bring-back", "Check the network of this machine, and whether etcd is running", "", unreachable)
         headline = "No member responds on its client port, so the state of the cluster is unknown."

@@ -150,8 +150,7 @@ def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
         return replace(advice, steps=(*advice.steps[:-1], choice), alternatives=run.choices)
     if any(step.kind in _CORRECTION_KINDS for step in advice.steps):
         return advice
-    text = f"Correct what made {run.flow} fail"
-    return advice.with_steps(NextStep("fix", f"{text}: {run.remedy}" if run.remedy else text))
+    return advice.with_remedy(run.remedy, task=f"Correct what made {run.flow} fail")
 
 
 def without_damaged_sources(state: ClusterState, advice: Advice) -> Advice:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tasks.advice.faults import CHOOSE_DATA_STEP, member_restore_step, with_hosts_to_bring_back
 from tasks.advice.live import advise_if_locked
-from tasks.advice.manual_fixes import remedy_steps, remove_member_step
+from tasks.advice.manual_fixes import remove_member_step
 from tasks.advice.model import Advice
 from tasks.advice.prerequisites import with_last_failure, with_required_disk_space
 from tasks.checks.inspection import HealthInspection
@@ -64,7 +64,7 @@ def _advise_on_different_data(inspection: HealthInspection, finding: Finding) ->
     cluster, headline = inspection.cluster, f"DATA DIFFERS: {finding.text}."
     state = inspection.state
     if state is None or state.quorum is None:
-        return Advice("fix", headline, remedy_steps(finding.remedy))
+        return Advice("fix", headline).with_remedy(finding.remedy)
     sides = _find_sides(state)
     details = tuple(side.description for side in sides)
     if not finding.host:

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from tasks.advice.live import advise_from_live_state
-from tasks.advice.manual_fixes import remedy_steps
 from tasks.advice.model import Advice
 from tasks.advice.next_step import advise_from_endpoints
 from tasks.advice.prerequisites import with_last_failure
@@ -145,7 +144,7 @@ def _advise_on_failed_login(member_errors: Mapping[str, EtcdFlowsError]) -> Advi
     for error in member_errors.values():
         if isinstance(error, LoginFailed):
             headline = f"The state of the cluster is unknown, since {error.message}."
-            return Advice("fix", headline, remedy_steps(error.remedy), tuple(member_errors))
+            return Advice("fix", headline, members=tuple(member_errors)).with_remedy(error.remedy)
     running = tuple(name for name, error in member_errors.items() if isinstance(error, LoginTimedOut))
     if not running:
         return None

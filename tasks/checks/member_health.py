@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import mode
 
-from tasks.advice.manual_fixes import remedy_steps
 from tasks.advice.model import Advice
 from tasks.checks import member_remedies as remedies
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
@@ -67,7 +66,7 @@ def advise_on_health_errors(advice: Advice, findings: Iterable[Finding]) -> Advi
         return advice
     first = next((error for error in errors if error.remedy), errors[0])
     names = (first.host,) if first.host else ()
-    return Advice("fix", f"{first.summary}.", remedy_steps(first.remedy, names), names)
+    return Advice("fix", f"{first.summary}.", members=names).with_remedy(first.remedy, names)
 
 
 def _leader_finding(statuses: Sequence[MemberStatus]) -> Finding:

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tasks.advice.model import Advice
+from tasks.checks.inspection import HealthInspection, note_final_advice
 from tasks.cluster.failed_runs import note_advised_flow, noting_damage, noting_outcome, noting_refusal, read_failed_runs
 from tasks.config.cluster import Cluster
 from tasks.errors import (
@@ -20,6 +22,7 @@ from tasks.errors import (
     Refused,
     SnapshotDamaged,
 )
+from tasks.next_steps import run_step
 from tests.support.members.member_facts import CLUSTER
 
 
@@ -64,6 +67,39 @@ def test_only_the_refusal_of_an_advised_command_is_noted(
     note_advised_flow(cluster, advised)
     fail(noting_refusal, cluster, "disaster-restore", error)
     assert bool(read_failed_runs(cluster)) == is_noted
+
+
+def inspect_with_advice(cluster: Cluster, advice: Advice) -> HealthInspection:
+    return HealthInspection(cluster, None, {}, {}, {}, advice)
+
+
+@pytest.mark.parametrize(
+    ("advice", "noted_flows"),
+    [
+        (Advice("none", "healthy"), []),
+        (Advice("choose", "DATA MISSING"), ["bootstrap-cluster"]),
+        (
+            Advice("replace", "DATA DIFFERS", (run_step("Rebuild it", "etcd-flows replace-member prod-a etcd-03"),)),
+            ["replace-member", "bootstrap-cluster"],
+        ),
+    ],
+    ids=["healthy", "no command", "a command"],
+)
+def test_the_final_advice_decides_which_failures_stay_noted_and_which_refusal_will_be(
+    cluster: Cluster, advice: Advice, noted_flows: list[str]
+) -> None:
+    fail(noting_outcome, cluster, "bootstrap-cluster", CommandFailed("no sudo"))
+    note_advised_flow(cluster, "disaster-restore")
+    note_final_advice(inspect_with_advice(cluster, advice))
+    for flow in ("disaster-restore", "replace-member"):
+        fail(noting_refusal, cluster, flow, Refused("the disk is full"))
+    assert [run.flow for run in read_failed_runs(cluster)] == noted_flows
+
+
+def test_nothing_is_noted_for_a_cluster_without_hosts(cluster: Cluster) -> None:
+    advice = Advice("respond", "QUORUM LOST", (run_step("Store it", "etcd-flows snapshot-backup prod-a"),))
+    note_final_advice(inspect_with_advice(replace(cluster, hosts=()), advice))
+    assert not cluster.pki.state_dir.exists()
 
 
 def test_each_damaged_source_stays_noted(cluster: Cluster) -> None:
