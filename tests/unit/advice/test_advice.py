@@ -19,7 +19,7 @@ from tasks.bootstrap.checks import can_only_start_members
 from tasks.bootstrap.phases import plan_start_stopped_members
 from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.commands import NO_CLUSTER, format_command
+from tasks.config.commands import format_command
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
 from tasks.install.unmanaged import required_data_owner
@@ -118,10 +118,10 @@ def test_members_that_a_bootstrap_has_waited_for_in_vain_get_the_next_remedy(
     assert (next_step.action, next_step.command) == (action, f"etcd-flows {command}" if command else "")
 
 
-@pytest.mark.parametrize("names", ["", "check-cluster", "replace-member remove-member"])
-def test_no_step_has_two_commands_whatever_the_remedy_of_a_failed_run(names: str) -> None:
-    format_command("check-cluster", cluster=NO_CLUSTER)  # the start of another command is no second one
-    commands = [format_command(name, cluster=CLUSTER) for name in names.split()]
+@pytest.mark.parametrize("flows", ["", "disaster-restore", "disaster-restore maintain-cluster"])
+def test_no_step_has_two_commands_whatever_the_remedy_of_a_failed_run(flows: str) -> None:
+    format_command("disaster-restore", cluster=CLUSTER)  # the start of another command is no second one
+    commands = [format_command(flow, "--plan", cluster=CLUSTER) for flow in flows.split()]
     remedy = "; or ".join(commands)
     state = make_cluster_state("runs", "runs", "stopped")
     advice = advise_next_step(replace(state, failed_runs=(FailedRun("bootstrap-cluster", 0.0, "it failed", remedy),)))
