@@ -38,6 +38,9 @@ def test_one_approval_is_enough_and_the_survivor_is_compared(
             stop_processes_under(members.root / name)
         for name in NAMES[1:]:
             shutil.rmtree(facts[name].data_dir.path)
+        if not is_running:  # as by an interrupted restore; otherwise it would have to be started first
+            state_file = Path(members.cluster.host(NAMES[0]).paths.state_file)
+            state_file.write_text(state_file.read_text().replace("HELD=", "HELD=yes"))
 
         with pytest.raises(ApprovalNeeded) as suspension:
             attempt_restore(ApprovalRequest(60, "", ""))
