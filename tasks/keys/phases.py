@@ -19,10 +19,12 @@ from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused, raise_if_errors
 from tasks.hosts.facts import HostFacts
+from tasks.keys.allocations import ValuesTaken
 from tasks.keys.apply import KeyWriteProgress, apply_key_plan, transaction_limits
 from tasks.keys.compare import KeyComparison, compare_keyspaces
 from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, SavedKeyPlan, key_plans_dir
 from tasks.keys.quota import check_quota
+from tasks.keys.revisions import preserve_refused_state
 from tasks.keys.selection import KeySelection
 from tasks.keys.source import ComparedKeyspaces
 from tasks.keys.undo import ChangesToUndo, read_changes_to_undo
@@ -58,9 +60,13 @@ def compare_keys(
     undo_range = str(undo) if undo else ""
     header = KeyPlanHeader(cluster.name, live.cluster_id, snapshot.name, words, selection.ranges_to_read, undo_range)
     plans_dir = key_plans_dir(cluster.pki)
-    comparison = compare_keyspaces(
-        snapshot, current_keyspace(live), selection, policy, header, plans_dir, get=live.get, undo=undo, show=show
-    )
+    try:
+        comparison = compare_keyspaces(
+            snapshot, current_keyspace(live), selection, policy, header, plans_dir, get=live.get, undo=undo, show=show
+        )
+    except ValuesTaken as refusal:
+        refusal.state = preserve_refused_state(cluster, snapshot)
+        raise
     warnings = [*(undo.notes if undo else ()), *comparison.plan.warnings]
     try:
         check_quota(cluster, live, comparison.plan)

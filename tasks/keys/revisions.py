@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tasks.cluster.facts import read_current_timeline
+from tasks.cluster.keyspace import Keyspace
 from tasks.cluster.locking import capture_lock
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, Refused
@@ -78,6 +79,17 @@ def find_stored_revision(catalogs: Sequence[Catalog], plan: SavedKeyPlan) -> Cat
     snapshot_revision, _ = plan.revisions
     has_revision = entry.segments or entry.manifest.revision_min >= snapshot_revision
     return entry if has_revision and entry.manifest.etcd_cluster_id == plan.header.cluster_id else None
+
+
+def preserve_refused_state(cluster: Cluster, old: Keyspace) -> str:
+    """Keep the old state while the operator removes the cause of a refusal; returns the state for that error."""
+    if old.member is not None:
+        return "no key was changed"
+    try:  # it is read from the cluster, which compacts it within minutes
+        store_revision(cluster, old.name)
+    except EtcdFlowsError:
+        return f"no key was changed; the cluster keeps {old.name} only until its next compaction"
+    return f"no key was changed; {old.name} is stored in a snapshot"
 
 
 def store_revision(cluster: Cluster, revision_name: str) -> None:

@@ -94,6 +94,18 @@ def test_a_value_that_another_service_has_is_refused_in_the_plan_and_when_it_is_
     assert cluster.apply(digest)[0] == 0
 
 
+def test_a_refused_command_still_works_after_a_compaction(cluster: KubernetesCluster) -> None:
+    cluster.api.kubectl("create", "namespace", "late")
+    (_, spec), *_ = iter_rival_specs(create_service(cluster.api, "late", "web"))
+    words = ("--from", f"revision {cluster.read_revision()}", "--namespace", "late")
+    cluster.api.kubectl("-n", "late", "delete", "service", "web")
+    create_service(cluster.api, "late", "rival", **spec)
+    assert "Service late/rival" in describe_refusal(cluster.restore_keys(*words))
+    cluster.api.kubectl("-n", "late", "delete", "service", "rival")
+    cluster.etcd.member.etcdctl("compact", str(cluster.read_revision()))
+    assert cluster.apply(cluster.plan(*words))[1]["done"]["add"] == 1
+
+
 def make_node(name: str) -> Manifest:
     return make_manifest("v1", "Node", name, spec={"podCIDR": "10.244.1.0/24"})
 

@@ -44,7 +44,7 @@ class KubernetesCluster:
     def plan(self, *words: str) -> str:
         """Create a plan that has to be accepted, and return its digest."""
         exit_code, report = self.restore_keys(*words)
-        assert exit_code == 0, report
+        assert exit_code == 0, str(report)
         return str(report["plan"])
 
     def apply(self, digest: str) -> tuple[int, dict[str, Any]]:
