@@ -35,6 +35,7 @@ from tasks.keys.phases import (
     check_key_restore_allowed,
     compare_keys,
     find_changes,
+    format_policy_options,
     lock_majority,
     plan_key_writes,
 )
@@ -42,7 +43,7 @@ from tasks.keys.plan import KeyRestorePolicy, key_plans_dir, load_key_plan
 from tasks.keys.revisions import preserve_revision
 from tasks.keys.selection import build_key_selection, select_all_keys, select_deleted_namespace
 from tasks.keys.source import KeySource, open_keyspaces
-from tasks.keys.undelete import DeletedNamespace, add_namespace_volumes, open_state_before_deletion
+from tasks.keys.undelete import DeletedNamespace, open_state_before_deletion
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.output.progress import emit_blocks
 from tasks.plans.model import Phase, Plan, Stage, make_plan
@@ -53,11 +54,6 @@ FLOW = RestoreKeys.flow.name
 @cluster_flow(RestoreKeys)
 def restore_keys(cluster: Cluster, options: RestoreKeys) -> KeysComparedReport | KeysWrittenReport:
     if options.apply:
-        if options.snapshot or options.undo or any(options.selectors):
-            raise InputError(
-                f"{format_options('--apply')} can't be combined with a state or keys",
-                remedy=f"use {format_options('--apply')} and {format_options('--confirm')} only",
-            )
         return apply_saved_plan(cluster, options.apply, options)
     if options.undelete:
         return undelete_namespace(cluster, options)
@@ -90,19 +86,22 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
         comparison = compare_keys(cluster, keyspaces, selection, policy, undo, options.show)
     check_conflicts(comparison, policy)
     comparison = preserve_revision(cluster, comparison)  # the cluster may compact it before the plan is applied
+    if options.confirm:
+        note = f"{format_options('--confirm')} has no effect here: this command only creates the plan"
+        comparison = comparison.with_warnings([*comparison.plan.warnings, note])
     return KeysComparedReport.from_comparison(cluster, comparison, options)
 
 
 def undelete_namespace(cluster: Cluster, options: RestoreKeys) -> KeysComparedReport | KeysWrittenReport:
     """Compare the state before a namespace's deletion with the cluster, and apply that plan if it is confirmed."""
-    namespace = DeletedNamespace(options.undelete, options.kubernetes_prefix)
-    selection = select_deleted_namespace(namespace.name, options.keys, options.prefixes, namespace.registry)
+    selection = select_deleted_namespace(options.undelete, options.keys, options.prefixes, options.kubernetes_prefix)
     policy = KeyRestorePolicy(options.on_conflict, options.delete_extra, options.with_leased, options.accept)
     source = KeySource(options.snapshot, "", options.store, options.scratch)
+    words = (*selection.words, *format_policy_options(policy))
+    namespace = DeletedNamespace(options.undelete, options.kubernetes_prefix, words)
 
     with ExitStack() as stack:
         keyspaces = open_state_before_deletion(stack, cluster, namespace, source)
-        keyspaces, selection = add_namespace_volumes(keyspaces, namespace, selection, policy)
         comparison = compare_keys(cluster, keyspaces, selection, policy, None, options.show)
     check_conflicts(comparison, policy)
     comparison = preserve_revision(cluster, comparison)

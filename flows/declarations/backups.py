@@ -332,6 +332,17 @@ class RestoreKeys(FlowOptions):
                 f"{format_options('--plan')} and {format_options('--apply')} exclude each other",
                 remedy="use one of them",
             )
+        changes_plan = self.on_conflict != "skip" or self.delete_extra or self.with_leased
+        if self.apply and (self.snapshot or self.undo or any(self.selectors) or changes_plan):
+            raise InputError(
+                f"{format_options('--apply')} can't be combined with a state, keys, or rules for them",
+                remedy=f"use {format_options('--apply')} and {format_options('--confirm')} only, or create a new plan",
+            )
+        if self.undo and self.delete_extra:
+            raise InputError(
+                f"{format_options('--delete-extra')} can't be combined with {format_options('--undo')}",
+                remedy="leave it out: an undo deletes the keys that its revisions have created, and no others",
+            )
         if self.undelete and (self.undo or self.apply or self.resources or self.namespaces or self.names):
             raise InputError(
                 (

@@ -36,8 +36,9 @@ _OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, str]] = {
     ),
     "controlled": (
         "unchanged: controlled",
-        f"their controller exists; to restore them too, run again with {format_options('--resource')}",
+        "their controller replaces them",
     ),
+    "obsolete": ("unchanged: obsolete", "Kubernetes would delete them again"),
     "terminating": ("unchanged: terminating", "Kubernetes was already deleting them, and would do so again"),
     "allocator": ("unchanged: allocator", "reserve node ports and cluster IPs; they are updated with the Services"),
     "taken": ("unchanged: taken", "their allocated values are not available, or they depend on such an object"),

@@ -28,6 +28,7 @@ from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyWriteKind
 from tasks.keys.plan import PlannedWrite, SavedKeyPlan
 from tasks.keys.reservations import Reservations
 from tasks.keys.volumes import is_volume_safe_to_write, parse_volume_claim
+from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.output.units import plural
 
 #: Seconds between writing objects and writing their dependents: Kubernetes' garbage collector looks up the owners of
@@ -110,7 +111,7 @@ def apply_key_plan(
         processed = f"{progress.processed} of {plural(plan.write_count, 'key')} processed"
         error.state = f"{earlier_state}{processed}; this run has changed {written}"
         if not isinstance(error, SnapshotError):  # this error needs a new plan
-            error.command = f"restore-keys with the same options and {format_options('--apply', plan.short)}"
+            error.command = f"restore-keys with {format_options('--apply', plan.short)}, and without options that select keys or set rules"
         raise
     return progress
 
@@ -146,7 +147,9 @@ def _count_lost_keys(
     )
     while keys := list(islice(puts, limits.operations)):
         for key, item in zip(keys, live.call_with_failover(methodcaller("read", keys, keys_only=True)), strict=True):
-            if item is None:
+            # Kubernetes may only have marked it so far; that is a change after the one that has created the key.
+            may_be_marked = item is not None and key in plan.waves and item.mod_revision != item.create_revision
+            if item is None or (may_be_marked and parse_kubernetes_metadata(live.get(key) or b"").terminating):
                 progress.lost += 1
                 progress.record_unwritten(key, "deleted again after it was written")
 

@@ -13,10 +13,9 @@ from tasks.cluster.keyspace import (
     OldAndNewKey,
     pair_by_key,
     prefix_key_range,
-    single_key_range,
 )
 from tasks.config.commands import format_command, format_options
-from tasks.errors import Refused, raise_if_errors
+from tasks.errors import InputError, Refused, raise_if_errors
 from tasks.etcd.rpc import KeyValue
 from tasks.keys.allocations import (
     NOTHING_LEFT_OUT,
@@ -25,6 +24,7 @@ from tasks.keys.allocations import (
     allocation_conflict_error,
     read_allocations,
 )
+from tasks.keys.apply import TransactionLimits
 from tasks.keys.outcomes import KEY_OUTCOMES, KEY_WRITE_KINDS, KeyOutcome
 from tasks.keys.plan import (
     KeyPlanHeader,
@@ -34,24 +34,24 @@ from tasks.keys.plan import (
     open_key_plan_writer,
     plan_key_write,
 )
-from tasks.keys.selection import KeySelection, undelete_words
+from tasks.keys.prerequisites import PrerequisiteResolver, Prerequisites, left_out_error
+from tasks.keys.selection import KeySelection
 from tasks.keys.undo import ChangesToUndo
 from tasks.keys.volumes import VolumeTracker, volume_deletion_errors
+from tasks.keys.waves import WavePlanner
 from tasks.kubernetes.keys import (
     DEFAULT_KUBERNETES_PREFIX,
     KubernetesMetadata,
-    OwnerReference,
-    candidate_object_keys,
-    namespace_key,
     parse_kubernetes_key,
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
 from tasks.output.keys import format_key
-from tasks.output.units import plural, replace_unprintable
+from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
+_DEFAULT_LIMITS = TransactionLimits()
 _PREFIX_DEPTH = 3  # levels in the table of prefixes: for Kubernetes, one row per resource and namespace
 
 
@@ -106,6 +106,7 @@ def compare_keyspaces(
     undo: ChangesToUndo | None = None,
     show: int = 20,
     left_out: LeftOutObjects = NOTHING_LEFT_OUT,
+    limits: TransactionLimits = _DEFAULT_LIMITS,
 ) -> KeyComparison:
     """Read the snapshot and the cluster in parallel, and write the plan; the cluster is not changed.
 
@@ -114,35 +115,38 @@ def compare_keyspaces(
         undo: The changes to undo. Then the snapshot is the state before them, and only their keys are selected.
         show: How many changed keys to list, and how many that are left unchanged.
         left_out: Objects that are not restored, because an earlier pass has found that their values are taken.
+        limits: Of the transactions with which the plan will be applied.
 
     Raises:
-        Refused: If the plan was applied, objects would lack their namespace or share allocated values with others, or
-            Kubernetes would delete disks, or might be unable to read its objects.
+        Refused: If the plan was applied, Kubernetes would delete objects again, or they would share allocated
+            values, or Kubernetes would delete disks, or might be unable to read its objects.
         TransientHostError: The cluster does not respond, or compacts too often.
         SnapshotError: The snapshot can't be read.
-        InputError: The plan can't be written.
+        InputError: The plan can't be written, or a named key is in neither state.
     """
-    tally, tree, impact = (
-        _OutcomeCounter(show),
-        ChangesByPrefix(b"", _PREFIX_DEPTH),
-        KubernetesImpact(selection.registry),
-    )
-    # Controllers can't have replaced anything in a missing namespace, even if an interrupted run has restored them.
-    namespace_keys = [namespace_key(name, selection.registry) for name in selection.namespaces]
-    is_frozen = bool(namespace_keys) and all(get(key) is None for key in namespace_keys)
+
+    def decide(pair: OldAndNewKey) -> KeyOutcome:
+        return decide_key_outcome(pair, policy, undo.was_changed_again(pair) if undo else None)
+
+    prerequisites = PrerequisiteResolver(snapshot, current, selection, policy, header, get=get, decide=decide).resolve()
+    if errors := prerequisites.errors:
+        raise errors.get("terminating") or errors.get("namespace") or next(iter(errors.values()))
+    selection = selection.with_keys(prerequisites.added)
+    header = replace(header, spans=selection.ranges_to_read)
+    tally, tree = _OutcomeCounter(show), ChangesByPrefix(b"", _PREFIX_DEPTH)
+    impact = KubernetesImpact(WavePlanner(selection.registry), selection.registry)
+    unmatched_options = list(selection.options)
     allocations = PlannedAllocations()
     with open_key_plan_writer(directory, header) as writer:
         for pair in pair_by_key(snapshot.items(selection.ranges_to_read), current.items(selection.ranges_to_read)):
             change = KeyDiff.from_pair(pair)
             if change.key not in selection:
                 continue
-            old_item, outcome = (
-                pair[0],
-                decide_key_outcome(pair, policy, undo.was_changed_again(pair) if undo else None),
-            )
-            replaces = policy.delete_extra and not undo
-            if old_item and outcome == "add" and not (replaces or is_frozen or selection.is_named(old_item.key)):
-                outcome = "controlled" if impact.has_live_controller(old_item, snapshot, get) else outcome
+            unmatched_options = [
+                option for option in unmatched_options if not selection.is_matched_by(option, change.key)
+            ]
+            old_item, left_out_object = pair[0], prerequisites.left_out.get(change.key)
+            outcome = left_out_object.outcome if left_out_object else decide(pair)
             outcome = "taken" if change.key in left_out.keys else outcome
             tally.add(ListedKeyChange(change, outcome))
             impact.record_key(pair, outcome)
@@ -164,8 +168,11 @@ def compare_keyspaces(
                 undo=undo,
                 show=show,
                 left_out=left_out,
+                limits=limits,
             )
-        reasons = impact.missing_namespace_errors(get) or impact.disk_loss_errors(get, selection, header)
+        _check_anything_restored(tally, prerequisites, selection.registry)
+        option_notes = _describe_unmatched_options(unmatched_options, header, policy)
+        reasons = impact.disk_loss_errors(get, selection, header)
         reasons += [allocation_conflict_error(conflicts)] if conflicts else []
         raise_if_errors(
             reasons
@@ -173,19 +180,36 @@ def compare_keyspaces(
             else [*reasons, *impact.old_encryption_key_errors(current)]
         )
         revisions = (snapshot.revision, current.revision)
-        notes = (*snapshot.notes, *left_out.warnings(), *allocations.warnings(), *impact.warnings(get))
-        plan = writer.finish(tally.counts, notes, revisions, directory, impact.assign_waves())
+        notes = (*snapshot.notes, *left_out.warnings(), *allocations.warnings(), *impact.warnings())
+        notes += (*prerequisites.warnings(), *option_notes)
+        waves = impact.waves.assign_waves(impact.disks.volumes, limits)
+        plan = writer.finish(tally.counts, notes, revisions, directory, waves, prerequisites.existing)
     return KeyComparison(plan, tree, (*tally.written, *tally.skipped))
 
 
-#: Maximum number of UIDs of unchanged objects to keep in memory; other owners are looked up in the cluster.
-_MAX_TRACKED_UIDS = 100_000
+def _check_anything_restored(tally: _OutcomeCounter, prerequisites: Prerequisites, registry: str) -> None:
+    """Refuse a state from the middle of a deletion if none of the selected keys can be restored from it."""
+    if tally.counts["unchanged"][0] or any(tally.counts[kind][0] for kind in KEY_WRITE_KINDS):
+        return
+    for key, left_out in prerequisites.left_out.items():
+        if left_out.cause:
+            raise left_out_error(key, left_out, registry)
 
-#: Objects that are replaced by others when they are missing; others may contain data, such as claims and Secrets.
-_REPLACEABLE_RESOURCES = frozenset({"pods", "jobs", "replicasets", "replicationcontrollers"})
 
-#: Maximum depth of ownership; Kubernetes' own objects have at most four levels (CronJob, Job, Pod, its claims).
-_MAX_OWNER_DEPTH = 12
+def _describe_unmatched_options(
+    options: Iterable[tuple[str, str]], header: KeyPlanHeader, policy: KeyRestorePolicy
+) -> list[str]:
+    """Notes for the options that select no key; raises InputError for a key that can't be restored for that reason."""
+    where = f"that was changed in revision {header.undo}" if header.undo else f"in {header.snapshot} or in the cluster"
+    notes = []
+    for flag, value in options:
+        text = f"{format_options(flag, value)} selects no key {where}"
+        if flag == "--key" and not (header.undo or policy.delete_extra):
+            history = format_command("history", value)
+            raise InputError(text, remedy=f"correct it or leave it out; to find a state that has it, run: {history}")
+        notes.append(text)
+    return notes
+
 
 #: Kubernetes' garbage collector never forgets the UID of an owner that was deleted (absentOwnerCache); seen on 1.37.2.
 RESTART_CONTROLLERS_WARNING = (
@@ -198,17 +222,12 @@ RESTART_CONTROLLERS_WARNING = (
 class KubernetesImpact:
     """Collects what matters to Kubernetes in a plan: owners, namespaces, volumes, encryption and leases."""
 
+    waves: WavePlanner
     registry: str = DEFAULT_KUBERNETES_PREFIX
     loses_lease: int = 0
     disks: VolumeTracker = field(default_factory=VolumeTracker)
-    _existing_uids: set[str] = field(default_factory=set)
     _owned: dict[bytes, KubernetesMetadata] = field(default_factory=dict)
-    _predecessors: dict[bytes, tuple[str, tuple[str, ...]]] = field(default_factory=dict)
     _encrypted: dict[bytes, str] = field(default_factory=dict)  # encrypted objects, with the names of their keys
-    _namespaces: dict[str, bytes] = field(default_factory=dict)  # of the objects to add, each with one of them
-    _written_namespaces: set[bytes] = field(default_factory=set)
-    _added_namespaces: dict[bytes, str] = field(default_factory=dict)  # their UIDs
-    _controllers: dict[str, bool] = field(default_factory=dict)  # whether they exist, by UID
     _terminating: dict[bytes, int] = field(default_factory=dict)  # when; 0 for volumes, which don't record it
 
     def record_key(self, pair: OldAndNewKey, outcome: KeyOutcome) -> None:
@@ -218,8 +237,6 @@ class KubernetesImpact:
         if old_item is not None and outcome in ("add", "overwrite"):
             self._record_write(old_item, is_added=outcome == "add")
             self.loses_lease += bool(old_item.lease or (current_item is not None and current_item.lease))
-        elif current_item is not None and outcome != "delete" and len(self._existing_uids) < _MAX_TRACKED_UIDS:
-            self._existing_uids.add(parse_kubernetes_metadata(current_item.value).uid)
         if old_item and (
             outcome == "terminating" or (outcome == "unchanged" and b"/persistentvolumeclaims/" in old_item.key)
         ):
@@ -234,56 +251,9 @@ class KubernetesImpact:
         metadata = parse_kubernetes_metadata(item.value)
         if metadata.encrypted:
             self._encrypted[item.key] = metadata.encrypted
-        self._existing_uids.add(metadata.uid)
         if metadata.owners:
             self._owned[item.key] = metadata
-        claim = self.disks.volumes.get(item.key)
-        if predecessor_uids := (
-            *(owner.uid for owner in metadata.owners),
-            *([claim.uid] if claim and claim.key else ()),
-        ):
-            self._predecessors[item.key] = (metadata.uid, predecessor_uids)
-        object_name = parse_kubernetes_key(item.key, self.registry)
-        if object_name and object_name.namespace and is_added and (metadata.uid or metadata.encrypted):
-            self._namespaces.setdefault(object_name.namespace, item.key)
-        elif object_name and object_name.resource == "namespaces":
-            self._written_namespaces.add(item.key)
-            self._added_namespaces |= {item.key: metadata.uid} if is_added else {}
-
-    def assign_waves(self) -> dict[bytes, int]:
-        """The wave in which each dependent object is written: 1 for dependents of objects without owners, and so on.
-
-        Volumes are written after their claims, see :mod:`tasks.keys.volumes`. Encrypted objects may have owners (a
-        token's Secret has its ServiceAccount) or be owners: they are written after objects that certainly have no
-        owner, and before objects whose owner may be encrypted. Encrypted volumes come after these.
-
-        A missing namespace comes last, followed only by its own dependents. Until it exists, the API server lets
-        nothing be created or changed in it (admission plugin NamespaceLifecycle). Otherwise controllers would replace
-        the dependents that are not written yet.
-        """
-        levels_by_key = self._assign_levels({})
-        if self._added_namespaces and self._namespaces:
-            last_level = 1 + max(levels_by_key.values(), default=0)
-            levels_by_key = self._assign_levels({uid: last_level for uid in self._added_namespaces.values() if uid})
-            levels_by_key |= dict.fromkeys(self._added_namespaces, last_level)
-        wave_by_level = {level: wave for wave, level in enumerate(sorted({0, *levels_by_key.values()}))}
-        return {key: wave_by_level[level] for key, level in levels_by_key.items()}
-
-    def _assign_levels(self, fixed_levels: dict[str, int]) -> dict[bytes, int]:
-        """Levels of dependent objects, by key; ``fixed_levels`` has those of some owners, by UID."""
-        unreadable_volumes = [key for key, claim in self.disks.volumes.items() if not claim.key]
-        unknown_level = 1 if self._encrypted else 0
-        levels = dict.fromkeys(self._existing_uids, 0)
-        for _ in range(_MAX_OWNER_DEPTH):
-            before = dict(levels)
-            for uid, predecessor_uids in self._predecessors.values():
-                levels[uid] = 1 + max(before.get(predecessor, unknown_level) for predecessor in predecessor_uids)
-            levels |= fixed_levels
-            if levels == before:
-                break
-        levels_by_key = {key: levels[uid] for key, (uid, _) in self._predecessors.items()}
-        levels_by_key |= dict.fromkeys(self._encrypted, unknown_level)
-        return levels_by_key | dict.fromkeys(unreadable_volumes, 1 + max(levels_by_key.values(), default=0))
+        self.waves.record_write(item, metadata, is_added=is_added)
 
     def disk_loss_errors(
         self, get: Callable[[bytes], bytes | None], selection: KeySelection, header: KeyPlanHeader
@@ -301,18 +271,13 @@ class KubernetesImpact:
                     remedy=(f"add {format_options('--kubernetes-prefix', prefix)}, and select only keys below it"),
                 )
             ]
-        orphans = {}
-        for owner, key in self._find_orphans(get) if self.disks.volumes else ():
-            orphans[key] = next(iter(self._owner_keys(owner, key)), key)
         deleted = [key for key in claims if key in self._terminating]
         source = self._format_time_before_deletion(deleted) if deleted else header.snapshot
-        return volume_deletion_errors(
-            self.disks, get, selection.spans, orphans, source, () if header.undo else header.words
-        )
+        return volume_deletion_errors(self.disks, get, selection.spans, source, () if header.undo else header.words)
 
-    def warnings(self, get: Callable[[bytes], bytes | None]) -> tuple[str, ...]:
+    def warnings(self) -> tuple[str, ...]:
         """Warnings to show with the plan."""
-        texts = [self._terminating_warning(), self._encryption_warning(), self._owners_warning(get)]
+        texts = [self._terminating_warning(), self._encryption_warning(), self._owners_warning()]
         if self._owned:
             texts.append(RESTART_CONTROLLERS_WARNING)
         if self.loses_lease:
@@ -372,118 +337,10 @@ class KubernetesImpact:
                     f"{format_options('--accept', Override.OLD_ENCRYPTION_KEY)}",
                 )
 
-    def _owners_warning(self, get: Callable[[bytes], bytes | None]) -> str:
-        if not self._owned:
+    def _owners_warning(self) -> str:
+        if all(parse_kubernetes_key(key, self.registry) for key in self._owned):
             return ""
-        text = f"{plural(len(self._owned), 'object')} with owners"
-        if orphans := self._find_orphans(get):
-            owner, key = orphans[0]
-            text += (
-                f". Kubernetes will delete {len(orphans)} of them again, because their owner does not exist with the "
-                f"same UID and is not restored: {replace_unprintable(owner.kind)} "
-                f"{replace_unprintable(owner.name)} of {format_key(key)}, for "
-                "example. Select the owners too"
-            )
-        if any(parse_kubernetes_key(key, self.registry) is None for key in self._owned):
-            return (
-                f"{text}. To check owners that are not below {self.registry}, set "
-                f"{format_options('--kubernetes-prefix')} to the API server's --etcd-prefix"
-            )
-        return text if orphans else f"{text}; all owners exist or are restored"
-
-    def _find_orphans(self, get: Callable[[bytes], bytes | None]) -> list[tuple[OwnerReference, bytes]]:
-        """Objects whose owners don't exist, or will be deleted for that reason; each with one owner."""
-        exists: dict[str, bool] = {}
-        for key, metadata in self._owned.items():
-            for owner in metadata.owners:
-                if owner.uid not in exists:
-                    exists[owner.uid] = owner.uid in self._existing_uids or self._has_owner(owner, key, get)
-        orphans: dict[bytes, OwnerReference] = {}
-        for _ in range(_MAX_OWNER_DEPTH):
-            before = len(orphans)
-            for key, metadata in self._owned.items():
-                if key not in orphans and not any(exists[owner.uid] for owner in metadata.owners):
-                    orphans[key] = metadata.owners[0]
-                    exists[metadata.uid] = False
-            if len(orphans) == before:
-                break
-        return [(owner, key) for key, owner in orphans.items()]
-
-    def _has_owner(self, owner: OwnerReference, key: bytes, get: Callable[[bytes], bytes | None]) -> bool:
-        """Whether an owner exists in the cluster or is restored; encrypted objects can only be compared by name."""
-        candidates = self._owner_keys(owner, key)
-        for candidate in candidates:
-            if candidate in self._encrypted:
-                return True
-            value = get(candidate)
-            if value is not None and (
-                (metadata := parse_kubernetes_metadata(value)).uid == owner.uid or metadata.encrypted
-            ):
-                return True
-        return not candidates
-
-    def _owner_keys(self, owner: OwnerReference, key: bytes) -> tuple[bytes, ...]:
-        """Possible keys of an object's owner; none if the object is not below the API server's prefix."""
-        object_name = parse_kubernetes_key(key, self.registry)
         return (
-            candidate_object_keys(owner.kind, owner.api, object_name.namespace, owner.name, self.registry)
-            if object_name
-            else ()
+            f"to check owners that are not below {self.registry}, set {format_options('--kubernetes-prefix')} to the "
+            "API server's --etcd-prefix"
         )
-
-    def has_live_controller(self, item: KeyValue, old: Keyspace, get: Callable[[bytes], bytes | None]) -> bool:
-        """Whether a Pod, Job or ReplicaSet of the snapshot has a controller now, or its controller has one.
-
-        What belonged to such a Pod, for example its CiliumEndpoint, is left out together with it.
-        """
-        owners, object_name = (
-            parse_kubernetes_metadata(item.value).owners,
-            parse_kubernetes_key(item.key, self.registry),
-        )
-        if object_name and object_name.resource not in _REPLACEABLE_RESOURCES:
-            pods = [owner for owner in owners if (owner.kind, owner.api) == ("Pod", "v1")]
-            missing_pod_keys = (
-                self._owner_keys(pod, item.key) for pod in pods if not self._has_owner(pod, item.key, get)
-            )
-            return any(
-                self.has_live_controller(pod, old, get)
-                for keys in missing_pod_keys
-                for pod in old.items(map(single_key_range, keys))
-            )
-        owner = next((owner for owner in owners if owner.controller), None)
-        if owner is None or object_name is None:
-            return False
-        if owner.uid not in self._controllers:
-            self._controllers[owner.uid] = False  # while it is looked up: two objects may own each other
-            keys = self._owner_keys(owner, item.key)
-            self._controllers[owner.uid] = any(
-                parse_kubernetes_metadata(get(key) or b"").uid == owner.uid for key in keys
-            ) or any(
-                parse_kubernetes_metadata(metadata.value).uid == owner.uid
-                and self.has_live_controller(metadata, old, get)
-                for metadata in old.items(map(single_key_range, keys))
-            )
-        return self._controllers[owner.uid]
-
-    def missing_namespace_errors(self, get: Callable[[bytes], bytes | None]) -> list[Refused]:
-        """Refuse objects whose namespace is missing or terminating: Kubernetes can't change them, or deletes them."""
-        missing = {name: key for name, key in self._namespaces.items() if not self._will_have_namespace(name, get)}
-        if not missing:
-            return []
-        name, key = min(missing.items())
-        names = ", ".join(sorted(missing)[:5]) + (", ..." if len(missing) > 5 else "")
-        command = format_command("restore-keys", *undelete_words(replace_unprintable(name), self.registry))
-        return [
-            Refused(
-                "objects would be restored without their namespace, which is deleted or terminating: "
-                f"{replace_unprintable(names)}. For example {format_key(key)}",
-                remedy=f"restore the whole namespace: {command}",
-            )
-        ]
-
-    def _will_have_namespace(self, name: str, get: Callable[[bytes], bytes | None]) -> bool:
-        key = namespace_key(name, self.registry)
-        if key in self._written_namespaces:
-            return True
-        value = get(key)
-        return value is not None and not parse_kubernetes_metadata(value).terminating

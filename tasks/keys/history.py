@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Literal
 
-from tasks.cluster.keyspace import KeyRange, single_key_range
+from tasks.cluster.keyspace import KeyRange
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.client import EtcdClient
@@ -28,6 +28,7 @@ from tasks.snapshots.format.age_keys import DecryptionKeys, load_decryption_keys
 
 #: ``terminating``: Kubernetes was asked to delete the object, and still has to delete what depends on it.
 KeyEventKind = Literal["created", "changed", "terminating", "deleted"]
+_MAX_WATCHED_RANGES = 3
 
 
 @dataclass(frozen=True)
@@ -85,7 +86,7 @@ def read_key_history(
         EtcdFlowsError: No member responds.
     """
     current_changes, first = _CollectedChanges(), max(since.revision, 1)
-    for span in selection.ranges_to_read:
+    for span in _limit_ranges(selection.ranges_to_read):
         start, changes = live.call_with_failover(
             lambda client, span=span: client.read_history(_to_etcd_range(span), selection.__contains__, first)  # type: ignore[misc]
         )
@@ -114,11 +115,18 @@ def read_key_history(
     return KeyHistory(versions, current_changes.ranges, replaced if versions and versions[-1].before_restore else "")
 
 
-def read_member_history(client: EtcdClient, key: bytes) -> tuple[int, list[KeyVersion]]:
-    """The first revision that a member has not compacted, and the versions of a key from there on, newest first."""
-    start, changes = client.read_history(_to_etcd_range(single_key_range(key)), lambda changed: changed == key)
-    records = {(change.revision, change.key): parse_stored_key_value(change.record) for change in changes}
-    return start, list(_iter_versions(_CollectedChanges(records)))
+def read_member_history(client: EtcdClient, selection: KeySelection) -> list[KeyVersion]:
+    """The versions of the selected keys that a member has not compacted, newest first."""
+    records = dict[tuple[int, bytes], KeyValue]()
+    for span in _limit_ranges(selection.ranges_to_read):
+        _, changes = client.read_history(_to_etcd_range(span), selection.__contains__)
+        records |= {(change.revision, change.key): parse_stored_key_value(change.record) for change in changes}
+    return list(_iter_versions(_CollectedChanges(records)))
+
+
+def _limit_ranges(spans: Sequence[KeyRange]) -> Sequence[KeyRange]:
+    """Each range needs its own pass through the history, so many are replaced by one that covers them."""
+    return spans if len(spans) <= _MAX_WATCHED_RANGES else [KeyRange(spans[0].start, spans[-1].end)]
 
 
 def _find_newest_state(repository: SnapshotRepository, cluster_ids: Sequence[str]) -> str:

@@ -1,4 +1,4 @@
-"""Deleted Kubernetes namespaces: when their deletion started, and which volumes belong to them. Pure.
+"""The volumes of a deleted Kubernetes namespace, or of other deleted claims. Pure.
 
 Kubernetes first marks a namespace as terminating, then deletes all objects in it, and the namespace last. Volumes have
 no namespace: one whose claim is deleted is released, and with the reclaim policy ``Delete`` deleted with its disk.
@@ -11,61 +11,18 @@ from dataclasses import dataclass, field
 
 from tasks.cluster.keyspace import Keyspace, prefix_key_range
 from tasks.config.commands import format_options
-from tasks.keys.history import KeyVersion
 from tasks.keys.volumes import VolumeClaimRef, parse_volume_claim
-from tasks.kubernetes.keys import parse_kubernetes_key, parse_kubernetes_metadata, resource_key_prefixes
+from tasks.kubernetes.keys import parse_kubernetes_metadata, resource_key_prefixes
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 
 _MAX_LISTED_VOLUMES = 5
 
 
-@dataclass
-class NamespaceDeletion:
-    """The known changes of a namespace's own key during one deletion."""
-
-    name: str
-    first: int  # revision; if earlier changes are unknown, the deletion may have started before it
-    last: int | None = None  # revision at which the namespace was gone; None while it is terminating
-    uid: str = ""  # empty if it is unknown
-    is_recreated: bool = False  # whether a namespace of that name has existed since
-    is_undone: bool = False  # whether it is that same one, with its UID
-
-    def overlaps(self, first: int, last: int) -> bool:
-        """Whether one of these revisions was written during the deletion."""
-        return self.first <= last and (self.last is None or first <= self.last)
-
-
-def find_namespace_deletions(versions: Iterable[KeyVersion], registry: str) -> list[NamespaceDeletion]:
-    """Find the newest deletion of each namespace, newest first.
-
-    Args:
-        versions: Of any keys.
-        registry: kube-apiserver's --etcd-prefix.
-    """
-    deletions: dict[str, NamespaceDeletion] = {}
-    for version in sorted(versions, key=lambda version: version.revision):
-        object_name = parse_kubernetes_key(version.key, registry)
-        if version.before_restore or object_name is None or object_name.resource != "namespaces":
-            continue
-        deletion, uid = deletions.get(object_name.name), parse_kubernetes_metadata(version.value).uid
-        if version.what in ("terminating", "deleted"):
-            if deletion is None or deletion.last:
-                deletion = deletions[object_name.name] = NamespaceDeletion(object_name.name, version.revision, uid=uid)
-            deletion.last = version.revision if version.what == "deleted" else None
-        elif deletion:
-            deletion.is_recreated = True
-            deletion.is_undone = bool(uid) and uid == deletion.uid
-            deletion.last = deletion.last or version.revision
-    return sorted(deletions.values(), key=lambda deletion: deletion.first, reverse=True)
-
-
-def iter_namespace_volumes(keyspace: Keyspace, namespace: str, registry: str) -> Iterator[tuple[bytes, VolumeClaimRef]]:
-    """Yield key and claim of each volume that is bound to a claim in the namespace, or that can't be read."""
-    (volumes,), (claims,) = (resource_key_prefixes(resource, registry) for resource in ("pv", "pvc"))
-    for item in keyspace.items([prefix_key_range(volumes)]):
-        claim = parse_volume_claim(item.key, item.value)
-        if claim and (not claim.key or claim.key.startswith(claims + namespace.encode() + b"/")):
+def iter_volumes(keyspace: Keyspace, registry: str) -> Iterator[tuple[bytes, VolumeClaimRef]]:
+    """Yield key and claim of each volume that is bound to a claim, or that can't be read."""
+    for item in keyspace.items(map(prefix_key_range, resource_key_prefixes("pv", registry))):
+        if claim := parse_volume_claim(item.key, item.value):
             yield item.key, claim
 
 
@@ -124,7 +81,7 @@ def sort_namespace_volumes(
     """Decide what happens to each volume that a namespace had before its deletion.
 
     Args:
-        volumes: From :func:`iter_namespace_volumes`.
+        volumes: From :func:`iter_volumes`.
         get_old, get_current: Return the value of a key before the deletion, and now; None if there is no such key.
         overwrite: Whether claims that were created again are replaced by the old ones.
     """

@@ -12,6 +12,7 @@ from typing import Literal, get_args
 #: Kubernetes might delete the one that works; ``allocator``, a record of the node ports or cluster IPs in use, which
 #: follows the Services instead; ``taken``, an object whose allocated values are no longer available, or one that
 #: depends on it.
+#: ``obsolete``: Kubernetes would delete it again, since it has expired, or its owner was already being deleted.
 KeyOutcome = Literal[
     "add",
     "overwrite",
@@ -22,6 +23,7 @@ KeyOutcome = Literal[
     "leased",
     "terminating",
     "controlled",
+    "obsolete",
     "allocator",
     "taken",
 ]

@@ -19,15 +19,18 @@ from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused, raise_if_errors
 from tasks.hosts.facts import HostFacts
-from tasks.keys.allocations import ValuesTaken
 from tasks.keys.apply import KeyWriteProgress, apply_key_plan, transaction_limits
+from tasks.keys.cascade import add_deleted_dependents
 from tasks.keys.compare import KeyComparison, compare_keyspaces
 from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, SavedKeyPlan, key_plans_dir
+from tasks.keys.prerequisites import StillTerminating
 from tasks.keys.quota import check_quota
 from tasks.keys.revisions import preserve_refused_state
 from tasks.keys.selection import KeySelection
 from tasks.keys.source import ComparedKeyspaces
+from tasks.keys.terminating import still_terminating_error
 from tasks.keys.undo import ChangesToUndo, read_changes_to_undo
+from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.local.durable import fsync_directory
 from tasks.output.keys import format_key
 from tasks.output.progress import emit
@@ -54,17 +57,23 @@ def compare_keys(
     For parameters and errors, see :func:`tasks.keys.compare.compare_keyspaces`. If the keys would fill the database,
     the plan has a warning.
     """
+    keyspaces, selection = add_deleted_dependents(keyspaces, selection, policy, undo)
     snapshot, live = keyspaces
     emit("phase", f"compare {snapshot.name} with the running cluster")
-    words = (*selection.words, *_format_policy_options(policy))
+    words = (*selection.words, *format_policy_options(policy))
     undo_range = str(undo) if undo else ""
     header = KeyPlanHeader(cluster.name, live.cluster_id, snapshot.name, words, selection.ranges_to_read, undo_range)
     plans_dir = key_plans_dir(cluster.pki)
+    current, limits = current_keyspace(live), transaction_limits(cluster.etcd)
     try:
         comparison = compare_keyspaces(
-            snapshot, current_keyspace(live), selection, policy, header, plans_dir, get=live.get, undo=undo, show=show
+            snapshot, current, selection, policy, header, plans_dir, get=live.get, undo=undo, show=show, limits=limits
         )
-    except ValuesTaken as refusal:
+    except StillTerminating as error:
+        raise still_terminating_error(
+            cluster, keyspaces, error.key, selection.registry, header.format_command()
+        ) from None
+    except Refused as refusal:  # the remedy needs the old state, which the cluster may compact meanwhile
         refusal.state = preserve_refused_state(cluster, snapshot)
         raise
     warnings = [*(undo.notes if undo else ()), *comparison.plan.warnings]
@@ -75,7 +84,8 @@ def compare_keys(
     return comparison.with_warnings(warnings)
 
 
-def _format_policy_options(policy: KeyRestorePolicy) -> list[str]:
+def format_policy_options(policy: KeyRestorePolicy) -> list[str]:
+    """The options of restore-keys that set a policy."""
     words = list[str]()
     if policy.on_conflict != "skip":
         words += ["--on-conflict", policy.on_conflict]
@@ -141,8 +151,8 @@ def check_key_restore_allowed(state: ClusterState, restore: KeyRestore) -> None:
     """Check, under the lock, that the plan can still be applied.
 
     Raises:
-        Refused: A restore of the whole cluster is unfinished, or has happened since the plan was created; or the keys
-            would fill the database.
+        Refused: A restore of the whole cluster is unfinished, or has happened since the plan was created; the keys
+            would fill the database; or an object that they rely on was deleted.
     """
     cluster, plan, live = restore.cluster, restore.plan, restore.keyspaces.live
     if any(host.held for host in state.observed.hosts):
@@ -154,6 +164,14 @@ def check_key_restore_allowed(state: ClusterState, restore: KeyRestore) -> None:
             f"the cluster was restored or re-created after plan {plan.short}, so revisions can't be compared",
             remedy=f"create a new plan: run the command without {format_options('--apply')}",
         )
+    for key, uid in plan.prerequisites.items():
+        value = live.get(key)
+        metadata = parse_kubernetes_metadata(value or b"")
+        if value is None or metadata.uid != uid or metadata.terminating:
+            raise Refused(
+                f"{format_key(key)} was deleted after plan {plan.short}, and the restored objects need it",
+                remedy=f"create a new plan: {plan.header.format_command()}",
+            )
     if not restore.started_marker.exists():  # otherwise the keys that are already written would count twice
         check_quota(cluster, live, plan)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
 from tasks.cluster.keyspace import KeyRange, OldAndNewKey
-from tasks.config.commands import format_options
+from tasks.config.commands import format_command, format_options
 from tasks.config.etcd import PkiSettings
 from tasks.errors import InputError
 from tasks.etcd.rpc import KeyValue
@@ -104,7 +104,7 @@ def plan_key_write(pair: OldAndNewKey, outcome: KeyOutcome) -> PlannedWrite | No
 
 
 #: Raise it with the format, and with every rule that refuses or changes plans: a saved plan may break the new rule.
-_FORMAT = 6
+_FORMAT = 7
 _SHORT_DIGEST_LENGTH = 12  # characters of the digest that operators type
 _RETENTION_SECONDS = 14 * 86400.0  # seconds for which a plan is kept
 
@@ -126,6 +126,11 @@ class KeyPlanHeader:
     spans: tuple[KeyRange, ...]
     undo: str = ""  # the revisions whose changes are undone; empty if keys are compared with a snapshot
 
+    def format_command(self, *further_words: str) -> str:
+        """The command that creates such a plan again, with further options."""
+        source = ("--undo", self.undo) if self.undo else ("--from", self.snapshot)
+        return format_command("restore-keys", *source, *self.words, *further_words)
+
 
 @dataclass(frozen=True)
 class SavedKeyPlan:
@@ -140,6 +145,8 @@ class SavedKeyPlan:
     # The wave in which each key is written; 0 if it is not listed. Kubernetes objects follow their owners, and volumes
     # their claims.
     waves: Mapping[bytes, int] = field(default_factory=dict, repr=False)
+    # The namespaces, definitions and owners in the cluster that written objects rely on, with their UIDs.
+    prerequisites: Mapping[bytes, str] = field(default_factory=dict, repr=False)
 
     @property
     def short(self) -> str:
@@ -186,15 +193,24 @@ class KeyPlanWriter:
         revisions: tuple[int, int],
         directory: Path,
         waves: Mapping[bytes, int],
+        prerequisites: Mapping[bytes, str],
     ) -> SavedKeyPlan:
         """Write the last line, sync the file to disk, and rename it so that :func:`load_key_plan` finds it."""
         encoded_waves = {_encode_base64(key): wave for key, wave in waves.items()}
-        self._write_line({"counts": dict(counts), "warnings": warnings, "revisions": revisions, "waves": encoded_waves})
+        self._write_line(
+            {
+                "counts": dict(counts),
+                "warnings": warnings,
+                "revisions": revisions,
+                "waves": encoded_waves,
+                "prerequisites": {_encode_base64(key): uid for key, uid in prerequisites.items()},
+            }
+        )
         self._file.flush()
         digest = self._hash.hexdigest()
         path = directory / f"{digest}.plan"
         rename_durably(Path(self._file.name), path)
-        return SavedKeyPlan(self._header, path, digest, counts, warnings, revisions, dict(waves))
+        return SavedKeyPlan(self._header, path, digest, counts, warnings, revisions, dict(waves), dict(prerequisites))
 
     def _write_line(self, content: Mapping[str, Any]) -> None:
         line = json.dumps(content, sort_keys=True).encode() + b"\n"
@@ -285,7 +301,8 @@ def _read_plan(path: Path) -> SavedKeyPlan:
     counts: dict[KeyOutcome, tuple[int, int]] = {outcome: tuple(tail["counts"][outcome]) for outcome in KEY_OUTCOMES}
     revisions = (int(tail["revisions"][0]), int(tail["revisions"][1]))
     waves = {base64.b64decode(key): int(wave) for key, wave in tail["waves"].items()}
-    return SavedKeyPlan(header, path, path.stem, counts, tuple(tail["warnings"]), revisions, waves)
+    prerequisites = {base64.b64decode(key): str(uid) for key, uid in tail["prerequisites"].items()}
+    return SavedKeyPlan(header, path, path.stem, counts, tuple(tail["warnings"]), revisions, waves, prerequisites)
 
 
 def _encode_base64(raw: bytes) -> str:

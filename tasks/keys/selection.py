@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from tasks.cluster.keyspace import ALL_KEYS_RANGE, KeyRange, merge_key_ranges, prefix_key_range, single_key_range
@@ -31,22 +31,56 @@ class KeySelection:
     everything: bool = False
     among: frozenset[bytes] | None = field(default=None, repr=False)  # only these are selected; None for no limit
 
+    named_keys: frozenset[bytes] = frozenset()  # those that an option selects one by one
+    added: frozenset[bytes] = field(default=frozenset(), repr=False)  # selected because selected objects need them
+    options: tuple[tuple[str, str], ...] = ()  # each option that selects keys, with its value
+
     @property
     def ranges_to_read(self) -> tuple[KeyRange, ...]:
         """The ranges to read; they may contain other keys too."""
+        registry_range = prefix_key_range(normalize_registry_prefix(self.registry))
         if self.among is not None and len(self.among) <= _MAX_SINGLE_KEYS:
-            return tuple(single_key_range(key) for key in sorted(self.among))
-        if self.everything:
-            return (ALL_KEYS_RANGE,)
-        if not self.namespaces:
-            return self.spans
-        return merge_key_ranges((*self.spans, prefix_key_range(normalize_registry_prefix(self.registry))))
+            spans = [*map(single_key_range, self.among)]
+        elif self.everything:
+            spans = [ALL_KEYS_RANGE]
+        else:
+            spans = [*self.spans, registry_range] if self.namespaces else [*self.spans]
+        spans += map(single_key_range, self.added) if len(self.added) <= _MAX_SINGLE_KEYS else [registry_range]
+        return merge_key_ranges(spans)
+
+    def ranges_below(self, prefix: bytes) -> tuple[KeyRange, ...]:
+        """The parts of :attr:`ranges_to_read` whose keys start with a prefix."""
+        limit = prefix_key_range(prefix)
+        parts = (
+            KeyRange(max(span.start, limit.start), min(filter(None, (span.end, limit.end)), default=None))
+            for span in self.ranges_to_read
+        )
+        return tuple(part for part in parts if part.start in part)
+
+    def with_keys(self, keys: Iterable[bytes]) -> KeySelection:
+        """The same selection with these Kubernetes objects, too."""
+        return replace(self, added=self.added.union(keys))
+
+    def is_matched_by(self, option: tuple[str, str], key: bytes) -> bool:
+        """Whether one of :attr:`options` applies to a key."""
+        flag, value = option
+        encoded_value = value.encode(errors="surrogateescape")
+        if flag in ("--key", "--prefix"):
+            return key == encoded_value if flag == "--key" else key.startswith(encoded_value)
+        if flag == "--resource":
+            return key.startswith(resource_key_prefixes(value, self.registry))
+        object_name = parse_kubernetes_key(key, self.registry)
+        if flag == "--name":
+            return object_name is not None and object_name.name == value
+        return key == namespace_key(value, self.registry) or bool(object_name and object_name.namespace == value)
 
     def is_named(self, key: bytes) -> bool:
         """Whether a key was selected by its name, prefix or resource, not only by its namespace."""
         return any(key in span for span in self.spans)
 
     def __contains__(self, key: bytes) -> bool:
+        if key in self.added:
+            return True
         if self.among is not None and key not in self.among:
             return False
         if self.everything or self.is_named(key):
@@ -108,8 +142,15 @@ def build_key_selection(
         "--namespace": namespaces,
         "--name": names,
     }
-    words = tuple(word for option, values in values_by_option.items() for value in values for word in (option, value))
-    return KeySelection(merge_key_ranges(spans), whole_namespaces, registry, (*words, *registry_words(registry)))
+    options = tuple((option, value) for option, values in values_by_option.items() for value in values)
+    return KeySelection(
+        merge_key_ranges(spans),
+        whole_namespaces,
+        registry,
+        words=(*(word for option in options for word in option), *registry_words(registry)),
+        named_keys=frozenset(span.start for span in spans if span == single_key_range(span.start)),
+        options=options,
+    )
 
 
 def select_deleted_namespace(name: str, keys: Sequence[str], prefixes: Sequence[str], registry: str) -> KeySelection:

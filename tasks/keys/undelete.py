@@ -1,30 +1,29 @@
-"""``restore-keys --undelete``: find the last state in which a deleted namespace was complete, and select its keys."""
+"""``restore-keys --undelete``: find the last state in which a deleted namespace was complete."""
 
 from __future__ import annotations
 
-import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tasks.cluster.keyspace import Keyspace, current_keyspace, merge_key_ranges, single_key_range
+from tasks.cluster.keyspace import Keyspace, current_keyspace, single_key_range
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command, format_options
-from tasks.errors import EtcdFlowsError, InputError, Refused
+from tasks.errors import InputError, Refused, TransientHostError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
 from tasks.etcd.rpc import KeyValue
+from tasks.keys.deletions import Deletion, DeletionTracer, find_deletions
+from tasks.keys.dependencies import DependencyGraph, Obstacle, ResourceCatalog
 from tasks.keys.history import read_key_history, read_member_history
-from tasks.keys.namespaces import find_namespace_deletions, iter_namespace_volumes, sort_namespace_volumes
-from tasks.keys.plan import KeyRestorePolicy
-from tasks.keys.revisions import store_revision
-from tasks.keys.selection import KeySelection, registry_words, undelete_words
+from tasks.keys.selection import KeySelection, registry_words
 from tasks.keys.source import ComparedKeyspaces, KeySource, open_keyspaces
-from tasks.keys.volumes import format_retain_command
+from tasks.keys.terminating import still_terminating_error
 from tasks.kubernetes.keys import namespace_key, parse_kubernetes_metadata
+from tasks.output.keys import format_key
 from tasks.output.progress import emit
 from tasks.run import task
 from tasks.snapshots.catalog.repository import open_repository
@@ -41,16 +40,12 @@ class DeletedNamespace(NamedTuple):
 
     name: str
     registry: str  # kube-apiserver's --etcd-prefix
+    words: tuple[str, ...]  # the options of restore-keys that name it, and all others that decide about the plan
 
     @property
     def key(self) -> bytes:
         """The key of the Namespace object."""
         return namespace_key(self.name, self.registry)
-
-    @property
-    def words(self) -> tuple[str, ...]:
-        """The options of restore-keys that name it."""
-        return undelete_words(self.name, self.registry)
 
 
 @task("find-namespace")
@@ -59,7 +54,8 @@ def open_state_before_deletion(
 ) -> ComparedKeyspaces:
     """Open the newest state that has the namespace from before its deletion, and connect to the running cluster.
 
-    That is the revision before the deletion started, if the cluster or a store has it; otherwise an older snapshot.
+    That is the revision before the deletion started, or before that of the owner which has caused it, if the cluster or
+    a store has it; otherwise an older snapshot.
 
     Args:
         stack: Closes the connections, and removes the temporary member.
@@ -73,8 +69,11 @@ def open_state_before_deletion(
     with connect_to_members(cluster) as members:
         current = current_keyspace(members).read_key(namespace.key)
         exists = current is not None and not _is_terminating(current)
-        candidates = [source] if source.name else _iter_candidates(cluster, members, namespace, source, exists=exists)
-        for candidate in candidates:
+        candidates: Iterable[tuple[KeySource, tuple[str, ...]]] = [(source, ())]
+        if not source.name:
+            candidates = _iter_candidates(cluster, members, namespace, source, exists=exists)
+        obstacle = None
+        for candidate, notes in candidates:
             with ExitStack() as attempt:
                 try:
                     old, live = open_keyspaces(attempt, cluster, candidate)
@@ -88,11 +87,31 @@ def open_state_before_deletion(
                 if not _is_before_deletion(old.read_key(namespace.key), current):
                     emit("info", f"{old.name} is not from before a deletion of the namespace")
                     continue
+                if not source.name and (obstacle := _find_obstacle(old, namespace)):
+                    emit("info", f"in {old.name}, the deletion of {format_key(obstacle.key)} had already started")
+                    continue
+                keyspaces = ComparedKeyspaces(replace(old, notes=(*notes, *old.notes)), live)
                 if _is_terminating(current):
-                    raise _still_terminating_error(cluster, namespace, ComparedKeyspaces(old, live))
+                    command = format_command("restore-keys", *namespace.words, "--from", old.name, cluster=cluster)
+                    raise still_terminating_error(cluster, keyspaces, namespace.key, namespace.registry, command)
                 stack.push(attempt.pop_all())
-                return ComparedKeyspaces(old, live)
+                return keyspaces
+    if obstacle:
+        raise Refused(
+            f"Kubernetes would delete the namespace {namespace.name} again: it depends on {format_key(obstacle.key)}, "
+            "and no state from before the deletion of that object was found",
+            remedy=(
+                f"add {format_options('--from')} with an older snapshot; list them: "
+                f"{format_command('snapshots list', cluster=cluster)}"
+            ),
+        )
     raise _not_found_error(cluster, namespace, source, exists=exists)
+
+
+def _find_obstacle(state: Keyspace, namespace: DeletedNamespace) -> Obstacle | None:
+    """The deleted owner because of which Kubernetes was about to delete the namespace; None if there is none."""
+    graph = DependencyGraph.of_values(ResourceCatalog([state], namespace.registry), state.get)
+    return graph.find_obstacle(namespace.key, parse_kubernetes_metadata(state.get(namespace.key) or b""))
 
 
 def _is_terminating(item: KeyValue | None) -> bool:
@@ -108,19 +127,27 @@ def _is_before_deletion(old: KeyValue | None, current: KeyValue | None) -> bool:
 
 def _iter_candidates(
     cluster: Cluster, members: MemberClients, namespace: DeletedNamespace, source: KeySource, *, exists: bool
-) -> Iterator[KeySource]:
-    """Yield the revision before the newest known deletion, then the newest valid snapshots.
+) -> Iterator[tuple[KeySource, tuple[str, ...]]]:
+    """Yield the revision before the newest known deletion, then the newest valid snapshots; each with its notes.
 
     Args:
         exists: Whether the namespace exists now. If not, a deletion after which it has existed was not the last one.
     """
     selection, revisions = KeySelection((single_key_range(namespace.key),)), set[int]()
     for since in (time.time() - _RECENT_SECONDS, 0.0):
-        history = read_key_history(cluster, members, selection, RecoveryTarget(time=since), partial(emit, "warning"))
-        for deletion in find_namespace_deletions(history.versions, namespace.registry):
-            if deletion.first not in revisions and (exists or not deletion.is_recreated):
-                revisions.add(deletion.first)
-                yield replace(source, name=f"revision {deletion.first - 1}", cluster_id=members.cluster_id)
+        start = RecoveryTarget(time=since)
+        history = read_key_history(cluster, members, selection, start, partial(emit, "warning"))
+        deletions = find_deletions(history.versions, namespace.registry)
+        if not deletions or (deletions[0].successor and not exists):
+            continue
+        tracer = DeletionTracer.for_cluster(cluster, members, start, namespace.registry)
+        tracer.add_versions(history.versions)
+        origins = tracer.find_origins([(deletion.key, deletion.first) for deletion in deletions])
+        newest, *earlier = (origin or deletion for origin, deletion in zip(origins, deletions, strict=True))
+        if newest.first not in revisions:
+            revisions.add(newest.first)
+            candidate = replace(source, name=f"revision {newest.first - 1}", cluster_id=members.cluster_id)
+            yield candidate, tuple(_describe_origin(cluster, namespace, newest, earlier))
     if not cluster.snapshots.stores:
         return
     with open_repository(cluster, source.store) as repository:
@@ -128,21 +155,46 @@ def _iter_candidates(
         entries = [entry for catalog in repository.catalogs for entry in catalog.entries if not entry.invalid_reason]
     entries.sort(key=lambda entry: (entry.as_of, entry.revision), reverse=True)
     for snapshot_id in list(dict.fromkeys(entry.id for entry in entries))[:_MAX_SEARCHED_SNAPSHOTS]:
-        yield replace(source, name=snapshot_id)
+        yield replace(source, name=snapshot_id), ()
+
+
+def _describe_origin(
+    cluster: Cluster, namespace: DeletedNamespace, origin: Deletion, earlier: Iterable[Deletion]
+) -> Iterator[str]:
+    """Yield notes on the deletion that is undone, if it is an owner's, or if the namespace was deleted before."""
+    if origin.key != namespace.key:
+        owner = format_key(origin.key)
+        yield (
+            f"the namespace was deleted because of {owner}, so it is restored as it was before that deletion. To "
+            f"restore all that was deleted with that object, add {format_options('--key', owner)}"
+        )
+    if previous := next((deletion for deletion in earlier if deletion.first < origin.first), None):
+        words = (*namespace.words, "--from", f"revision {previous.first - 1}")
+        yield (
+            f"the namespace was also deleted in revision {previous.first}. If it was not restored completely after "
+            f"that, add what is missing: {format_command('restore-keys', *words, cluster=cluster)}"
+        )
 
 
 def _choose_snapshot_revision(snapshot: Keyspace, namespace: DeletedNamespace, current: KeyValue | None) -> Keyspace:
     """A snapshot from before the deletion gets a note. A later one may have the revision before it in its history."""
-    if _is_before_deletion(snapshot.read_key(namespace.key), current):
+    if _is_before_deletion(snapshot.read_key(namespace.key), current) and not _find_obstacle(snapshot, namespace):
         note = (
             f"the namespace is restored as of snapshot {snapshot.name}, the last one that has it: the changes from "
             "then until its deletion were not found"
         )
         return replace(snapshot, notes=(note, *snapshot.notes))
-    oldest_revision, versions = read_member_history(snapshot.member, namespace.key) if snapshot.member else (0, [])
-    for deletion in find_namespace_deletions(versions, namespace.registry):
-        if deletion.first > oldest_revision:
-            return replace(snapshot, name=f"{snapshot.name}@{deletion.first - 1}", revision=deletion.first - 1)
+    if snapshot.member is None:
+        return snapshot
+    versions = read_member_history(snapshot.member, KeySelection((single_key_range(namespace.key),)))
+    tracer = DeletionTracer(snapshot, partial(read_member_history, snapshot.member), namespace.registry)
+    tracer.add_versions(versions)
+    revisions = [snapshot.revision, *(deletion.first for deletion in find_deletions(versions, namespace.registry)[:1])]
+    for origin in filter(None, tracer.find_origins([(namespace.key, revision) for revision in revisions])):
+        before = replace(snapshot, name=f"{snapshot.name}@{origin.first - 1}", revision=origin.first - 1)
+        with suppress(TransientHostError):  # the snapshot's history starts later
+            before.read_key(namespace.key)
+            return before
     return snapshot
 
 
@@ -171,42 +223,3 @@ def _not_found_error(cluster: Cluster, namespace: DeletedNamespace, source: KeyS
             f"{format_command('snapshots list', cluster=cluster)}"
         ),
     )
-
-
-def _still_terminating_error(cluster: Cluster, namespace: DeletedNamespace, keyspaces: ComparedKeyspaces) -> Refused:
-    """The namespace controller would delete restored objects. Until it is done, the old state has to be kept."""
-    old, live = keyspaces
-    state = "no key was changed"
-    if old.member is None:  # it is read from the cluster, which compacts it within minutes
-        state = f"no key was changed; the cluster keeps {old.name} only until its next compaction"
-        with suppress(EtcdFlowsError):
-            store_revision(cluster, old.name)
-            state = f"no key was changed; {old.name}, from before the deletion, is stored in a snapshot"
-    volumes = iter_namespace_volumes(current_keyspace(live), namespace.name, namespace.registry)
-    endangered = [key for key, claim in volumes if claim.key and claim.deletes]
-    steps = [f"keep the disks of its volumes, now: `{format_retain_command(endangered)}`"] if endangered else []
-    steps += [
-        f"wait until it is gone (`kubectl describe namespace {shlex.quote(namespace.name)}` shows what is left)",
-        f"then run: {format_command('restore-keys', *namespace.words, '--from', old.name, cluster=cluster)}",
-    ]
-    return Refused(
-        f"Kubernetes is still deleting the namespace {namespace.name}, and would delete the restored objects again",
-        state=state,
-        remedy="; ".join(steps),
-    )
-
-
-def add_namespace_volumes(
-    keyspaces: ComparedKeyspaces, namespace: DeletedNamespace, selection: KeySelection, policy: KeyRestorePolicy
-) -> tuple[ComparedKeyspaces, KeySelection]:
-    """Add the volumes of the namespace that no longer exist to the selection of its objects.
-
-    Returns:
-        The same keyspaces, with warnings about volumes among the notes, and the new selection.
-    """
-    old, live = keyspaces
-    bound_volumes = iter_namespace_volumes(old, namespace.name, namespace.registry)
-    volumes = sort_namespace_volumes(bound_volumes, old.get, live.get, overwrite=policy.on_conflict == "overwrite")
-    spans = merge_key_ranges((*selection.spans, *map(single_key_range, volumes.to_restore)))
-    old = replace(old, notes=(*volumes.warnings(), *old.notes))
-    return ComparedKeyspaces(old, live), replace(selection, spans=spans)

@@ -5,15 +5,16 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import dropwhile
 
 from tasks.cluster.keyspace import OldAndNewKey
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command, format_options
 from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
+from tasks.keys.deletions import find_deletions
 from tasks.keys.history import KeyHistory, KeyVersion, find_revision_gaps, read_key_history
 from tasks.keys.selection import KeySelection
+from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, parse_kubernetes_metadata
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
@@ -32,6 +33,10 @@ class ChangesToUndo:
     changed_again: frozenset[bytes] = field(repr=False)  # those of them that were changed again since
     cluster_id: str = ""  # etcd's: other clusters, from before a restore, may have the same revisions
     notes: tuple[str, ...] = ()  # what is unknown about these changes
+    # The Kubernetes objects whose deletion has started in these revisions, and those of them that were deleted with
+    # their dependents, which is the default.
+    deleted: frozenset[bytes] = field(default=frozenset(), repr=False)
+    cascading: frozenset[bytes] = field(default=frozenset(), repr=False)
 
     @property
     def before(self) -> str:
@@ -40,7 +45,13 @@ class ChangesToUndo:
 
     def was_changed_again(self, pair: OldAndNewKey) -> bool:
         """Whether a key was changed after these changes, according to its history or its state now."""
-        _, now = pair
+        old, now = pair
+        if old and (old.key in self.deleted or old.key not in self.keys):
+            # An object that was deleted, or one that was deleted with it. The later steps of its deletion don't count,
+            # nor does an earlier attempt that was deleted again.
+            metadata = parse_kubernetes_metadata(now.value if now else b"")
+            if now is None or (metadata.terminating and metadata.uid == parse_kubernetes_metadata(old.value).uid):
+                return False
         return bool(now and now.mod_revision > self.last) or any(
             item and item.key in self.changed_again for item in pair
         )
@@ -63,7 +74,8 @@ def read_changes_to_undo(cluster: Cluster, selection: KeySelection, text: str) -
     notes = list[str]()
     with connect_to_members(cluster) as members:
         history = read_key_history(cluster, members, selection, first, notes.append)
-        return replace(find_changes_to_undo(history, first, last), cluster_id=members.cluster_id, notes=tuple(notes))
+        changes = find_changes_to_undo(history, first, last, selection.registry)
+        return replace(changes, cluster_id=members.cluster_id, notes=tuple(notes))
 
 
 def parse_undo_range(text: str) -> tuple[RecoveryTarget, RecoveryTarget]:
@@ -88,7 +100,9 @@ def _parse_bound(text: str) -> RecoveryTarget:
         ) from error
 
 
-def find_changes_to_undo(history: KeyHistory, first: RecoveryTarget, last: RecoveryTarget) -> ChangesToUndo:
+def find_changes_to_undo(
+    history: KeyHistory, first: RecoveryTarget, last: RecoveryTarget, registry: str = DEFAULT_KUBERNETES_PREFIX
+) -> ChangesToUndo:
     """Find what was changed from one revision or time to another, both included.
 
     Args:
@@ -113,7 +127,13 @@ def find_changes_to_undo(history: KeyHistory, first: RecoveryTarget, last: Recov
         raise InputError(
             "none of the selected keys was changed in these revisions, or at that time", remedy=_history_remedy()
         )
-    return ChangesToUndo(begin, end, keys, keys & {version.key for version in current if version.revision > end})
+    changed_again = keys & {version.key for version in current if version.revision > end}
+    deletions = [deletion for deletion in find_deletions(current, registry) if begin <= deletion.first <= end]
+    deleted = frozenset(deletion.key for deletion in deletions)
+    orphaning = {
+        deletion.key for deletion in deletions if "orphan" in parse_kubernetes_metadata(deletion.start.value).finalizers
+    }
+    return ChangesToUndo(begin, end, keys, changed_again, deleted=deleted, cascading=deleted - orphaning)
 
 
 def resolve_revision_range(history: KeyHistory, first: RecoveryTarget, last: RecoveryTarget) -> tuple[int, int]:
@@ -140,20 +160,3 @@ def _first_revision_since(versions: Iterable[KeyVersion], time: float) -> int:
             f"the time of revision {later.revision} was not recorded", remedy=f"use revisions: {_history_remedy()}"
         )
     return later.revision if later else before + 1
-
-
-def suggest_undo_range(versions: Iterable[KeyVersion]) -> tuple[int, int] | None:
-    """The first and last revision of the newest changes, to suggest undoing them; None if they have only added keys.
-
-    They end where a key would be changed twice, or was created. But a deletion in Kubernetes has several steps.
-
-    Args:
-        versions: The newest first.
-    """
-    changed_keys, revisions = set[bytes](), list[int]()
-    for version in dropwhile(lambda version: version.what == "created", versions):
-        if version.what == "created" or (version.key in changed_keys and version.what != "terminating"):
-            break
-        changed_keys.add(version.key)
-        revisions.append(version.revision)
-    return (revisions[-1], revisions[0]) if revisions else None

@@ -119,13 +119,12 @@ class VolumeTracker:
             self._replaced[key] = current_item.value
 
     def find_unclaimed_volumes(
-        self, get: Callable[[bytes], bytes | None], selected_ranges: Sequence[KeyRange], deleted: Collection[bytes]
+        self, get: Callable[[bytes], bytes | None], selected_ranges: Sequence[KeyRange]
     ) -> dict[bytes, VolumeClaimRef]:
         """Volumes to write whose disks Kubernetes would delete, because their claims will not exist.
 
         Args:
             selected_ranges: Ranges of selected keys.
-            deleted: Objects that Kubernetes will delete again after they are written.
         """
 
         def exists(volume: bytes, claim: VolumeClaimRef) -> bool:
@@ -136,7 +135,7 @@ class VolumeTracker:
             if uid is None:
                 metadata = parse_kubernetes_metadata(get(claim.key) or b"")
                 uid = "" if metadata.terminating else metadata.uid
-            return uid in (claim.uid, _UNCHANGED_UID) and claim.key not in deleted
+            return uid in (claim.uid, _UNCHANGED_UID)
 
         return {key: claim for key, claim in self.volumes.items() if claim.deletes and not exists(key, claim)}
 
@@ -180,24 +179,20 @@ def volume_deletion_errors(
     disks: VolumeTracker,
     get: Callable[[bytes], bytes | None],
     selected_ranges: Sequence[KeyRange],
-    orphans: Mapping[bytes, bytes],
     source: str,
     words: Sequence[str],
 ) -> list[Refused]:
     """Why a plan must not be applied: Kubernetes would delete disks.
 
     Args:
-        orphans: Objects that Kubernetes will delete after they are written, with the missing owner of each.
         source: The state to restore claims from, for ``restore-keys --from``.
         words: The options that select keys and set the rules.
     """
     errors = []
-    if unclaimed := disks.find_unclaimed_volumes(get, selected_ranges, orphans):
+    if unclaimed := disks.find_unclaimed_volumes(get, selected_ranges):
         volume, claims = next(iter(unclaimed)), unclaimed.values()
-        missing = sorted({orphans.get(claim.key, claim.key) for claim in claims})
-        recreated_keys = [
-            key for key in missing if key not in orphans.values() and parse_kubernetes_metadata(get(key) or b"").uid
-        ]
+        missing = sorted({claim.key for claim in claims})
+        recreated_keys = [key for key in missing if parse_kubernetes_metadata(get(key) or b"").uid]
         options, restore = (
             _claim_options(recreated_keys or missing, volume),
             partial(format_command, "restore-keys", "--from", source),

@@ -105,26 +105,19 @@ def namespace_key(name: str, registry: str = DEFAULT_KUBERNETES_PREFIX) -> bytes
     return normalize_registry_prefix(registry) + b"namespaces/" + name.encode(errors="surrogateescape")
 
 
-def candidate_object_keys(
-    kind: str, api: str, namespace: str, name: str, registry: str = DEFAULT_KUBERNETES_PREFIX
-) -> tuple[bytes, ...]:
-    """Possible keys of an object of which only the kind is known.
+def guess_resource(kind: str, group: str) -> str:
+    """The resource of a kind, as Kubernetes guesses it (UnsafeGuessKindToResource in k8s.io/apimachinery).
 
-    Args:
-        api: Its apiVersion: ``v1``, ``apps/v1``.
-        namespace: Namespace of the object that refers to it; the object itself may have none.
+    That is right for all built-in kinds; a CustomResourceDefinition may choose another plural.
     """
-    word = kind.lower()  # plural as Kubernetes guesses it: UnsafeGuessKindToResource in k8s.io/apimachinery
+    word = kind.lower()
     if word.endswith("endpoints"):
         plural = word
     elif word.endswith("s"):
         plural = f"{word}es"
     else:
         plural = f"{word[:-1]}ies" if word.endswith("y") else f"{word}s"
-    group = api.rpartition("/")[0]
-    prefixes = resource_key_prefixes(f"{plural}.{group}" if group else plural, registry)
-    relative_paths = (f"{namespace}/{name}", name) if namespace else (name,)
-    return tuple(prefix + path.encode() for prefix in prefixes for path in relative_paths)
+    return f"{plural}.{group}" if group else plural
 
 
 def normalize_registry_prefix(registry: str) -> bytes:
@@ -137,7 +130,7 @@ _ENCRYPTED = re.compile(K8S_ENCRYPTED_PREFIX_REGEX)
 
 _RAW = 2  # of runtime.Unknown
 _METADATA = 1  # of every object
-_UID, _DELETION, _GRACE, _ANNOTATIONS, _OWNERS = 5, 9, 10, 12, 13  # of ObjectMeta
+_UID, _DELETION, _GRACE, _ANNOTATIONS, _OWNERS, _FINALIZERS = 5, 9, 10, 12, 13, 14  # of ObjectMeta
 _OWNER = (1, 3, 4, 5)  # of OwnerReference: kind, name, UID, apiVersion
 _CONTROLLER = b"\x30\x01"  # in OwnerReference: field 6 is true
 _ACCOUNT = "kubernetes.io/service-account."  # prefix of the annotations of a token's Secret
@@ -175,6 +168,7 @@ class KubernetesMetadata:
     # When its deletion was requested, Unix time; 0 if it was not. Kubernetes first marks an object, then deletes its
     # dependents, and its key last. The mark can't be removed.
     terminating: int = 0
+    finalizers: tuple[str, ...] = ()  # a terminating object stays until its controllers have removed all of them
 
 
 def parse_kubernetes_metadata(value: bytes) -> KubernetesMetadata:
@@ -202,7 +196,12 @@ def _parse_json_metadata(value: bytes) -> KubernetesMetadata:
         for reference in references
     ]
     owners += _iter_service_account_owner(metadata.get("annotations") or {})
-    return KubernetesMetadata(str(metadata.get("uid", "")), tuple(owners), terminating=_deletion_request_time(metadata))
+    return KubernetesMetadata(
+        str(metadata.get("uid", "")),
+        tuple(owners),
+        terminating=_deletion_request_time(metadata),
+        finalizers=tuple(map(str, metadata.get("finalizers") or ())),
+    )
 
 
 def _iter_service_account_owner(annotations: Mapping[str, str]) -> Iterator[OwnerReference]:
@@ -221,7 +220,7 @@ def _deletion_request_time(metadata: Mapping[str, Any]) -> int:
 
 
 def _parse_protobuf_metadata(unknown: bytes) -> KubernetesMetadata:
-    uid, owners, terminating = "", [], 0
+    uid, owners, terminating, finalizers = "", [], 0, []
     for raw in iter_protobuf_fields(unknown, _RAW):
         for metadata in iter_protobuf_fields(raw, _METADATA):
             uid = next((part.decode() for part in iter_protobuf_fields(metadata, _UID)), uid)
@@ -229,6 +228,7 @@ def _parse_protobuf_metadata(unknown: bytes) -> KubernetesMetadata:
             owners += [
                 OwnerReference(*_read_text_fields(part, *_OWNER), controller=_CONTROLLER in part) for part in references
             ]
+            finalizers += [part.decode() for part in iter_protobuf_fields(metadata, _FINALIZERS)]
             if _ACCOUNT.encode() in metadata:
                 owners += _iter_service_account_owner(
                     dict(_read_text_fields(part, 1, 2) for part in iter_protobuf_fields(metadata, _ANNOTATIONS))
@@ -236,7 +236,7 @@ def _parse_protobuf_metadata(unknown: bytes) -> KubernetesMetadata:
             for end in iter_protobuf_fields(metadata, _DELETION):
                 grace = next((read_varint(part, 0)[0] for part in iter_protobuf_fields(metadata, _GRACE)), 0)
                 terminating = parse_protobuf_varints(end).get(1, 0) - grace
-    return KubernetesMetadata(uid, tuple(owners), terminating=terminating)
+    return KubernetesMetadata(uid, tuple(owners), terminating=terminating, finalizers=tuple(finalizers))
 
 
 def _read_text_fields(message: bytes, *fields: int) -> list[str]:

@@ -69,6 +69,26 @@ def decode_kubernetes_object(value: bytes, revision: int = 0) -> KubernetesObjec
     return dict(document)
 
 
+def get_field(document: Any, *path: str) -> Any:
+    """A nested field of a decoded object; None if it is not set, or if the object has another structure."""
+    for name in path:
+        document = document.get(name) if isinstance(document, dict) else None
+    return document
+
+
+def get_items(document: Any, *path: str) -> list[Any]:
+    """As :func:`get_field`, for a list; empty if there is none."""
+    items = get_field(document, *path)
+    return items if isinstance(items, list) else []
+
+
+def is_built_in_kind(group: str, kind: str) -> bool:
+    """Whether Kubernetes itself defines a kind. Only its own groups may have no dot."""
+    names = (name.partition(" ") for name in _load_table()["kinds"])
+    groups = {api.rpartition("/")[0] for api, _, known_kind in names if known_kind == kind}
+    return group in groups or (bool(groups) and "." not in group)
+
+
 def _is_object(document: Any) -> bool:
     types = {"apiVersion": str, "kind": str, "metadata": dict}
     return isinstance(document, dict) and all(isinstance(document.get(name), type_) for name, type_ in types.items())

@@ -28,7 +28,7 @@ from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.service_logs import find_failure_in_log
 from tasks.keys.value_text import ValueFormatter, ValueNotShown
 from tasks.keys.volumes import parse_volume_claim
-from tasks.kubernetes.keys import candidate_object_keys, parse_kubernetes_key, parse_kubernetes_metadata
+from tasks.kubernetes.keys import guess_resource, parse_kubernetes_key, parse_kubernetes_metadata
 from tasks.kubernetes.objects import decode_kubernetes_object
 from tasks.monitoring.verification import summarize_health_responses
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
@@ -80,7 +80,7 @@ def use_metadata(value: bytes) -> None:
     metadata = parse_kubernetes_metadata(value)
     assert abs(metadata.terminating) < 1 << 38
     for owner in metadata.owners:
-        candidate_object_keys(owner.kind, owner.api, "shop", owner.name)
+        guess_resource(owner.kind, owner.api)
         hash(owner)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from itertools import dropwhile
 from pathlib import Path
 
 import click
@@ -23,19 +22,17 @@ from flows.declarations.backups import RestoreKeys
 from tasks.config.commands import format_command
 from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
+from tasks.keys.deletions import DeletionTracer
 from tasks.keys.history import KeyEventKind, KeyHistory, KeyVersion, read_key_history
-from tasks.keys.namespaces import find_namespace_deletions
-from tasks.keys.selection import KeySelection, build_key_selection, undelete_words
-from tasks.keys.undo import suggest_undo_range
+from tasks.keys.selection import KeySelection, build_key_selection
+from tasks.keys.suggestions import suggest_undos
 from tasks.keys.value_text import ValueFormatter
 from tasks.output.blocks import Block, Command, Headline, Table, Text
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report
-from tasks.output.units import format_size, replace_unprintable
+from tasks.output.units import format_size
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-
-_MAX_SUGGESTED_NAMESPACES = 5
 
 
 class KeyHistoryEntry(KeyName):
@@ -151,14 +148,17 @@ def run_history(
     selection = build_key_selection(keys, prefixes, resources, namespaces, names, kubernetes_prefix)
     cluster = load_cluster_with_secrets(cluster_name)
     start = parse_utc_time(since) if since else datetime.now(UTC) - timedelta(days=1)
+    target = RecoveryTarget(time=start.timestamp())
     with connect_to_members(cluster) as members:
         history = read_key_history(
             cluster,
             members,
             selection,
-            RecoveryTarget(time=start.timestamp()),
+            target,
             lambda text: print_message(f"versions may be missing: {text}", "warning", stderr=True),
         )
+        tracer = DeletionTracer.for_cluster(cluster, members, target, kubernetes_prefix)
+        undo_commands = [] if diff or show or as_json else list(suggest_undo_commands(history, selection, tracer))
     formatter = ValueFormatter(show_secrets, kubernetes_prefix)
     if diff:
         return print_changes(cluster, members.cluster_id, history, diff, formatter)
@@ -167,28 +167,16 @@ def run_history(
     report = HistoryReport(
         cluster=cluster.name,
         versions=[KeyHistoryEntry.from_version(version) for version in history.versions],
-        undo_commands=list(suggest_undo_commands(history, selection)),
+        undo_commands=undo_commands,
     )
     return print_report(report, as_json=as_json)
 
 
-def suggest_undo_commands(history: KeyHistory, selection: KeySelection) -> Iterator[Command]:
-    """Yield how to undo the newest changes and deletions, and how to find what a restore has replaced.
-
-    No range is suggested for the deletion of a namespace: it has many steps, between the writes of other clients.
-    """
+def suggest_undo_commands(history: KeyHistory, selection: KeySelection, tracer: DeletionTracer) -> Iterator[Command]:
+    """Yield how to undo the newest incidents, and how to find what a restore has replaced."""
     versions = [version for version in history.versions if not version.before_restore]
-    deletions = find_namespace_deletions(versions, selection.registry)
-    for deletion in [deletion for deletion in deletions if not deletion.is_undone][:_MAX_SUGGESTED_NAMESPACES]:
-        name = replace_unprintable(deletion.name)
-        command = format_command("restore-keys", *undelete_words(name, selection.registry))
-        yield Command(command, f"To restore the deleted namespace {name}")
-    from_newest_deletion = dropwhile(lambda version: version.what != "deleted", versions)
-    for undo_range in dict.fromkeys([suggest_undo_range(versions), suggest_undo_range(from_newest_deletion)]):
-        if undo_range and not any(deletion.overlaps(*undo_range) for deletion in deletions):
-            revisions = [str(revision) for revision in dict.fromkeys(undo_range)]
-            command = format_command("restore-keys", "--undo", "..".join(revisions), *selection.words)
-            yield Command(command, f"To undo what was changed in revision {' to '.join(revisions)}")
+    for suggestion in suggest_undos(versions, selection, tracer):
+        yield Command(format_command("restore-keys", *suggestion.words), suggestion.purpose)
     if history.replaced:
         command = format_command("restore-keys", "--from", history.replaced, *selection.words)
         yield Command(command, "The cluster was restored since. To find, and restore, what was lost then")

@@ -65,7 +65,7 @@ class OpenKeyspaces:
     snapshot: Keyspace
     live: MemberClients
 
-    def plan(self, selection: KeySelection, rules: KeyRestorePolicy | None = None) -> KeyComparison:
+    def plan(self, selection: KeySelection, rules: KeyRestorePolicy | None = None, operations: int = 128) -> KeyComparison:
         return compare_keyspaces(
             self.snapshot,
             current_keyspace(self.live),
@@ -75,6 +75,7 @@ class OpenKeyspaces:
                 "prod-a", self.live.cluster_id, self.snapshot.name, selection.words, selection.ranges_to_read
             ),
             key_plans_dir(self.cluster.pki),
+            limits=TransactionLimits(operations),
             get=lambda key: (
                 item.value if (item := self.live.call_with_failover(lambda client: client.get(key))) else None
             ),
@@ -128,13 +129,12 @@ def test_deleted_keys_are_restored_and_no_other_key_is_changed(seeded: SeededClu
         before = client.status().revision
         namespace_plan = keyspaces.plan(build_key_selection(namespaces=["shop"])).plan
         counts = {outcome: keys for outcome, (keys, _) in namespace_plan.counts.items() if keys}
-        assert counts == {"controlled": 3, "unchanged": 6, "conflict": 1, "extra": 1}, "their ReplicaSet still exists"
+        assert counts == {"add": 3, "unchanged": 6, "conflict": 1, "extra": 1}
         selection = build_key_selection(resources=["pods", "configmaps"], namespaces=["shop"])
         comparison = keyspaces.plan(selection)
         assert client.status().revision == before, "a dry run writes nothing"
         counts = {outcome: keys for outcome, (keys, _) in comparison.plan.counts.items() if keys}
         assert counts == {"add": 3, "conflict": 1, "extra": 1}
-        assert any("all owners exist or are restored" in text for text in comparison.plan.warnings)
         applied = apply_key_plan(comparison.plan, keyspaces.snapshot, keyspaces.live, TransactionLimits())
         assert applied.done == {"add": 3, "overwrite": 0, "delete": 0}
         assert client.status().revision == before + 1, "one transaction"
@@ -249,7 +249,7 @@ def test_dependents_survive_the_garbage_collector(seeded: SeededCluster, keyspac
             client.put(key, value)
         with open_snapshot_and_cluster(seeded, seeded.back_up()) as earlier_sides:
             raw_client(client).delete_prefix(prefix)
-            plan = earlier_sides.plan(build_key_selection(prefixes=[prefix.decode()])).plan
+            plan = earlier_sides.plan(build_key_selection(prefixes=[prefix.decode()]), operations=10).plan
             unordered = replace(plan, waves={})
             with garbage_collector(seeded):
                 careless = apply_key_plan(

@@ -26,13 +26,12 @@ from tests.support.keys.key_spaces import json_object, protobuf_object
 from tests.support.snapshots.backup_runner import client_tls_files, run_backup
 from tests.support.snapshots.store_builder import KEY
 
-WEB = ("ReplicaSet", "web-5d", "rs-uid-1")
 PODS = [b"/registry/pods/shop/web-%d" % number for number in range(3)]
 
 DATA: dict[bytes, bytes] = {
     b"/registry/namespaces/shop": protobuf_object("shop", "ns-uid"),
     b"/registry/replicasets/shop/web-5d": protobuf_object("web-5d", "rs-uid-1"),
-    **{key: protobuf_object(key.decode()[-5:], f"pod-uid-{key.decode()[-1]}", WEB) for key in PODS},
+    **{key: protobuf_object(key.decode()[-5:], f"pod-uid-{key.decode()[-1]}") for key in PODS},
     b"/registry/configmaps/shop/settings": protobuf_object("settings", "cm-uid"),
     b"/registry/configmaps/kube-system/dns": protobuf_object("dns", "cm-uid-2"),
     b"/registry/secrets/shop/token": b"k8s:enc:aescbc:v1:key1:" + bytes(range(200, 256)) * 100,

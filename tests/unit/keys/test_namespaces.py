@@ -9,7 +9,7 @@ import pytest
 
 from tasks.errors import Refused
 from tasks.keys.compare import compare_keyspaces
-from tasks.keys.namespaces import iter_namespace_volumes, sort_namespace_volumes
+from tasks.keys.namespaces import iter_volumes, sort_namespace_volumes
 from tasks.keys.plan import SavedKeyPlan
 from tasks.keys.selection import build_key_selection
 from tests.support.keys.key_spaces import json_claim, make_keyspace, protobuf_object, protobuf_volume
@@ -82,7 +82,7 @@ def test_only_missing_volumes_of_restored_claims_are_written(
     old_volume: bytes, now: dict[bytes, bytes], expected: set[str]
 ) -> None:
     old = {PV: old_volume, PVC: json_claim("data", "u1", "pv")}
-    bound_volumes = iter_namespace_volumes(make_keyspace(old), "shop", "/registry")
+    bound_volumes = iter_volumes(make_keyspace(old), "/registry")
     volumes = sort_namespace_volumes(bound_volumes, old.get, now.get, overwrite=False)
     assert {name for name, keys in asdict(volumes).items() if keys} == expected
     assert len(volumes.warnings()) == len(expected - {"to_restore"})

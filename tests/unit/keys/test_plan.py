@@ -266,115 +266,36 @@ UID = "8d0f6f6e-0000-4000-8000-00000000000"
 
 
 @pytest.mark.parametrize(
-    ("old", "now", "expected_texts", "unexpected_texts"),
+    ("old", "expected_text"),
     [
-        (
-            {b"/registry/pods/shop/web-1": protobuf_object("web-1", UID + "1", ("ReplicaSet", "web", UID + "9"))},
-            {b"/registry/namespaces/shop": b"x"},
-            ["will delete 1 of them again", "ReplicaSet web of /registry/pods/shop/web-1"],
-            ["namespace"],
-        ),
-        (
-            {b"/registry/pods/shop/web-1": protobuf_object("web-1", UID + "1", ("ReplicaSet", "web", UID + "9"))},
-            {
-                b"/registry/namespaces/shop": b"x",
-                b"/registry/replicasets/shop/web": protobuf_object("web", UID + "9"),
-            },
-            ["all owners exist"],
-            ["will delete"],
-        ),
-        (
-            {
-                b"/registry/pods/shop/web-1": protobuf_object("web-1", UID + "1", ("ReplicaSet", "web", UID + "9")),
-                b"/registry/replicasets/shop/web": protobuf_object("web", UID + "9", ("Deployment", "web", UID + "8")),
-            },
-            {b"/registry/deployments/shop/web": protobuf_object("web", UID + "7")},
-            ["will delete 2 of them again", "Deployment web of /registry/replicasets/shop/web"],
-            [],
-        ),
-        (
-            {b"/registry/secrets/shop/ci-token": protobuf_object("ci-token", UID + "1", account=("ci", UID + "9"))},
-            {b"/registry/serviceaccounts/shop/ci": protobuf_object("ci", UID + "8")},
-            ["will delete 1 of them again", "ServiceAccount ci of /registry/secrets/shop/ci-token"],
-            [],
-        ),
-        (
-            {
-                b"/registry/configmaps/shop/a": protobuf_object("a", UID + "1", ("Secret", "big", UID + "9")),
-                b"/registry/secrets/shop/big": b"k8s:enc:aescbc:v1:key1:xx",
-            },
-            {},
-            ["all owners exist or are restored"],
-            ["will delete"],
-        ),
-        (
-            {
-                b"/registry/example.com/widgets/shop/w": json_object("w", UID + "1", ("ReplicaSet", "web", UID + "9")),
-                b"/registry/replicasets/shop/web": protobuf_object("web", UID + "9"),
-            },
-            {},
-            ["all owners exist or are restored"],
-            ["will delete"],
-        ),
-        (
-            {b"/registry/secrets/shop/a": b"k8s:enc:aescbc:v1:key1:xx", b"/registry/namespaces/shop": b"x"},
-            {},
-            ["1 value (aescbc key1)", "could not list any object of the same resource"],
-            ["with owners", "the namespace"],
-        ),
-        (
-            {b"/cluster-b/pods/shop/web-1": protobuf_object("web-1", UID + "1", ("ReplicaSet", "web", UID + "9"))},
-            {b"/cluster-b/replicasets/shop/web": protobuf_object("web", UID + "9")},
-            ["set --kubernetes-prefix"],
-            ["will delete", "all owners exist"],
-        ),
-        (
-            {
-                b"/cluster-b/pods/shop/web-1": protobuf_object("web-1", UID + "1", ("ReplicaSet", "web", UID + "9")),
-                b"/registry/pods/shop/web-1": protobuf_object("web-1", UID + "2", ("ReplicaSet", "web", UID + "8")),
-            },
-            {},
-            ["will delete 1 of them again", "set --kubernetes-prefix"],
-            ["all owners exist"],
-        ),
-        ({b"/plain": b"x"}, {}, [], ["owner", "namespace", "encrypted", "lease"]),
+        ({b"/registry/secrets/shop/a": b"k8s:enc:aescbc:v1:key1:xx"}, "1 value (aescbc key1)"),
+        ({b"/b/pods/shop/web-1": protobuf_object("web-1", "p", ("ReplicaSet", "web", "r"))}, "set --kubernetes-prefix"),
+        ({b"/registry/secrets/shop/a": protobuf_object("a", "s", ("Gadget", "g", "g"))}, "owners can't be located"),
     ],
-    ids=[
-        "owner-gone",
-        "owner-there",
-        "another-owner-of-that-name",
-        "another-service-account",
-        "encrypted-owner",
-        "owner-chosen",
-        "encrypted",
-        "another-prefix",
-        "two-prefixes",
-        "plain",
-    ],
+    ids=["encrypted", "another-prefix", "unknown-kind"],
 )
-def test_the_plan_warns_about_missing_owners(
-    old: dict[bytes, bytes],
-    now: dict[bytes, bytes],
-    expected_texts: list[str],
-    unexpected_texts: list[str],
-    tmp_path: Path,
+def test_the_plan_warns_about_owners_that_it_could_not_check(
+    old: dict[bytes, bytes], expected_text: str, tmp_path: Path
 ) -> None:
-    warnings = "\n".join(compare_and_plan(make_etcd(old), make_etcd(now), tmp_path).plan.warnings)
-    for text in expected_texts:
-        assert text in warnings
-    for text in unexpected_texts:
-        assert text not in warnings
+    assert expected_text in "\n".join(compare_and_plan(make_etcd(old), InMemoryEtcd(), tmp_path).plan.warnings)
 
 
 def test_owners_are_written_before_their_dependents(tmp_path: Path) -> None:
     deployment = protobuf_object("web", UID + "1")
     replicas = json_object("web-5d", UID + "2", ("Deployment", "web", UID + "1"))
     pod = protobuf_object("web-5d-x", UID + "3", ("ReplicaSet", "web-5d", UID + "2"))
-    old = {b"/registry/a/s/pod": pod, b"/registry/b/s/rs": replicas, b"/registry/c/s/deploy": deployment}
+    pod_key, set_key, deployment_key = (
+        b"/registry/a/s/pod",
+        b"/registry/replicasets/s/web-5d",
+        b"/registry/deployments/s/web",
+    )
+    old = {pod_key: pod, set_key: replicas, deployment_key: deployment}
     encrypted = {b"/registry/secrets/s/x": b"k8s:enc:aescbc:v1:key1:xx"}
     plan = compare_and_plan(make_etcd({**old, **encrypted, b"/plain": b"x"}), InMemoryEtcd(), tmp_path).plan
     assert load_key_plan(tmp_path, plan.digest).waves == plan.waves
-    assert plan.waves == {b"/registry/a/s/pod": 2, b"/registry/b/s/rs": 1, b"/registry/secrets/s/x": 1}
+    assert plan.waves == {deployment_key: 1, set_key: 1, b"/registry/secrets/s/x": 2, pod_key: 3}, (
+        "a controller is not kept waiting"
+    )
     now = InMemoryEtcd()
     applied = apply_key_plan(
         plan, as_snapshot(make_etcd({**old, **encrypted, b"/plain": b"x"})), now.live(), TransactionLimits(), pause=0.0
@@ -383,7 +304,7 @@ def test_owners_are_written_before_their_dependents(tmp_path: Path) -> None:
     assert "restart kube-controller-manager" in str(KeysWrittenReport.from_progress(plan, applied, RestoreKeys()))
     written_keys = sorted(now.data, key=lambda key: now.data[key].mod_revision)
     assert written_keys[-1] == b"/registry/a/s/pod"
-    assert written_keys.index(b"/registry/c/s/deploy") < written_keys.index(b"/registry/b/s/rs")
+    assert written_keys.index(deployment_key) < written_keys.index(set_key)
     assert compare_and_plan(make_etcd({b"/plain": b"x"}), InMemoryEtcd(), tmp_path).plan.waves == {}
     waves = compare_and_plan(
         make_etcd({**encrypted, b"/registry/serviceaccounts/s/ci": deployment}), InMemoryEtcd(), tmp_path
@@ -459,15 +380,16 @@ def test_objects_that_controllers_have_replaced_are_restored_only_by_name(make: 
 
     assert added(controllers) == {*data}
     assert added(controllers, rules=KeyRestorePolicy(delete_extra=True)) == {*old}, "the new Pods are deleted"
-    assert added(controllers, build_key_selection(resources=["pods"])) == {pods + b"web-0", pods + b"report-1-x"}
-    assert added({}) == {*old, *controllers}, "the whole namespace was deleted"
-    assert added({key: make("x", "other") for key in controllers}) == {*old}, "they were created again"
+    assert added(controllers, build_key_selection(resources=["pods", "jobs"])) == set()
+    assert added(controllers, build_key_selection([jobs.decode()])) == {jobs}
+    assert added({}) == {*data, jobs, *controllers}, "the restored controllers create the Pods"
+    with pytest.raises(Refused, match="replicasets/shop/web, which was created again"):
+        added({key: make("x", "other") for key in controllers})
     pod = {"apiVersion": "v1", "kind": "Pod", "name": "web-0", "uid": "u2"}
     endpoint = b"/registry/cilium.io/ciliumendpoints/shop/web-0"
     old[endpoint] = json.dumps({"metadata": {"name": "web-0", "uid": "u7", "ownerReferences": [pod]}}).encode()
     assert added(controllers) == {*data}, "it belonged to a Pod that was replaced"
     assert added(controllers | {pods + b"web-0": old[pods + b"web-0"]}) == {*data, endpoint}
-    assert added({}) == {*old, *controllers}
 
 
 def test_values_whose_encryption_key_is_no_longer_used_are_refused(tmp_path: Path) -> None:

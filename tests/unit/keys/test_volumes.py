@@ -87,10 +87,11 @@ def test_a_volume_is_not_restored_without_its_claim(now: dict[bytes, bytes], rem
 
 
 def test_a_claim_that_kubernetes_deletes_again_does_not_count(tmp_path: Path) -> None:
-    old = make_etcd({**OLD, PVC: json_claim("data-0", "u1", "pv-1", ("StatefulSet", "data", "s1"))})
+    claim = json_claim("data-0", "u1", "pv-1", ("StatefulSet", "data", "s1"))
+    old = make_etcd({**OLD, PVC: claim, b"/registry/namespaces/shop": b"{}"})
     with pytest.raises(Refused) as excinfo:
         compare_and_plan(old, InMemoryEtcd(), tmp_path)
-    assert "--key /registry/statefulsets/shop/data" in str(excinfo.value)
+    assert "history prod-a /registry/statefulsets/shop/data" in str(excinfo.value)
 
 
 def test_owners_below_another_prefix_are_not_assumed_to_exist(tmp_path: Path) -> None:
@@ -106,7 +107,7 @@ def test_owners_below_another_prefix_are_not_assumed_to_exist(tmp_path: Path) ->
         == 2
     )
     pod = {b"/staging/pods/shop/data-0": protobuf_object("data-0", "u3", ("StatefulSet", "data", "s1"))}
-    with pytest.raises(Refused, match="--key /registry/statefulsets/shop/data"):
+    with pytest.raises(Refused, match="depends on /registry/statefulsets/shop/data"):
         compare_and_plan(make_etcd(owned | pod), InMemoryEtcd(), tmp_path, build_key_selection(prefixes=[""]))
 
 
@@ -156,8 +157,8 @@ def test_a_volume_whose_disk_was_being_deleted_is_not_restored(
     phase: str, now: dict[bytes, bytes], note: str, tmp_path: Path
 ) -> None:
     """Kubernetes deletes the disk of a released volume without checking its claim again."""
-    old = make_etcd({PV: protobuf_volume("pv-1", "shop/data-0", "u1", phase=phase)})
-    plan = compare_and_plan(old, make_etcd(now), tmp_path, VOLUMES, KeyRestorePolicy("overwrite")).plan
+    old = make_etcd({PV: protobuf_volume("pv-1", "shop/data-0", "u1", phase=phase), **RECREATED})
+    plan = compare_and_plan(old, make_etcd(now | RECREATED), tmp_path, VOLUMES, KeyRestorePolicy("overwrite")).plan
     assert (plan.write_count, plan.counts["terminating"][0]) == (0, 1)
     assert note in "".join(plan.warnings)
 
@@ -173,10 +174,6 @@ def test_a_claim_that_is_being_deleted_keeps_no_disk(tmp_path: Path) -> None:
         before = make_etcd({**OLD, PVC: was_leaving})
         with pytest.raises(Refused, match="--from 'at 2026-12-20 13:59:59 UTC' --key"):
             compare_and_plan(before, now, tmp_path, BOTH, KeyRestorePolicy("overwrite"))
-        volume_only = compare_and_plan(
-            before, now, tmp_path, build_key_selection([PVC.decode()]), KeyRestorePolicy("overwrite")
-        ).plan
-        assert "--from 'at 2026-12-20 13:59:59 UTC'" in "".join(volume_only.warnings)
     now.put(PVC, OLD[PVC])
     plan = compare_and_plan(old, now, tmp_path, VOLUMES, KeyRestorePolicy("overwrite")).plan
     now.put(PVC, leaving)

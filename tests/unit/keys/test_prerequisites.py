@@ -1,0 +1,93 @@
+"""A plan writes only objects that Kubernetes keeps and can serve; it adds, leaves out or refuses for that."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tasks.errors import Refused
+from tasks.keys.compare import compare_keyspaces
+from tasks.keys.plan import KeyRestorePolicy
+from tasks.keys.selection import build_key_selection
+from tests.support.keys.key_spaces import make_keyspace
+from tests.support.keys.plan_model import HEADER, PLAIN
+
+State = dict[bytes, bytes]
+NAMESPACE, SETTINGS, JOB = b"/registry/namespaces/s", b"/registry/configmaps/s/c", b"/registry/jobs/s/j"
+CRD, GATEWAY = b"/registry/apiextensions.k8s.io/customresourcedefinitions/gateways.a.io", b"/registry/a.io/gateways/s/g"
+POD, ROLE = b"/registry/pods/s/p", b"/registry/clusterroles/r"
+OWNER = {"ownerReferences": [{"apiVersion": "a.io/v1", "kind": "Gateway", "name": "g", "uid": "g"}]}
+MARKED = {"deletionTimestamp": "2026-01-01T00:00:00Z"}
+FINISHED = {"conditions": [{"type": "Complete", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"}]}
+
+
+def encode(uid: str, metadata: dict[str, Any] | None = None, **fields: Any) -> bytes:
+    return json.dumps(
+        {"apiVersion": "a.io/v1", "kind": "Any", "metadata": {"uid": uid, **(metadata or {})}, **fields}
+    ).encode()
+
+
+def encode_crd(version: str = "v1", scope: str = "Namespaced", metadata: dict[str, Any] | None = None) -> bytes:
+    names = {"plural": "gateways", "kind": "Gateway"}
+    return encode(
+        "d", metadata, spec={"group": "a.io", "scope": scope, "names": names, "versions": [{"name": version}]}
+    )
+
+
+EMPTY = {NAMESPACE: encode("n")}
+OLD = {**EMPTY, CRD: encode_crd(), GATEWAY: encode("g"), SETTINGS: encode("c", OWNER)}
+
+
+def list_writes(old: State, now: State, prefix: bytes, directory: Path, policy: KeyRestorePolicy = PLAIN) -> set[bytes]:
+    selection = build_key_selection(prefixes=[prefix.decode()])
+    plan = compare_keyspaces(
+        make_keyspace(old), make_keyspace(now), selection, policy, HEADER, directory, get=now.get
+    ).plan
+    return {write.key for write in plan.iter_writes()}
+
+
+@pytest.mark.parametrize(
+    ("old", "now", "prefix", "expected"),
+    [
+        (OLD, EMPTY, SETTINGS, {SETTINGS, GATEWAY, CRD}),
+        (OLD, {**EMPTY, CRD: OLD[CRD], GATEWAY: OLD[GATEWAY]}, SETTINGS, {SETTINGS}),
+        ({**OLD, GATEWAY: encode("g", MARKED)}, EMPTY, b"/", {CRD}),
+        ({**OLD, ROLE: encode("r", OWNER)}, EMPTY, ROLE, {ROLE}),
+        ({**EMPTY, JOB: encode("j", spec={"ttlSecondsAfterFinished": 9}, status=FINISHED)}, EMPTY, JOB, set()),
+        ({**EMPTY, POD: encode("p", spec={"nodeName": "gone"})}, EMPTY, POD, set()),
+    ],
+    ids=["owners-deleted", "owner-exists", "already-being-deleted", "never-collected", "expired", "node-deleted"],
+)
+def test_deleted_prerequisites_are_added_and_obsolete_objects_left_out(
+    old: State, now: State, prefix: bytes, expected: set[bytes], tmp_path: Path
+) -> None:
+    assert list_writes(old, now, prefix, tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "now", "reason"),
+    [
+        (OLD, {GATEWAY: encode("other")}, "created again with another UID"),
+        (OLD, {GATEWAY: encode("g", MARKED)}, "still deleting /registry/a.io/gateways/s/g"),
+        (OLD, {CRD: encode_crd(metadata=MARKED)}, "still deleting /registry/apiextensions"),
+        (OLD, {CRD: encode_crd("v2")}, "no longer has the version v1"),
+        (OLD, {CRD: encode_crd(scope="Cluster")}, "has another scope"),
+        ({**OLD, CRD: encode_crd(metadata=MARKED)}, {}, "deletion had already started"),
+    ],
+    ids=["new-owner", "owner-terminating", "crd-terminating", "version", "scope", "state-too-late"],
+)
+def test_what_kubernetes_would_delete_or_could_not_read_is_refused(
+    old: State, now: State, reason: str, tmp_path: Path
+) -> None:
+    with pytest.raises(Refused, match=reason):
+        list_writes(old, EMPTY | now, SETTINGS, tmp_path)
+
+
+def test_a_namespace_is_not_deleted_without_its_objects(tmp_path: Path) -> None:
+    policy = KeyRestorePolicy(delete_extra=True)
+    with pytest.raises(Refused, match="kubectl delete namespace s"):
+        list_writes({}, OLD, NAMESPACE, tmp_path, policy)
+    assert list_writes({}, OLD, b"/", tmp_path, policy) == set(OLD)
