@@ -34,6 +34,9 @@ from tasks.output.units import plural
 #: Seconds between writing objects and writing their dependents: Kubernetes' garbage collector looks up the owners of
 #: each new object, and deletes objects without one (seen: 128 of 200 within seconds).
 WAVE_PAUSE_SECONDS = 3.0
+#: Seconds until the garbage collector watches the objects of a restored CustomResourceDefinition again: it retries
+#: after 30 to 60 s (the backoff of the Reflector in k8s.io/client-go).
+DEFINITION_PAUSE_SECONDS = 65.0
 
 #: If fewer than one in this many selected keys of the snapshot are written, they are read one by one, not in ranges.
 _SPARSE_RATIO = 8
@@ -93,6 +96,8 @@ def apply_key_plan(
     reservations = Reservations.check_plan(plan, snapshot, live, limits.operations)
     try:
         for wave in range(max(plan.waves.values(), default=0) + 1):
+            if wave and wave == plan.delayed_wave:
+                time.sleep(DEFINITION_PAUSE_SECONDS)
             written_before = sum(progress.done.values())
             for batch in batch_writes(
                 _skip_unclaimed_volumes(_iter_wave_writes(plan, snapshot, kinds, wave), live, progress), limits
@@ -111,7 +116,7 @@ def apply_key_plan(
         processed = f"{progress.processed} of {plural(plan.write_count, 'key')} processed"
         error.state = f"{earlier_state}{processed}; this run has changed {written}"
         if not isinstance(error, SnapshotError):  # this error needs a new plan
-            error.command = f"restore-keys with {format_options('--apply', plan.short)}, and without options that select keys or set rules"
+            error.command = f"restore-keys with {format_options('--apply', plan.short)} instead of a state and keys"
         raise
     return progress
 

@@ -35,7 +35,10 @@ def find_dependents(keyspace: Keyspace, roots: Collection[bytes], registry: str)
             continue
         metadata = parse_kubernetes_metadata(item.value)
         uids[item.key] = metadata.uid
-        prerequisites: list[bytes | str] = [*list_container_keys(item.key, registry), find_endpoints_service(item.key, registry)]
+        prerequisites: list[bytes | str] = [
+            *list_container_keys(item.key, registry),
+            find_endpoints_service(item.key, registry),
+        ]
         prerequisites += [owner.uid for owner in metadata.owners]
         for prerequisite in filter(None, prerequisites):
             dependents_by_prerequisite[prerequisite].append(item.key)

@@ -52,6 +52,7 @@ from tasks.overrides import Override
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 _DEFAULT_LIMITS = TransactionLimits()
+_DELAY_NOTE = "applying this plan includes a pause of a minute, until Kubernetes watches the restored CRDs again"
 _PREFIX_DEPTH = 3  # levels in the table of prefixes: for Kubernetes, one row per resource and namespace
 
 
@@ -183,7 +184,9 @@ def compare_keyspaces(
         notes = (*snapshot.notes, *left_out.warnings(), *allocations.warnings(), *impact.warnings())
         notes += (*prerequisites.warnings(), *option_notes)
         waves = impact.waves.assign_waves(impact.disks.volumes, limits)
-        plan = writer.finish(tally.counts, notes, revisions, directory, waves, prerequisites.existing)
+        delayed_wave = impact.waves.find_delayed_wave(waves)
+        notes += (_DELAY_NOTE,) if delayed_wave else ()
+        plan = writer.finish(tally.counts, notes, revisions, directory, waves, prerequisites.existing, delayed_wave)
     return KeyComparison(plan, tree, (*tally.written, *tally.skipped))
 
 

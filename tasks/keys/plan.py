@@ -147,6 +147,7 @@ class SavedKeyPlan:
     waves: Mapping[bytes, int] = field(default_factory=dict, repr=False)
     # The namespaces, definitions and owners in the cluster that written objects rely on, with their UIDs.
     prerequisites: Mapping[bytes, str] = field(default_factory=dict, repr=False)
+    delayed_wave: int = 0  # the wave that waits until Kubernetes watches a restored definition; 0 for none
 
     @property
     def short(self) -> str:
@@ -194,6 +195,7 @@ class KeyPlanWriter:
         directory: Path,
         waves: Mapping[bytes, int],
         prerequisites: Mapping[bytes, str],
+        delayed_wave: int,
     ) -> SavedKeyPlan:
         """Write the last line, sync the file to disk, and rename it so that :func:`load_key_plan` finds it."""
         encoded_waves = {_encode_base64(key): wave for key, wave in waves.items()}
@@ -203,6 +205,7 @@ class KeyPlanWriter:
                 "warnings": warnings,
                 "revisions": revisions,
                 "waves": encoded_waves,
+                "delayed_wave": delayed_wave,
                 "prerequisites": {_encode_base64(key): uid for key, uid in prerequisites.items()},
             }
         )
@@ -210,7 +213,9 @@ class KeyPlanWriter:
         digest = self._hash.hexdigest()
         path = directory / f"{digest}.plan"
         rename_durably(Path(self._file.name), path)
-        return SavedKeyPlan(self._header, path, digest, counts, warnings, revisions, dict(waves), dict(prerequisites))
+        return SavedKeyPlan(
+            self._header, path, digest, counts, warnings, revisions, dict(waves), dict(prerequisites), delayed_wave
+        )
 
     def _write_line(self, content: Mapping[str, Any]) -> None:
         line = json.dumps(content, sort_keys=True).encode() + b"\n"
@@ -302,7 +307,17 @@ def _read_plan(path: Path) -> SavedKeyPlan:
     revisions = (int(tail["revisions"][0]), int(tail["revisions"][1]))
     waves = {base64.b64decode(key): int(wave) for key, wave in tail["waves"].items()}
     prerequisites = {base64.b64decode(key): str(uid) for key, uid in tail["prerequisites"].items()}
-    return SavedKeyPlan(header, path, path.stem, counts, tuple(tail["warnings"]), revisions, waves, prerequisites)
+    return SavedKeyPlan(
+        header,
+        path,
+        path.stem,
+        counts,
+        tuple(tail["warnings"]),
+        revisions,
+        waves,
+        prerequisites,
+        int(tail["delayed_wave"]),
+    )
 
 
 def _encode_base64(raw: bytes) -> str:

@@ -31,8 +31,6 @@ _MAX_GAP_SECONDS, _MAX_GAP_REVISIONS = 10.0, 20
 _MAX_DECODED_CHANGES = 1000
 #: Kubernetes writes and deletes these all the time, for its own purposes.
 _INTERNAL_RESOURCES = frozenset({"events", "leases", "masterleases", "peerserverleases", "ipaddresses", "ranges"})
-#: A label of the APIService that Kubernetes maintains for each group of custom resources.
-_AUTOMANAGED_LABEL = b"kube-aggregator.kubernetes.io/automanaged"
 
 
 @dataclass(frozen=True)
@@ -122,8 +120,6 @@ def _is_routine(deletion: Deletion, tracer: DeletionTracer, registry: str) -> bo
     if find_replacing_controller(deletion.key, _read_deleted_metadata(deletion, tracer), registry):
         return True
     value = tracer.read_value(deletion.key, deletion.first - 1) or deletion.start.value
-    if b"/apiservices/" in deletion.key:
-        return _AUTOMANAGED_LABEL in value
     return bool(find_cleanup_reason(deletion.key, value, registry, tracer.exists, time.time()))
 
 

@@ -66,6 +66,24 @@ class WavePlanner:
         wave_by_position = {position: wave for wave, position in enumerate(sorted({(0, 0), *positions.values()}))}
         return {key: wave_by_position[position] for key, position in positions.items() if position != (0, 0)}
 
+    def find_delayed_wave(self, waves: Mapping[bytes, int]) -> int:
+        """The first wave that has to wait until the garbage collector watches a restored definition; 0 if none has to.
+
+        If it sees a dependent of an owner that it does not watch, it checks that owner. It then deletes the owner if it
+        remembers that one's own owners as deleted.
+        """
+        unwatched_uids = {
+            item.metadata.uid
+            for key, item in self._objects.items()
+            if item.metadata.owners and any(self._objects[other].is_added for other in self._list_definitions(key))
+        }
+        dependents = (
+            key
+            for key, item in self._objects.items()
+            if any(owner.uid in unwatched_uids for owner in item.metadata.owners)
+        )
+        return min((waves.get(key, 0) for key in dependents), default=0)
+
     def _is_namespace(self, key: bytes) -> bool:
         return is_namespace_key(key, self.registry)
 

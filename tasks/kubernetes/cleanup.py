@@ -19,6 +19,7 @@ from tasks.kubernetes.objects import decode_kubernetes_object, get_field, get_it
 _REPLACEABLE_RESOURCES = frozenset(
     {"pods", "jobs", "replicasets", "replicationcontrollers", "controllerrevisions", "endpointslices"}
 )
+_AUTOMANAGED_LABEL = "kube-aggregator.kubernetes.io/automanaged"
 _BOOTSTRAP_TOKEN_PREFIX = "bootstrap-token-"  # noqa: S105 - the start of a name
 #: An object that expires within this many seconds counts as expired.
 _EXPIRY_MARGIN_SECONDS = 120
@@ -44,6 +45,9 @@ def find_cleanup_reason(key: bytes, value: bytes, registry: str, exists: Callabl
     object_name = parse_kubernetes_key(key, registry)
     if object_name is None:
         return ""
+    if object_name.resource == "apiservices.apiregistration.k8s.io":
+        label = get_field(decode_kubernetes_object(value), "metadata", "labels", _AUTOMANAGED_LABEL)
+        return "the API server creates its own for each group that it serves" if label else ""
     if object_name.resource == "pods":
         node = get_field(decode_kubernetes_object(value), "spec", "nodeName")
         (nodes,) = resource_key_prefixes("nodes", registry)

@@ -154,7 +154,8 @@ def test_an_owner_that_was_created_again_is_replaced_only_on_request(cluster: Ku
 def test_the_suggestion_for_a_deleted_crd_restores_its_objects_and_nothing_else(cluster: KubernetesCluster) -> None:
     create(cluster, make_manifest("v1", "Namespace", "edge"))
     gateway = create(cluster, make_manifest("acme.io/v1", "Gateway", "main"), namespace="edge")
-    settings = create(cluster, make_manifest("v1", "ConfigMap", "owned"), gateway, namespace="edge")
+    part = create(cluster, make_manifest("acme.io/v1", "Gateway", "part"), gateway, namespace="edge")
+    settings = create(cluster, make_manifest("v1", "ConfigMap", "owned"), part, namespace="edge")
     cluster.api.kubectl("label", "crd", "tenants.example.com", "unrelated=yes")
     cluster.api.kubectl("delete", "crd", "gateways.acme.io")
     wait_until_gone(cluster, "edge", [settings])
@@ -164,7 +165,7 @@ def test_the_suggestion_for_a_deleted_crd_restores_its_objects_and_nothing_else(
     too_late = f"{int(suggestion[1]) + 1}..{cluster.read_revision()}"
     _, remedy = get_refusal(cluster, "--undo", too_late, "--resource", "gateways.acme.io")
     assert list_suggestions(cluster, *parse_last_command(remedy)) == [suggestion]
-    restore(cluster, suggestion, "edge", [gateway, settings])
+    restore(cluster, suggestion, "edge", [gateway, part, settings])
     assert cluster.api.kubectl("get", "crd", "-lunrelated", "-oname")
 
 

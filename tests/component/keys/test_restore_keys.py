@@ -65,7 +65,9 @@ class OpenKeyspaces:
     snapshot: Keyspace
     live: MemberClients
 
-    def plan(self, selection: KeySelection, rules: KeyRestorePolicy | None = None, operations: int = 128) -> KeyComparison:
+    def plan(
+        self, selection: KeySelection, rules: KeyRestorePolicy | None = None, operations: int = 128
+    ) -> KeyComparison:
         return compare_keyspaces(
             self.snapshot,
             current_keyspace(self.live),
