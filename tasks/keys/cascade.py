@@ -35,12 +35,11 @@ def find_dependents(keyspace: Keyspace, roots: Collection[bytes], registry: str)
             continue
         metadata = parse_kubernetes_metadata(item.value)
         uids[item.key] = metadata.uid
-        prerequisites: list[bytes | str] = [
-            *list_container_keys(item.key, registry),
-            find_endpoints_service(item.key, registry),
-        ]
-        prerequisites += [owner.uid for owner in metadata.owners]
-        for prerequisite in filter(None, prerequisites):
+        prerequisites = list[bytes | str](list_container_keys(item.key, registry))
+        if service := find_endpoints_service(item.key, registry):
+            prerequisites.append(service)
+        prerequisites += [owner.uid for owner in metadata.owners if owner.uid]
+        for prerequisite in prerequisites:
             dependents_by_prerequisite[prerequisite].append(item.key)
     dependents, pending = set[bytes](), list(roots)
     while pending:

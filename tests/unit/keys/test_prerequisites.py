@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from tasks.errors import Refused
+from flows.declarations.backups import RestoreKeys
+from tasks.errors import InputError, Refused
+from tasks.keys.cascade import find_dependents
 from tasks.keys.compare import compare_keyspaces
 from tasks.keys.plan import KeyRestorePolicy
 from tasks.keys.selection import build_key_selection
@@ -91,3 +93,22 @@ def test_a_namespace_is_not_deleted_without_its_objects(tmp_path: Path) -> None:
     with pytest.raises(Refused, match="kubectl delete namespace s"):
         list_writes({}, OLD, NAMESPACE, tmp_path, policy)
     assert list_writes({}, OLD, b"/", tmp_path, policy) == set(OLD)
+
+
+def test_everything_that_depends_on_a_definition_is_found() -> None:
+    state = make_keyspace({**OLD, POD: encode("p")})
+    assert find_dependents(state, [CRD], "/registry") == {GATEWAY, SETTINGS}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"apply": "0" * 12, "on_conflict": "overwrite"},
+        {"apply": "0" * 12, "keys": ["/a"]},
+        {"undo": "5", "delete_extra": True},
+    ],
+    ids=["rule-with-apply", "key-with-apply", "delete-extra-with-undo"],
+)
+def test_an_option_that_would_have_no_effect_is_an_error(options: dict[str, Any]) -> None:
+    with pytest.raises(InputError, match="can't be combined"):
+        RestoreKeys(**options)
