@@ -15,6 +15,7 @@ from tasks.cluster.keyspace import Keyspace, prefix_key_range
 from tasks.config.commands import format_options
 from tasks.errors import Refused
 from tasks.etcd.rpc import KeyValue
+from tasks.keys.cascade import find_dependents
 from tasks.keys.plan import PlannedWrite
 from tasks.kubernetes.allocations import (
     AllocatedValue,
@@ -23,7 +24,7 @@ from tasks.kubernetes.allocations import (
     list_competing_prefixes,
     parse_allocations,
 )
-from tasks.kubernetes.keys import KubernetesMetadata, parse_kubernetes_metadata
+from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.output.units import plural
 from tasks.overrides import Override
 
@@ -101,23 +102,13 @@ class LeftOutObjects:
     keys: frozenset[bytes] = frozenset()  # of the objects with these conflicts, and of those that depend on them
 
     def with_conflicts(
-        self, conflicts: Sequence[AllocationConflict], snapshot: Keyspace, owned: Mapping[bytes, KubernetesMetadata]
+        self, conflicts: Sequence[AllocationConflict], old: Keyspace, current: Keyspace, registry: str
     ) -> LeftOutObjects:
-        """Also leave out the objects with these conflicts, and what Kubernetes would delete without them.
-
-        Args:
-            owned: The objects to write that have owners, by key.
-        """
+        """Also leave out the objects with these conflicts, and what can't exist without those that are gone."""
         keys = {conflict.key for conflict in conflicts}
-        uids = {parse_kubernetes_metadata(snapshot.get(key) or b"").uid for key in keys}
-        while dependents := {
-            key: metadata.uid
-            for key, metadata in owned.items()
-            if key not in keys and all(owner.uid in uids for owner in metadata.owners)
-        }:
-            keys.update(dependents)
-            uids.update(dependents.values())
-        return LeftOutObjects((*self.conflicts, *conflicts), self.keys | keys)
+        deleted_keys = [key for key in keys if _read_uid(old, key) != _read_uid(current, key)]
+        dependents = find_dependents(old, deleted_keys, registry)
+        return LeftOutObjects((*self.conflicts, *conflicts), self.keys | keys | dependents)
 
     def warnings(self) -> list[str]:
         """Warnings to show with the plan."""
@@ -125,6 +116,10 @@ class LeftOutObjects:
 
 
 NOTHING_LEFT_OUT = LeftOutObjects()
+
+
+def _read_uid(keyspace: Keyspace, key: bytes) -> str:
+    return parse_kubernetes_metadata(keyspace.get(key) or b"").uid
 
 
 def read_allocations(

@@ -127,7 +127,8 @@ def compare_keyspaces(
     """
 
     def decide(pair: OldAndNewKey) -> KeyOutcome:
-        return decide_key_outcome(pair, policy, undo.was_changed_again(pair) if undo else None)
+        outcome = decide_key_outcome(pair, policy, undo.was_changed_again(pair) if undo else None)
+        return "taken" if outcome in KEY_WRITE_KINDS and pair[0] and pair[0].key in left_out.keys else outcome
 
     prerequisites = PrerequisiteResolver(snapshot, current, selection, policy, header, get=get, decide=decide).resolve()
     if errors := prerequisites.errors:
@@ -148,7 +149,6 @@ def compare_keyspaces(
             ]
             old_item, left_out_object = pair[0], prerequisites.left_out.get(change.key)
             outcome = left_out_object.outcome if left_out_object else decide(pair)
-            outcome = "taken" if change.key in left_out.keys else outcome
             tally.add(ListedKeyChange(change, outcome))
             impact.record_key(pair, outcome)
             if write := plan_key_write(pair, outcome):
@@ -157,7 +157,7 @@ def compare_keyspaces(
                 tree.add(change.key, outcome)
         conflicts = allocations.find_conflicts(read_allocations(current, allocations.by_key))
         if conflicts and Override.LEAVE_OUT_TAKEN in policy.accept:
-            left_out = left_out.with_conflicts(conflicts, snapshot, impact._owned)
+            left_out = left_out.with_conflicts(conflicts, snapshot, current, selection.registry)
             return compare_keyspaces(
                 snapshot,
                 current,

@@ -120,6 +120,17 @@ def test_on_request_a_service_is_left_out_with_its_dependents(tmp_path: Path) ->
     assert "NOT restored: node port 30080 of Service shop/web is allocated to Service lab/api" in plan.warnings
 
 
+def test_on_request_a_crd_is_left_out_with_its_custom_resources(tmp_path: Path) -> None:
+    def make_crd(plural: str) -> Objects:
+        fields = {"spec": {"group": "example.com"}, "status": {"acceptedNames": {"plural": plural, "kind": "Widget"}}}
+        directory = "apiextensions.k8s.io/customresourcedefinitions"
+        return make_object(directory, "CustomResourceDefinition", f"{plural}.example.com", **fields)
+
+    old, now = make_crd("widgets") | make_object("example.com/widgets", "Widget", "shop/main"), make_crd("things")
+    plan = create_plan(make_etcd(old), make_etcd(now), tmp_path, KeyRestorePolicy(accept=("leave-out-taken",)))
+    assert (plan.write_count, plan.counts["taken"][0]) == (0, 2)
+
+
 def test_the_plan_says_that_encrypted_services_are_not_checked(tmp_path: Path) -> None:
     plan = create_plan(make_etcd({WEB_KEY: b"k8s:enc:aescbc:v1:key1:x"}), make_etcd({}), tmp_path, OVERWRITE)
     assert any(warning.startswith("not checked, because of encryption") for warning in plan.warnings)
