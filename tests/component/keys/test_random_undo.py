@@ -17,6 +17,7 @@ import pytest
 from tasks.config.load import load_cluster
 from tasks.keys.plan import key_plans_dir, load_key_plan
 from tasks.kubernetes.objects import decode_kubernetes_object
+from tests.lab.system import wait_until
 from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.apiserver import controller_manager
 from tests.support.kubernetes.cluster import KubernetesCluster, run_kubernetes
@@ -57,6 +58,10 @@ def wait_until_quiet(cluster: KubernetesCluster) -> Objects:
         time.sleep(3)
         previous, current = current, read_objects(cluster)
     return current
+
+
+def list_volume_phases(cluster: KubernetesCluster) -> set[str]:
+    return set(cluster.api.kubectl("get", "pv,pvc", "-A", "-ojsonpath={.items[*].status.phase}").split())
 
 
 def is_same_object(old: Manifest, current: Manifest | None) -> bool:
@@ -133,9 +138,10 @@ def test_what_an_undo_has_restored_stays_and_causes_no_conflict(
         accident: Application(cluster.api, f"{accident}-{seed}", random.Random(f"{accident}-{seed}"))
         for accident in random.Random(seed).sample(sorted(ACCIDENTS), len(ACCIDENTS))
     }
-    with controller_manager(cluster.api):
-        for application in applications.values():
-            application.create()
+    for application in applications.values():
+        application.create()
+    with controller_manager(cluster.api):  # started now, since its garbage collector notices new CRDs only after 30 s
+        wait_until("all volumes are bound", lambda: list_volume_phases(cluster) == {"Bound"}, 120)
         expected: Objects = {}
         for accident, application in applications.items():
             with subtests.test(accident):
@@ -144,6 +150,5 @@ def test_what_an_undo_has_restored_stays_and_causes_no_conflict(
         current = read_objects(cluster)
 
     assert [key for key, item in expected.items() if not is_same_object(item, current.get(key))] == []
-    claims = {key: item for key, item in current.items() if item["kind"] == "PersistentVolumeClaim"}
-    assert [key for key, claim in claims.items() if claim["status"]["phase"] != "Bound"] == []
+    assert list_volume_phases(cluster) == {"Bound"}
     assert cluster.find_allocator_complaints() == []
