@@ -124,7 +124,7 @@ def test_on_request_a_crd_is_left_out_with_its_custom_resources(tmp_path: Path) 
     def make_crd(plural: str) -> Objects:
         fields = {"spec": {"group": "example.com"}, "status": {"acceptedNames": {"plural": plural, "kind": "Widget"}}}
         directory = "apiextensions.k8s.io/customresourcedefinitions"
-        return make_object(directory, "CustomResourceDefinition", f"{plural}.example.com", **fields)
+        return make_object(directory, "CustomResourceDefinition", f"{plural}.example.com", "", **fields)
 
     old, now = make_crd("widgets") | make_object("example.com/widgets", "Widget", "shop/main"), make_crd("things")
     plan = create_plan(make_etcd(old), make_etcd(now), tmp_path, KeyRestorePolicy(accept=("leave-out-taken",)))
