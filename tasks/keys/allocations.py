@@ -34,10 +34,6 @@ _NO_ALLOCATIONS = Allocations()
 AllocationsByKey = Mapping[bytes, Allocations]
 
 
-class ValuesTaken(Refused):
-    """Restored objects would have allocated values that are no longer available."""
-
-
 class AllocationConflict(NamedTuple):
     """A value that a restored object can't have."""
 
@@ -184,7 +180,7 @@ def describe_conflicts(conflicts: Collection[AllocationConflict]) -> str:
     return "; ".join([*texts[:_MAX_LISTED_CONFLICTS], *more])
 
 
-def allocation_conflict_error(conflicts: Sequence[AllocationConflict]) -> ValuesTaken:
+def allocation_conflict_error(conflicts: Sequence[AllocationConflict]) -> Refused:
     """Why a plan must not be created or applied."""
     object_count = len({conflict.key for conflict in conflicts})
     steps = []
@@ -192,7 +188,7 @@ def allocation_conflict_error(conflicts: Sequence[AllocationConflict]) -> Values
         steps.append("free these values, by changing or re-creating the objects that have them now")
     if not all(conflict.other_holder for conflict in conflicts):
         steps.append("extend the ranges (a ServiceCIDR, or the API server's --service-node-port-range)")
-    return ValuesTaken(
+    return Refused(
         f"{plural(object_count, 'object')} can't be restored: {describe_conflicts(conflicts)}",
         remedy=f"to restore everything else, create a plan with {format_options('--accept', Override.LEAVE_OUT_TAKEN)}"
         f". Or {' and '.join(steps)}; then run the same command again",
