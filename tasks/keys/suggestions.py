@@ -8,6 +8,7 @@ little, while one that undoes an unrelated change does harm.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import dropwhile, islice, takewhile
@@ -57,7 +58,7 @@ def suggest_undos(
     tracer.add_versions(objects)
     deletions_by_origin = _trace_deletions(objects, tracer, registry)
     runs = _group_deletions(sorted(deletions_by_origin, key=lambda origin: -origin.first), objects, registry)
-    suggestions = [_suggest_undeletion(run, registry) for run in islice(runs, _MAX_SUGGESTED_DELETIONS)]
+    suggestions = [_suggest_undeletion(run, selection) for run in islice(runs, _MAX_SUGGESTED_DELETIONS)]
     steps = (deletion.end for deletions in deletions_by_origin.values() for deletion in deletions)
     last_step = max(steps, key=lambda step: step.revision, default=None)
     # Up to the last step of a deletion and just after it, other objects change because of it.
@@ -129,7 +130,12 @@ def _group_deletions(
     """Yield the runs of deletions, like those of ``kubectl delete --all``; all are ordered newest first."""
     writes = [version for version in versions if version.what in ("created", "changed")]
 
+    counts_by_revision = Counter(origin.first for origin in origins)
+
     def continues(newer: Deletion, older: Deletion) -> bool:
+        # An API server deletes one key at a time, so a revision with several is an incident of its own, with etcdctl.
+        if counts_by_revision[newer.first] > 1 or counts_by_revision[older.first] > 1:
+            return newer.first == older.first
         directory = _directory(newer.key)
         if is_container_key(newer.key, registry) or _directory(older.key) != directory:
             return False
@@ -146,8 +152,11 @@ def _group_deletions(
         yield run
 
 
-def _suggest_undeletion(run: Sequence[Deletion], registry: str) -> SuggestedUndo:
-    key = run[0].key
+def _suggest_undeletion(run: Sequence[Deletion], selection: KeySelection) -> SuggestedUndo:
+    key, revision, registry = run[0].key, run[0].first, selection.registry
+    if len(run) > 1 and run[-1].first == revision:
+        words = (*_undo_words(revision, revision), *selection.words)
+        return SuggestedUndo(_describe_changes(revision, revision), words)
     if is_namespace_key(key, registry):
         name = format_key(key.rpartition(b"/")[2])
         return SuggestedUndo(f"To restore the deleted namespace {name}", undelete_words(name, registry))

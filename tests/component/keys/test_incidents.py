@@ -89,16 +89,16 @@ def parse_last_command(remedy: str) -> list[str]:
 
 
 def test_an_owner_is_restored_with_its_namespace_even_after_a_failed_attempt(cluster: KubernetesCluster) -> None:
-    objects = create_tenant(cluster, "shop")
+    objects = create_tenant(cluster, "retail")
     with cluster.etcd.client() as client:
-        (namespace,) = client.get_prefix(b"/registry/namespaces/shop")
-        cluster.api.kubectl("delete", "tenant", "shop")
-        wait_until_gone(cluster, "shop", objects)
+        (namespace,) = client.get_prefix(b"/registry/namespaces/retail")
+        cluster.api.kubectl("delete", "tenant", "retail")
+        wait_until_gone(cluster, "retail", objects)
         client.put(namespace.key, namespace.value)  # without its owner
-    wait_until_gone(cluster, "shop", objects)
-    assert "selects no key" in get_refusal(cluster, "--undelete", "shop", "--key", "/registry/clusterroles/typo")[0]
-    restore(cluster, ["--undelete", "shop"], "shop", objects)
-    assert list_suggestions(cluster, "--namespace", "shop") == []
+    wait_until_gone(cluster, "retail", objects)
+    assert "selects no key" in get_refusal(cluster, "--undelete", "retail", "--key", "/registry/clusterroles/typo")[0]
+    restore(cluster, ["--undelete", "retail"], "retail", objects)
+    assert list_suggestions(cluster, "--namespace", "retail") == []
 
 
 def test_a_stuck_namespace_is_released_by_the_printed_commands(cluster: KubernetesCluster) -> None:

@@ -140,6 +140,11 @@ def test_each_suggestion_starts_with_the_cause_of_one_incident(
     ]
 
 
+def test_objects_that_were_deleted_in_one_revision_are_one_incident() -> None:
+    versions = make_versions([(5, A, "deleted"), (5, SETTINGS, "deleted")])
+    assert suggest(versions, build_key_selection(namespaces=["s"])) == ["--undo 5 --namespace s"]
+
+
 TIMES = {50: 500.9, 45: 450.0, 40: 400.0, 30: None, 20: 200.0}
 TIMED = KeyHistory([KeyVersion(number, b"/a", "changed", at, b"") for number, at in TIMES.items()], [(9, 70)])
 
