@@ -141,7 +141,7 @@ def test_each_suggestion_starts_with_the_cause_of_one_incident(
 
 
 def test_objects_that_were_deleted_in_one_revision_are_one_incident() -> None:
-    versions = make_versions([(5, A, "deleted"), (5, SETTINGS, "deleted")])
+    versions = make_versions([(1, A, "created"), (1, SETTINGS, "created"), (5, A, "deleted"), (5, SETTINGS, "deleted")])
     assert suggest(versions, build_key_selection(namespaces=["s"])) == ["--undo 5 --namespace s"]
 
 
