@@ -36,7 +36,7 @@ _OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, str]] = {
     ),
     "controlled": (
         "unchanged: controlled",
-        "their controller replaces them",
+        f"are left to their controller; except for Pods, {format_options('--key')} restores one nevertheless",
     ),
     "obsolete": ("unchanged: obsolete", "Kubernetes would delete them again"),
     "terminating": ("unchanged: terminating", "Kubernetes was already deleting them, and would do so again"),

@@ -99,9 +99,10 @@ def apply_key_plan(
             if wave and wave == plan.delayed_wave:
                 time.sleep(DEFINITION_PAUSE_SECONDS)
             written_before = sum(progress.done.values())
-            for batch in batch_writes(
-                _skip_unclaimed_volumes(_iter_wave_writes(plan, snapshot, kinds, wave), live, progress), limits
-            ):
+            writes = _iter_wave_writes(plan, snapshot, kinds, wave)
+            if wave:
+                writes = _skip_orphans(writes, _find_missing_uids(progress.unwritten, snapshot, live), progress)
+            for batch in batch_writes(_skip_unclaimed_volumes(writes, live, progress), limits):
                 before_each(progress)
                 _apply_batch(_reserve_values(batch, reservations, progress), kinds, live, progress)
                 for write in batch:
@@ -186,6 +187,26 @@ def _iter_wave_writes(
             planned_write.mod_revision,
             _read_planned_value(planned_write, values) if planned_write.sha256 else None,
         )
+
+
+def _find_missing_uids(unwritten: Iterable[bytes], snapshot: Keyspace, live: MemberClients) -> set[str]:
+    """The UIDs of the objects that were not written, unless the cluster has them nevertheless."""
+    uids = ([parse_kubernetes_metadata(get(key) or b"").uid for get in (snapshot.get, live.get)] for key in unwritten)
+    return {planned_uid for planned_uid, current_uid in uids if planned_uid != current_uid}
+
+
+def _skip_orphans(
+    writes: Iterator[ConditionalWrite], missing_uids: set[str], progress: KeyWriteProgress
+) -> Iterator[ConditionalWrite]:
+    """The same writes without objects whose owners could not be written: Kubernetes would delete them."""
+    for write in writes:
+        owners = parse_kubernetes_metadata(write.value or b"").owners if missing_uids else ()
+        if not owners or any(owner.uid not in missing_uids for owner in owners):
+            yield write
+            continue
+        progress.left += 1
+        progress.unwritten.add(write.key)
+        progress.record_unwritten(write.key, "its owner was not restored: Kubernetes would delete it")
 
 
 def _skip_unclaimed_volumes(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Container
 from dataclasses import replace
 
 from tasks.cluster.keyspace import Keyspace, current_keyspace, prefix_key_range
@@ -20,10 +20,15 @@ from tasks.output.keys import format_key
 from tasks.output.units import plural
 
 
-def find_dependents(keyspace: Keyspace, roots: Collection[bytes], registry: str) -> set[bytes]:
+def find_dependents(
+    keyspace: Keyspace, roots: Collection[bytes], registry: str, kept: Container[bytes] = ()
+) -> set[bytes]:
     """The keys of all objects that Kubernetes deletes with these ones, directly or not, except for volumes.
 
     Objects with a lease, which are Events, are left out. The owners of encrypted objects are unknown.
+
+    Args:
+        kept: Objects that get other owners, so that neither they nor their dependents are deleted.
     """
     root_namespaces = {name.namespace for key in roots if (name := parse_kubernetes_key(key, registry))}
     dependents_by_prerequisite = defaultdict[bytes | str, list[bytes]](list)  # by key, or by an owner's UID
@@ -45,6 +50,7 @@ def find_dependents(keyspace: Keyspace, roots: Collection[bytes], registry: str)
     while pending:
         key = pending.pop()
         direct = [*dependents_by_prerequisite.pop(key, ()), *dependents_by_prerequisite.pop(uids.get(key, ""), ())]
+        direct = [dependent for dependent in direct if dependent not in kept]
         dependents.update(direct)
         pending += direct
     return dependents.difference(roots)

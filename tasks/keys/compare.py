@@ -25,6 +25,7 @@ from tasks.keys.allocations import (
     read_allocations,
 )
 from tasks.keys.apply import TransactionLimits
+from tasks.keys.cascade import find_dependents
 from tasks.keys.outcomes import KEY_OUTCOMES, KEY_WRITE_KINDS, KeyOutcome
 from tasks.keys.plan import (
     KeyPlanHeader,
@@ -173,6 +174,11 @@ def compare_keyspaces(
             )
         _check_anything_restored(tally, prerequisites, selection.registry)
         option_notes = _describe_unmatched_options(unmatched_options, header, policy)
+        if prerequisites.removed:
+            impact.collected = find_dependents(
+                current, prerequisites.removed, selection.registry, prerequisites.changed
+            )
+            impact.disks.record_collected(impact.collected, get)
         reasons = impact.disk_loss_errors(get, selection, header)
         reasons += [allocation_conflict_error(conflicts)] if conflicts else []
         raise_if_errors(
@@ -228,6 +234,7 @@ class KubernetesImpact:
     waves: WavePlanner
     registry: str = DEFAULT_KUBERNETES_PREFIX
     loses_lease: int = 0
+    collected: set[bytes] = field(default_factory=set)  # current objects that lose their owners
     disks: VolumeTracker = field(default_factory=VolumeTracker)
     _owned: dict[bytes, KubernetesMetadata] = field(default_factory=dict)
     _encrypted: dict[bytes, str] = field(default_factory=dict)  # encrypted objects, with the names of their keys
@@ -281,6 +288,11 @@ class KubernetesImpact:
     def warnings(self) -> tuple[str, ...]:
         """Warnings to show with the plan."""
         texts = [self._terminating_warning(), self._encryption_warning(), self._owners_warning()]
+        if self.collected:
+            texts.append(
+                "Kubernetes will also delete what belongs to objects that the plan deletes or replaces: "
+                f"{plural(len(self.collected), 'object')}, for example {format_key(min(self.collected))}"
+            )
         if self._owned:
             texts.append(RESTART_CONTROLLERS_WARNING)
         if self.loses_lease:

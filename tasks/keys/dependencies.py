@@ -80,9 +80,18 @@ class ResourceCatalog:
         """
         groups = [[Prerequisite(container)] for container in list_container_keys(key, self.registry)]
         owners = [Prerequisite(self.locate_owner(owner, key), owner.uid) for owner in metadata.owners]
+        accounts = self.list_token_accounts(key, metadata)  # another controller deletes a token, whatever its owners
+        groups += [[owner] for owner in owners if owner.key in accounts]
+        owners = [owner for owner in owners if owner.key not in accounts]
         if owners and all(owner.key for owner in owners):
             groups.append(owners)
         return groups
+
+    def list_token_accounts(self, key: bytes, metadata: KubernetesMetadata) -> list[bytes]:
+        """The key of the ServiceAccount that a Secret belongs to, if there is one."""
+        if not key.startswith(resource_key_prefixes("secrets", self.registry)):
+            return []
+        return [self.locate_owner(owner, key) for owner in metadata.owners if owner.kind == "ServiceAccount"]
 
     def locate_owner(self, owner: OwnerReference, dependent: bytes) -> bytes:
         """The key of an owner; empty if its kind is unknown, or if it needs a namespace that the dependent lacks."""

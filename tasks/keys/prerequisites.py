@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tasks.cluster.keyspace import Keyspace, OldAndNewKey, pair_by_key, prefix_key_range
 from tasks.config.commands import format_command, format_options
@@ -65,7 +65,9 @@ class Prerequisites:
     added: set[bytes] = field(default_factory=set)  # owners and definitions that are restored too
     left_out: dict[bytes, LeftOutObject] = field(default_factory=dict)
     existing: dict[bytes, str] = field(default_factory=dict)  # objects that the written ones rely on, with their UIDs
-    replaced: list[bytes] = field(default_factory=list)  # objects that are overwritten by ones with another UID
+    # Current objects that are deleted, or overwritten by ones with another UID; and all that are changed at all.
+    removed: list[bytes] = field(default_factory=list)
+    changed: set[bytes] = field(default_factory=set)
     unlocated: list[bytes] = field(default_factory=list)  # objects with owners that can't be checked
     errors: dict[str, Refused] = field(default_factory=dict)  # the first one of each kind
 
@@ -80,11 +82,6 @@ class Prerequisites:
             yield (
                 f"not restored, because Kubernetes would delete them again: {_count_with_example(obsolete)} "
                 f"({self.left_out[obsolete[0]].reason})"
-            )
-        if self.replaced:
-            yield (
-                f"created again since, and replaced by the old ones: {_count_with_example(self.replaced)}. Kubernetes "
-                "deletes whatever the current ones own, unless it is replaced too"
             )
         if self.unlocated:
             yield f"not checked, since their owners can't be located: {_count_with_example(self.unlocated)}"
@@ -156,6 +153,9 @@ class PrerequisiteResolver:
                 self._check_terminating(old_item)
             elif outcome == "delete" and is_container_key(item.key, self._registry):
                 deleted_containers.add(item.key)
+            elif outcome == "delete" and parse_kubernetes_metadata(item.value).uid:
+                self._result.removed.append(item.key)
+                self._result.changed.add(item.key)
         if deleted_containers:
             self._check_containers_empty(deleted_containers)
         return self._result
@@ -203,6 +203,8 @@ class PrerequisiteResolver:
             return None
         if obstacle.key in self._left_out_prerequisites:
             return self._left_out_prerequisites[obstacle.key]
+        if obstacle.problem == "replaced" and obstacle.key in self._catalog.list_token_accounts(key, metadata):
+            return LeftOutObject("obsolete", "it is a token of a ServiceAccount that was created again")
         earlier = self._before.find_obstacle(key, metadata)
         if earlier and earlier.key not in self._list_namespace_keys(key):
             reason = f"it needs {format_key(earlier.key)}, whose deletion had already started in {self._old.name}"
@@ -288,8 +290,9 @@ class PrerequisiteResolver:
         key, now = item.key, parse_kubernetes_metadata(current_item.value)
         if now.terminating and is_container_key(key, self._registry):  # a controller may be emptying it right now
             self._refuse_terminating(key)
-        if now.uid != parse_kubernetes_metadata(item.value).uid:
-            self._result.replaced.append(key)
+        self._result.changed.add(key)
+        if now.uid != parse_kubernetes_metadata(item.value).uid and not is_container_key(key, self._registry):
+            self._result.removed.append(key)
         if not is_definition_key(key, self._registry):
             return
         old, current = map(parse_resource_definition, (item.value, current_item.value))
@@ -345,13 +348,15 @@ class PrerequisiteResolver:
             self._refuse_terminating(obstacle.key)
             return
         elif obstacle.problem == "replaced":
-            kind = "replaced"
+            kind, header = "replaced", self._header
+            if is_container_key(obstacle.key, self._registry):  # these are overwritten only if they are selected
+                header = replace(header, undo="", words=("--key", prerequisite, *registry_words(self._registry)))
             error = Refused(
                 f"Kubernetes would delete {dependent} again: it depends on {prerequisite}, which was created again "
                 "with another UID",
                 remedy=(
                     "select fewer keys, or review the plan that replaces the current objects with the old ones: "
-                    f"{self._header.format_command('--on-conflict', 'overwrite')}"
+                    f"{header.format_command('--on-conflict', 'overwrite')}"
                 ),
             )
         else:

@@ -8,7 +8,8 @@ little, while one that undoes an unrelated change does harm.
 from __future__ import annotations
 
 import time
-from collections import Counter
+from bisect import bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import dropwhile, islice, takewhile
@@ -23,7 +24,7 @@ from tasks.kubernetes.objects import decode_kubernetes_object
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 
-_MAX_SUGGESTED_DELETIONS = 5
+_MAX_SUGGESTED_DELETIONS = 10
 #: Up to this number, a suggestion names its keys; otherwise their prefix.
 _MAX_NAMED_KEYS = 10
 #: Changes of one incident are at most this far apart: in seconds, or in revisions if their times were not recorded.
@@ -32,14 +33,17 @@ _MAX_GAP_SECONDS, _MAX_GAP_REVISIONS = 10.0, 20
 _MAX_DECODED_CHANGES = 1000
 #: Kubernetes writes and deletes these all the time, for its own purposes.
 _INTERNAL_RESOURCES = frozenset({"events", "leases", "masterleases", "peerserverleases", "ipaddresses", "ranges"})
+#: The controller of a Deployment sets it with the status.
+_ROLLOUT_ANNOTATION = "deployment.kubernetes.io/revision"
 
 
 @dataclass(frozen=True)
 class SuggestedUndo:
-    """A command of restore-keys that undoes one incident."""
+    """A command that undoes one incident, or lists further ones."""
 
     purpose: str
     words: tuple[str, ...]
+    command: str = "restore-keys"
 
 
 def suggest_undos(
@@ -57,8 +61,14 @@ def suggest_undos(
     objects = [version for version in versions if _is_user_object(version.key, registry)]
     tracer.add_versions(objects)
     deletions_by_origin = _trace_deletions(objects, tracer, registry)
-    runs = _group_deletions(sorted(deletions_by_origin, key=lambda origin: -origin.first), objects, registry)
-    suggestions = [_suggest_undeletion(run, selection) for run in islice(runs, _MAX_SUGGESTED_DELETIONS)]
+    runs = list(_group_deletions(sorted(deletions_by_origin, key=lambda origin: -origin.first), objects, registry))
+    suggestions = [_suggest_undeletion(run, selection) for run in runs[:_MAX_SUGGESTED_DELETIONS]]
+    if older_count := sum(map(len, runs[_MAX_SUGGESTED_DELETIONS:])):
+        purpose = f"These commands leave out {plural(older_count, 'older deletion')}. Afterwards, get the next ones"
+        # history takes keys as arguments.
+        suggestions.append(
+            SuggestedUndo(purpose, tuple(word for word in selection.words if word != "--key"), "history")
+        )
     steps = (deletion.end for deletions in deletions_by_origin.values() for deletion in deletions)
     last_step = max(steps, key=lambda step: step.revision, default=None)
     # Up to the last step of a deletion and just after it, other objects change because of it.
@@ -128,8 +138,10 @@ def _group_deletions(
     origins: Sequence[Deletion], versions: Sequence[KeyVersion], registry: str
 ) -> Iterator[list[Deletion]]:
     """Yield the runs of deletions, like those of ``kubectl delete --all``; all are ordered newest first."""
-    writes = [version for version in versions if version.what in ("created", "changed")]
-
+    write_revisions = defaultdict[bytes, list[int]](list)  # by directory, ascending
+    for version in reversed(versions):
+        if version.what in ("created", "changed"):
+            write_revisions[_directory(version.key)].append(version.revision)
     counts_by_revision = Counter(origin.first for origin in origins)
 
     def continues(newer: Deletion, older: Deletion) -> bool:
@@ -139,8 +151,9 @@ def _group_deletions(
         directory = _directory(newer.key)
         if is_container_key(newer.key, registry) or _directory(older.key) != directory:
             return False
-        between = (write for write in writes if older.first < write.revision < newer.first)
-        return _are_adjacent(newer.start, older.start) and not any(write.key.startswith(directory) for write in between)
+        revisions = write_revisions[directory]
+        has_write_between = bisect_right(revisions, older.first) != bisect_right(revisions, newer.first)
+        return _are_adjacent(newer.start, older.start) and not has_write_between
 
     run = list[Deletion]()
     for origin in origins:
@@ -170,7 +183,7 @@ def _suggest_object_changes(
 ) -> list[SuggestedUndo]:
     """Suggest undoing the newest changes that are more than a controller's report of a status."""
     changes = islice((version for version in versions if version.what == "changed"), _MAX_DECODED_CHANGES)
-    run = _take_run(change for change in changes if not _is_status_change(change, tracer))
+    run = _take_run(change for change in changes if not _is_controllers_change(change, tracer, registry))
     run = list(takewhile(lambda change: _directory(change.key) == _directory(run[0].key), run))
     keys = [change.key for change in run]
     # Later versions of these keys are status changes, which would otherwise count as conflicts.
@@ -181,7 +194,10 @@ def _suggest_object_changes(
     return [SuggestedUndo(_describe_changes(first, last), (*_undo_words(first, last), *_object_words(keys, registry)))]
 
 
-def _is_status_change(change: KeyVersion, tracer: DeletionTracer) -> bool:
+def _is_controllers_change(change: KeyVersion, tracer: DeletionTracer, registry: str) -> bool:
+    """Whether a controller has reported a status, or has changed an object that it manages."""
+    if find_replacing_controller(change.key, parse_kubernetes_metadata(change.value), registry):
+        return True
     values = (tracer.read_value(change.key, change.revision - 1) or b"", change.value)
     before, after = map(decode_kubernetes_object, values)
     if before is None or after is None:
@@ -189,6 +205,10 @@ def _is_status_change(change: KeyVersion, tracer: DeletionTracer) -> bool:
     for document in (before, after):
         document.pop("status", None)
         document["metadata"].pop("managedFields", None)
+        annotations = document["metadata"].pop("annotations", None)
+        if isinstance(annotations, dict):
+            annotations.pop(_ROLLOUT_ANNOTATION, None)
+        document["metadata"]["annotations"] = annotations or {}
     return before == after
 
 

@@ -19,10 +19,11 @@ from tasks.etcd.rpc import KeyValue
 from tasks.keys.deletions import Deletion, DeletionTracer, find_deletions
 from tasks.keys.dependencies import DependencyGraph, Obstacle, ResourceCatalog
 from tasks.keys.history import read_key_history, read_member_history
+from tasks.keys.revisions import preserve_refused_state
 from tasks.keys.selection import KeySelection, registry_words
 from tasks.keys.source import ComparedKeyspaces, KeySource, open_keyspaces
 from tasks.keys.terminating import still_terminating_error
-from tasks.kubernetes.keys import namespace_key, parse_kubernetes_metadata
+from tasks.kubernetes.keys import KubernetesMetadata, namespace_key, parse_kubernetes_metadata
 from tasks.output.keys import format_key
 from tasks.output.progress import emit
 from tasks.run import task
@@ -30,7 +31,7 @@ from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 #: The stored changes of this many seconds are searched first; reading all of them can take minutes.
-_RECENT_SECONDS = 3600
+_RECENT_SECONDS = 86400
 #: Maximum number of snapshots to search, since each has to be downloaded and opened.
 _MAX_SEARCHED_SNAPSHOTS = 10
 
@@ -144,6 +145,10 @@ def _iter_candidates(
         tracer.add_versions(history.versions)
         origins = tracer.find_origins([(deletion.key, deletion.first) for deletion in deletions])
         newest, *earlier = (origin or deletion for origin, deletion in zip(origins, deletions, strict=True))
+        uids = [(tracer.read_metadata(item.key, item.first - 1) or KubernetesMetadata()).uid for item in deletions]
+        for uid, origin in zip(uids[1:], earlier, strict=True):
+            if uid != uids[0]:
+                raise _deleted_twice_error(cluster, members, namespace, newest, origin)
         if newest.first not in revisions:
             revisions.add(newest.first)
             candidate = replace(source, name=f"revision {newest.first - 1}", cluster_id=members.cluster_id)
@@ -156,6 +161,19 @@ def _iter_candidates(
     entries.sort(key=lambda entry: (entry.as_of, entry.revision), reverse=True)
     for snapshot_id in list(dict.fromkeys(entry.id for entry in entries))[:_MAX_SEARCHED_SNAPSHOTS]:
         yield replace(source, name=snapshot_id), ()
+
+
+def _deleted_twice_error(
+    cluster: Cluster, members: MemberClients, namespace: DeletedNamespace, newest: Deletion, earlier: Deletion
+) -> Refused:
+    """The later namespace may be an empty one, which has only replaced the lost one for a while."""
+    newest_state, earlier_state = (f"revision {deletion.first - 1}" for deletion in (newest, earlier))
+    command = partial(format_command, "restore-keys", *namespace.words, "--from", cluster=cluster)
+    return Refused(
+        f"two different namespaces {namespace.name} were deleted, in revision {earlier.first} and {newest.first}",
+        state=preserve_refused_state(cluster, replace(current_keyspace(members), name=newest_state)),
+        remedy=f"restore the later one with `{command(newest_state)}`; or the earlier one: {command(earlier_state)}",
+    )
 
 
 def _describe_origin(

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -118,6 +118,10 @@ class VolumeTracker:
         if current_item is not None and not is_same_object and outcome in ("overwrite", "delete"):
             self._replaced[key] = current_item.value
 
+    def record_collected(self, keys: Iterable[bytes], get: Callable[[bytes], bytes | None]) -> None:
+        """Process the objects that Kubernetes will delete, because the plan deletes or replaces their owners."""
+        self._replaced |= {key: value for key in keys if _CLAIM.fullmatch(key) and (value := get(key))}
+
     def find_unclaimed_volumes(
         self, get: Callable[[bytes], bytes | None], selected_ranges: Sequence[KeyRange]
     ) -> dict[bytes, VolumeClaimRef]:
@@ -220,7 +224,7 @@ def volume_deletion_errors(
             Refused(
                 f"Kubernetes would delete the disks of {plural(len(replaced_claims), 'volume')} in use: the "
                 "plan deletes or "
-                f"replaces their claims. For example {_format_key(next(iter(replaced_claims)))}",
+                f"replaces their claims, or their owners. For example {_format_key(next(iter(replaced_claims)))}",
                 remedy=f"keep these disks: {format_retain_command(volumes)}; then run the same command again"
                 if volumes
                 else (

@@ -176,7 +176,7 @@ def suggest_undo_commands(history: KeyHistory, selection: KeySelection, tracer: 
     """Yield how to undo the newest incidents, and how to find what a restore has replaced."""
     versions = [version for version in history.versions if not version.before_restore]
     for suggestion in suggest_undos(versions, selection, tracer):
-        yield Command(format_command("restore-keys", *suggestion.words), suggestion.purpose)
+        yield Command(format_command(suggestion.command, *suggestion.words), suggestion.purpose)
     if history.replaced:
         command = format_command("restore-keys", "--from", history.replaced, *selection.words)
         yield Command(command, "The cluster was restored since. To find, and restore, what was lost then")

@@ -177,3 +177,24 @@ def test_a_plan_is_refused_if_its_namespace_is_deleted_before_it_is_applied(clus
     digest = cluster.plan(*suggestion)
     cluster.api.kubectl("delete", "namespace", "late", "--wait=false")
     assert "namespaces/late was deleted after plan" in get_refusal(cluster, "--apply", digest, "--confirm", "prod-a")[0]
+
+
+def test_the_suggestion_after_a_rollout_restores_the_old_image(cluster: KubernetesCluster) -> None:
+    create(cluster, make_manifest("v1", "Namespace", "rollout"))
+    deployment = create(cluster, make_controller("Deployment", "web", replicas=1), namespace="rollout")
+    get = ("-n", "rollout", "get", "deployment", "web")
+    cluster.api.kubectl("-n", "rollout", "set", "image", "deployment/web", "main=wrong")
+    wait_until("it is rolled out", lambda: "observedGeneration: 2" in cluster.api.kubectl(*get, "-oyaml"), 120)
+    time.sleep(3)  # for the last reports of its status
+    (suggestion,) = list_suggestions(cluster, "--namespace", "rollout")
+    restore(cluster, suggestion, "rollout", [deployment])
+    assert cluster.api.kubectl(*get, "-ojsonpath={..image}") == "shop:1"
+
+
+def test_an_empty_namespace_of_the_same_name_does_not_hide_the_lost_one(cluster: KubernetesCluster) -> None:
+    objects = [create(cluster, make_manifest("v1", "Namespace", "twice"))]
+    objects.append(create(cluster, make_manifest("v1", "Secret", "db"), namespace="twice"))
+    for verb in ("delete", "create", "delete"):
+        cluster.api.kubectl(verb, "namespace", "twice")
+    _, remedy = get_refusal(cluster, "--undelete", "twice")
+    restore(cluster, parse_last_command(remedy), "twice", objects)

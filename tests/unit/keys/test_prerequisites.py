@@ -9,13 +9,15 @@ from typing import Any
 import pytest
 
 from flows.declarations.backups import RestoreKeys
+from tasks.cluster.keyspace import current_keyspace
 from tasks.errors import InputError, Refused
+from tasks.keys.apply import TransactionLimits, apply_key_plan
 from tasks.keys.cascade import find_dependents
 from tasks.keys.compare import compare_keyspaces
 from tasks.keys.plan import KeyRestorePolicy
 from tasks.keys.selection import build_key_selection
-from tests.support.keys.key_spaces import make_keyspace
-from tests.support.keys.plan_model import HEADER, PLAIN
+from tests.support.keys.key_spaces import make_keyspace, protobuf_volume
+from tests.support.keys.plan_model import EVERYTHING, HEADER, PLAIN, as_snapshot, make_etcd
 
 State = dict[bytes, bytes]
 NAMESPACE, SETTINGS, JOB = b"/registry/namespaces/s", b"/registry/configmaps/s/c", b"/registry/jobs/s/j"
@@ -112,3 +114,18 @@ def test_everything_that_depends_on_a_definition_is_found() -> None:
 def test_an_option_that_would_have_no_effect_is_an_error(options: dict[str, Any]) -> None:
     with pytest.raises(InputError, match="can't be combined"):
         RestoreKeys(**options)
+
+
+def test_an_owner_is_not_deleted_if_that_would_delete_a_disk(tmp_path: Path) -> None:
+    claim = {b"/registry/persistentvolumeclaims/s/data": encode("u", OWNER, spec={"volumeName": "pv"})}
+    now = {**OLD, **claim, b"/registry/persistentvolumes/pv": protobuf_volume("pv", "s/data", "u")}
+    with pytest.raises(Refused, match="kubectl patch pv pv "):
+        list_writes({}, now, GATEWAY, tmp_path, KeyRestorePolicy(delete_extra=True))
+
+
+def test_dependents_are_not_written_if_their_owner_was_created_again_after_the_plan(tmp_path: Path) -> None:
+    old, now = as_snapshot(make_etcd(OLD)), make_etcd(EMPTY)
+    current = current_keyspace(now.live())
+    plan = compare_keyspaces(old, current, EVERYTHING, PLAIN, HEADER, tmp_path, get=now.values.get).plan
+    now.put(GATEWAY, encode("other"))
+    assert apply_key_plan(plan, old, now.live(), TransactionLimits(), pause=0.0).unwritten == {GATEWAY, SETTINGS}
