@@ -163,6 +163,8 @@ class RestoreReport(PlannedReport):
     seconds_until_writable: Seconds | None = None
     """Since the members were stopped."""
     seconds_until_verified: Seconds | None = None
+    seconds_without_api: Seconds | None = None
+    """With kubeadm: from the start of the outage until all API servers were verified; null unless they were."""
     safety_snapshot: str = ""
     """Id of the snapshot with the previous data of most members; empty if none was taken."""
     loss: LossModel | None = None
@@ -235,12 +237,22 @@ class RestoreReport(PlannedReport):
         if self.missing:
             yield Text(f"{', '.join(self.missing)} stopped responding, and lacks the restored data", "error")
             yield Command(format_command("check-cluster"), "when it is back, this says how to add it")
-        if self.seconds_until_writable is not None:
-            outage = f"clients could write {self.seconds_until_writable:.1f} s after the members were stopped"
-            if self.seconds_until_verified is not None:
-                outage += f"; verified after {self.seconds_until_verified:.1f} s"
-            yield Text(outage)
+        yield from self._render_outage()
         yield Command(self.undo, "to undo this")
+
+    def _render_outage(self) -> Iterator[Block]:
+        if self.seconds_until_writable is None:
+            return
+        if self.seconds_without_api is not None:
+            yield Text(
+                f"the Kubernetes API was unavailable for up to {self.seconds_without_api:.1f} s during this restore; "
+                f"etcd accepted writes {self.seconds_until_writable:.1f} s after its members were stopped"
+            )
+            return
+        outage = f"clients could write {self.seconds_until_writable:.1f} s after the members were stopped"
+        if self.seconds_until_verified is not None:
+            outage += f"; verified after {self.seconds_until_verified:.1f} s"
+        yield Text(outage)
 
     def _render_failed_api_servers(self) -> Iterator[Block]:
         if self.api_servers_failed:
@@ -316,6 +328,7 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         phases=PhaseTiming.from_outcome(outcome),
         seconds_until_writable=outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE),
         seconds_until_verified=outcome.seconds_between(Milestone.STOPPED, Milestone.VERIFIED),
+        seconds_without_api=_measure_api_outage(outcome),
         safety_snapshot=previous_data.snapshot if previous_data else outcome.safety_snapshot,
         loss=None if restore.request.clone else LossModel.from_result(comparison),
         undo=_format_undo_command(restore, comparison),
@@ -325,6 +338,14 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         missing=list(outcome.lost_hosts),
         data_time="" if source.is_file else format_time(source.taken_at),  # the date of a file may be that of a copy
     )
+
+
+def _measure_api_outage(outcome: Outcome) -> float | None:
+    """Seconds from the hooks, which stop the API servers before the members, until all of them worked again."""
+    if outcome.unverified_api_servers:
+        return None
+    start = Milestone.CLIENTS_STOPPED if outcome.has_started(Milestone.CLIENTS_STOPPED) else Milestone.STOPPED
+    return outcome.seconds_between(start, Milestone.API_CHECKED)
 
 
 @task("read-members")

@@ -48,7 +48,7 @@ _NODE_KUBECONFIGS = ("/etc/kubernetes/controller-manager.conf", "/etc/kubernetes
 _OUTPUT_FLAGS = ("audit-log-path", "log-file", "log-outputs")
 _MAX_FILES, _MAX_FILE_BYTES, _MAX_TOTAL_BYTES = 100, 1 << 20, 4 << 20
 _PATH = re.compile(r"(/(?!\.\.?(/|$))[^/\x00-\x1f\x7f]+)+")
-_KUBERNETES_VERSION = re.compile(r"v?(\d+\.\d+)\.\d+[\w.+-]*")
+_KUBERNETES_VERSION = re.compile(r"v?((\d+\.\d+)\.\d+[\w.+-]*)")
 
 # Names in a recovery bundle.
 _CONFIGURATION_NAME, _TAINTS_NAME, _FILES_PREFIX = (
@@ -69,7 +69,8 @@ class ControlPlaneFiles:
     Attributes:
         settings: The parsed ClusterConfiguration.
         pods: By the names in :data:`POD_NAMES`.
-        minor_version: Of Kubernetes: ``1.34``.
+        version, minor_version: Of the Kubernetes that the node runs: ``1.34.3``, ``1.34``. The ClusterConfiguration
+            counts only if the API server's image has no version: it is in etcd, so a restore makes it older.
         address, api_port: At which the node's API server listens.
         ca_path: Of the certificate of Kubernetes' CA.
         etcd_data_dir: Where kubeadm expects etcd's data, also at its next upgrade.
@@ -82,10 +83,10 @@ class ControlPlaneFiles:
         self.files, self.configuration, self.taints = files, configuration, taints
         self.settings = parse_kubernetes_yaml(configuration)
         self.pods = _parse_pods(files)
-        version = _KUBERNETES_VERSION.fullmatch(self.settings["kubernetesVersion"])
+        version = _KUBERNETES_VERSION.fullmatch(self.pods[API_SERVER_POD].version or self.settings["kubernetesVersion"])
         if not version or not all(map(_PATH.fullmatch, files)):
             raise ValueError("invalid version or path")
-        self.minor_version = version[1]
+        self.version, self.minor_version = version[1], version[2]
         self.address, self.api_port = _get_api_address(self.pods[API_SERVER_POD])
         self.ca_path = posixpath.normpath(f"{self.settings['certificatesDir']}/ca.crt")
         self.etcd_data_dir: str = posixpath.normpath(self.settings["etcd"]["local"]["dataDir"])
@@ -135,7 +136,8 @@ def read_control_plane_files(shell: Shell) -> ControlPlaneFiles:
     Raises:
         HostError: A file is missing or can't be read, or the API server does not respond.
     """
-    with translate_parse_errors(shell.host.name, "the configuration of Kubernetes"):
+    subject = "the configuration of Kubernetes (the manifests, or the ConfigMap kubeadm-config in kube-system)"
+    with translate_parse_errors(shell.host.name, subject):
         files = _read_files(shell, required=[*map(manifest_path, POD_NAMES), KUBELET_CONFIG_PATH])
         pods = _parse_pods(files)
         for content in files.values():

@@ -109,7 +109,8 @@ def _render_kubeadm_config(stored: ControlPlaneFiles, host: Host, endpoint: str)
     }
     kubelet = _parse_for_host(stored, stored.files[KUBELET_CONFIG_PATH], host)
     kubelet.pop("providerID", None)  # of the lost machine
-    return yaml.safe_dump_all([node, stored.settings | {"controlPlaneEndpoint": endpoint}, kubelet]).encode()
+    settings = stored.settings | {"controlPlaneEndpoint": endpoint, "kubernetesVersion": f"v{stored.version}"}
+    return yaml.safe_dump_all([node, settings, kubelet]).encode()
 
 
 def _parse_for_host(stored: ControlPlaneFiles, content: bytes, host: Host) -> dict[str, Any]:

@@ -7,6 +7,7 @@ The kubelet reads every file in its directory whose name does not start with a d
 from __future__ import annotations
 
 import posixpath
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +19,7 @@ from tasks.untrusted_input import AbsolutePathOrEmpty, ForeignText, build_valida
 API_SERVER_POD = "kube-apiserver"
 #: The pods that ``stop_control_plane`` in existing.sh stops; kubeadm names each manifest after its pod.
 CONTROL_PLANE_PODS = (API_SERVER_POD, "kube-controller-manager", "kube-scheduler")
+_VERSIONED_IMAGE = re.compile(r"[^@]+:v?(\d{1,4}\.\d{1,4}\.\d{1,4}(?:[-_][\w.-]{1,60})?)(?:@.+)?", re.ASCII)
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,7 @@ class StaticPod:
         stopped: Whether etcd-flows has moved it out of the kubelet's directory.
         flags: The container's, by their names without dashes: ``data-dir``.
         mounts: Path on the host, by path in the container; empty for a volume that is not a ``hostPath``.
+        version: According to the tag of its image, such as ``1.34.3``; empty if the image has no such tag.
     """
 
     path: AbsolutePathOrEmpty
@@ -36,6 +39,7 @@ class StaticPod:
     name: ForeignText
     flags: dict[str, ForeignText]
     mounts: dict[str, AbsolutePathOrEmpty]
+    version: str
 
     def host_path(self, path: str) -> str:
         """Return the host's path for a path in the container; empty if that is not on a ``hostPath`` volume."""
@@ -58,6 +62,16 @@ def find_pod_by_manifest(pods: Iterable[StaticPod], manifest: str) -> StaticPod 
     return min(candidates, key=lambda pod: pod.stopped, default=None)
 
 
+def sort_kubernetes_versions(versions: Iterable[str]) -> tuple[str, ...]:
+    """Return each of these versions once, the oldest first; empty ones are left out."""
+    return tuple(sorted({*versions} - {""}, key=parse_kubernetes_version))
+
+
+def parse_kubernetes_version(version: str) -> tuple[int, ...]:
+    """Return the numbers in a version, to compare it: major, minor, patch, and those of a vendor's suffix."""
+    return tuple(map(int, re.findall(r"\d+", version)))
+
+
 def parse_static_pod(path: str, content: bytes, *, stopped: bool = False) -> StaticPod | None:
     """Parse a manifest in YAML or JSON; None if it is not that of a pod, so that the kubelet ignores it, too."""
     try:
@@ -71,9 +85,16 @@ def parse_static_pod(path: str, content: bytes, *, stopped: bool = False) -> Sta
             name=manifest["metadata"]["name"],
             flags=_parse_flags([*(container.get("command") or ()), *(container.get("args") or ())]),
             mounts=_parse_mounts(container.get("volumeMounts") or (), manifest["spec"].get("volumes") or ()),
+            version=_parse_image_version(container.get("image", "")),
         )
     except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
+
+
+def _parse_image_version(image: str) -> str:
+    """A tag can't contain ``+``, so kubeadm writes ``_`` for it (KubernetesVersionToImageTag in util/version.go)."""
+    match = _VERSIONED_IMAGE.fullmatch(image)
+    return match[1].replace("_", "+") if match else ""
 
 
 def _parse_flags(words: Sequence[str]) -> dict[str, str]:

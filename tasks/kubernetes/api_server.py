@@ -134,8 +134,8 @@ def find_failing_api_servers(
     return select_failures(probe_api_servers(cluster, facts, serving))
 
 
-def wait_for_api_server(shell: Shell, pod: StaticPod, seconds: float) -> None:
-    """Wait until the host's API server works; only warn if it can't be asked.
+def wait_for_api_server(shell: Shell, pod: StaticPod, seconds: float) -> ApiServerStatus:
+    """Wait until the host's API server works, and return its status; only warn if it can't be asked.
 
     Raises:
         CommandFailed: It does not work in time. After a HealthCheckFailed, the advice would be to rebuild the member.
@@ -154,12 +154,13 @@ def wait_for_api_server(shell: Shell, pod: StaticPod, seconds: float) -> None:
             state="etcd is healthy",
             remedy=f"correct what its log reports ({API_SERVER_LOG} on the host)",
         )
+    return status
 
 
 @task("wait-for-apiserver", "wait-for-apiserver {host.name}", is_transient_host_error)
-def _wait(host: Host, pod: StaticPod, seconds: float) -> None:
+def _wait(host: Host, pod: StaticPod, seconds: float) -> ApiServerStatus:
     with open_shell(host) as shell:
-        wait_for_api_server(shell, pod, seconds)
+        return wait_for_api_server(shell, pod, seconds)
 
 
 def plan_api_check(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Phase:
@@ -175,10 +176,11 @@ def _wait_for_api_servers(pods: Mapping[str, StaticPod], context: RunContext) ->
     seconds = cluster.etcd.start_timeout
     checks = run_on_hosts(hosts, lambda host: _wait.submit(host, pods[host.name], seconds))
     try:
-        checks.require_all("the check of Kubernetes")
+        statuses = checks.require_all("the check of Kubernetes")
     except EtcdFlowsError as error:
         error.command = format_command("bootstrap-cluster", cluster=cluster)
         raise
+    context.outcome.unverified_api_servers += tuple(name for name in statuses if statuses[name].state == "unknown")
 
 
 @dataclass(frozen=True)

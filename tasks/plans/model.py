@@ -299,6 +299,7 @@ class Outcome:
         comparison: Of a restore's data with the previous data, once some of that is stored; None before.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
+        unverified_api_servers: Hosts whose API server could not be asked.
         lost_hosts: Hosts that have stopped responding; the run has continued without them.
     """
 
@@ -309,6 +310,7 @@ class Outcome:
     comparison: DataComparison | None = None
     failed_hooks: dict[str, str] = field(default_factory=dict)
     failed_api_servers: dict[str, str] = field(default_factory=dict)
+    unverified_api_servers: tuple[str, ...] = ()
     lost_hosts: tuple[str, ...] = ()
 
     @property

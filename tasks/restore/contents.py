@@ -43,10 +43,15 @@ _KUBERNETES_NOTES = (
     "Kubernetes, afterwards: set status.lastScheduleTime of all CronJobs to the current time, then start "
     "kube-controller-manager; restart the schedulers, and the kubelets of missing nodes",
 )
-#: Instead, for a lost control plane: its keys were verified, and its controllers start with it.
-_CONTROL_PLANE_NOTE = (
+#: Instead, if the restore itself verifies the keys of the API servers, and starts them and the controllers.
+_CONTROL_PLANE_NOTES = (
     "Kubernetes, BEFORE the restore: take away Karpenter's permission to delete machines, or it deletes the nodes that "
-    "joined since the snapshot. CronJobs that have run since the snapshot will run again"
+    "joined since the snapshot. CronJobs that have run since the snapshot will run again",
+    "Kubernetes, afterwards: restart the kubelet on nodes that `kubectl get nodes` does not list",
+)
+_UNKNOWN_CLIENTS_NOTES = (
+    "if Kubernetes or Patroni uses this cluster, BEFORE the restore: stop kube-controller-manager, and take away "
+    "Karpenter's permission to delete machines; pause and stop Patroni",
 )
 
 
@@ -120,13 +125,19 @@ def corrupt_snapshot_errors(source: RestoreSource, accept: Collection[str]) -> t
 
 
 def snapshot_contents_notes(
-    cluster: Cluster, data: RestoredData, contents: DatabaseContents | None, views: Collection[ClusterView] = ()
+    cluster: Cluster,
+    data: RestoredData,
+    contents: DatabaseContents | None,
+    views: Collection[ClusterView] = (),
+    *,
+    starts_kubernetes: bool = False,
 ) -> tuple[str, ...]:
     """Notes on the snapshot's leases, alarms and users, shown before approval.
 
     Args:
         contents: None if nothing was fetched yet.
         views: Of the members whose data is replaced.
+        starts_kubernetes: Whether the restore starts or restarts kubeadm's control plane.
     """
     if contents is None:
         short = (
@@ -134,8 +145,7 @@ def snapshot_contents_notes(
         )
         return (
             *([short] if data.revoked_ttl == SHORT_LEASE_TTL_SECONDS else []),
-            "if Kubernetes or Patroni uses this cluster, BEFORE the restore: stop kube-controller-manager, and take "
-            "away Karpenter's permission to delete machines; pause and stop Patroni",
+            *(_CONTROL_PLANE_NOTES if starts_kubernetes else _UNKNOWN_CLIENTS_NOTES),
             "the snapshot's leases, alarms and users are checked once it is stored, before any member is stopped",
         )
     names = [name for name in data.member_names if name not in data.lost_hosts]
@@ -168,8 +178,9 @@ def snapshot_contents_notes(
                 "if clients can't create keys with a lease again, restore them after this, but never locks, leaders or "
                 f"registrations, which would not expire; this lists all of them: {command}"
             )
-        restores_control_plane = data.creates_cluster and cluster.hosts[0].service == "static-pod"
-        notes += [_CONTROL_PLANE_NOTE] if restores_control_plane else _client_notes(contents)
+        leased_keys = [key for lease in contents.leases for key in lease.keys]
+        notes += _CONTROL_PLANE_NOTES if starts_kubernetes else _kubernetes_notes(contents, leased_keys)
+        notes += _patroni_notes(leased_keys)
     if changes.clear_alarms:
         alarms = "alarm is" if len(contents.alarms) == 1 else "alarms are"
         notes.append(f"the snapshot's {' and '.join(contents.alarms)} {alarms} cleared")
@@ -179,9 +190,8 @@ def snapshot_contents_notes(
     return tuple(notes)
 
 
-def _client_notes(contents: DatabaseContents) -> Iterator[str]:
-    """What to do with Kubernetes and Patroni before and after the restore, if the snapshot has their data."""
-    leased_keys = [key for lease in contents.leases for key in lease.keys]
+def _kubernetes_notes(contents: DatabaseContents, leased_keys: Collection[bytes]) -> Iterator[str]:
+    """What to do with Kubernetes before and after the restore, if the snapshot has its data."""
     if contents.encrypted or any(key.startswith(b"/registry/") or b"/masterleases/" in key for key in leased_keys):
         yield from _KUBERNETES_NOTES
     if contents.encrypted:
@@ -189,6 +199,10 @@ def _client_notes(contents: DatabaseContents) -> Iterator[str]:
             f"Kubernetes' data is encrypted with {', '.join(contents.encrypted)}: BEFORE the restore, make sure that "
             "the API servers' EncryptionConfiguration still has each of these keys, or nobody can read the data"
         )
+
+
+def _patroni_notes(leased_keys: Collection[bytes]) -> Iterator[str]:
+    """What to do with Patroni before and after the restore, if the snapshot has its data."""
     if scopes := _find_patroni_scopes(leased_keys):
         yield (
             "if the primary has changed since the snapshot, Patroni may promote an outdated replica: stop Patroni "

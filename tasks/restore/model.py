@@ -165,9 +165,11 @@ class RestoreRequest:
 class Milestone(StrEnum):
     """The phases whose times show how long the outage took."""
 
+    CLIENTS_STOPPED = "clients-stopped"
     STOPPED = "stopped"
     WRITABLE = "writable"
     VERIFIED = "verified"
+    API_CHECKED = "api-checked"
 
 
 @dataclass(frozen=True)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from tasks.hosts.static_pods import parse_kubernetes_version, sort_kubernetes_versions
 from tasks.install.unmanaged import has_v2_api_enabled
+from tasks.kubernetes.api_server import find_api_servers
 from tasks.output.units import format_size, format_time
 from tasks.restore.model import Restore
 from tasks.restore.previous_data import list_data_dirs_to_store
@@ -18,6 +20,10 @@ def restore_notes(restore: Restore) -> Iterator[str]:
     if (contents := restore.data.source.contents) and contents.salvage_verdict:
         yield describe_salvage(contents.salvage_verdict)
     yield from _data_notes(restore)
+    source = restore.data.source
+    if source.kubernetes_versions or restore.request.choice.is_explicit:  # otherwise it is what the nodes have written
+        node_versions = sort_kubernetes_versions(pod.version for pod in find_api_servers(cluster, facts).values())
+        yield from describe_version_difference(source.kubernetes_versions, node_versions)
     yield from restore.source_notes
     if v2_members := [host.name for host in cluster.hosts if has_v2_api_enabled(host, facts[host.name])]:
         yield f"{', '.join(v2_members)} served the v2 API: its keys are in no snapshot, and will be lost"
@@ -29,6 +35,47 @@ def describe_planned_loss(restore: Restore) -> list[str]:
     to_store = {directory.name for directory in list_data_dirs_to_store(restore)}
     to_store |= {name for name, new_name in restore.moved_dirs.items() if new_name in to_store}
     return describe_loss(restore.source_comparison, is_plan=True, to_store=to_store)
+
+
+def describe_version_difference(data_versions: Sequence[str], node_versions: Sequence[str]) -> Iterator[str]:
+    """Yield what it means that the nodes run another Kubernetes than the one that has written the data. Pure.
+
+    kubeadm keeps its configuration and its add-ons in etcd, so they are restored; the nodes' programs are not. An API
+    server reads what the minor version before it has stored, but Kubernetes promises no more than that
+    (kubernetes.io, "Deprecation Policy", rule 4b), and kubeadm supports no downgrades.
+
+    Args:
+        data_versions, node_versions: Of the API servers, the oldest first; empty if unknown.
+    """
+    if not node_versions or data_versions == node_versions:
+        return
+    running = f"the nodes keep running {' and '.join(node_versions)}"
+    upgrade = f"`kubeadm upgrade apply v{node_versions[-1]}`"
+    if not data_versions:
+        yield (
+            f"it is unknown which version of Kubernetes has written this data; {running}. If they were upgraded since, "
+            f"run {upgrade} on one of them after the restore"
+        )
+        return
+    difference = f"this data is from Kubernetes {' and '.join(data_versions)}, but {running}"
+    data_version = parse_kubernetes_version(data_versions[-1])
+    oldest_node, newest_node = map(parse_kubernetes_version, (node_versions[0], node_versions[-1]))
+    if data_version[:2] > oldest_node[:2]:
+        yield (
+            f"{difference}: an older API server may drop fields of objects, or fail to read them. Restore an older "
+            f"snapshot, or upgrade all nodes to {data_versions[-1]}, if possible before the restore"
+        )
+    elif data_version != newest_node:
+        yield (
+            f"{difference}: the ConfigMap kubeadm-config, kube-proxy and CoreDNS return to their state under "
+            f"{data_versions[-1]}, and kubeadm would set up control-plane nodes with that version. After the restore, "
+            f"run {upgrade} on one node"
+        )
+    if newest_node[:2] > (data_version[0], data_version[1] + 1):
+        yield (
+            "Kubernetes does not support skipping a minor version: its API servers may be unable to read objects that "
+            "are stored in an API version which was removed since. If you can, restore a newer snapshot"
+        )
 
 
 def _data_notes(restore: Restore) -> Iterator[str]:

@@ -87,7 +87,7 @@ def trial_start(restore: Restore) -> Phase:
 
 def run_hooks_before_stop(restore: Restore) -> Phase:
     """Run the cluster file's hooks that stop clients."""
-    return plan_before_stop_hooks(restore.cluster)
+    return replace(plan_before_stop_hooks(restore.cluster), milestone=Milestone.CLIENTS_STOPPED)
 
 
 def stop_and_hold_all_members(restore: Restore) -> Phase:
@@ -165,7 +165,7 @@ def run_hooks_after_verification(restore: Restore) -> Phase:
 
 def verify_kubernetes(restore: Restore) -> Phase:
     """With kubeadm, wait until each API server is ready and can read a Secret."""
-    return plan_api_check(restore.cluster, restore.state.facts)
+    return replace(plan_api_check(restore.cluster, restore.state.facts), milestone=Milestone.API_CHECKED)
 
 
 def store_last_writes(restore: Restore) -> Phase:

@@ -20,6 +20,7 @@ from tasks.config.current_cluster import set_current_cluster
 from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import resolve_etcd_version
 from tasks.install.identity import find_cluster_uuid
+from tasks.kubernetes.api_server import find_api_servers
 from tasks.overrides import Override
 from tasks.pki.authority import load_ca_without_key
 from tasks.releases.etcd_tools import release_for_snapshot
@@ -135,7 +136,11 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
         lost_hosts=state.lost_hosts,
         creates_cluster=request.creates_cluster,
     )
-    contents_notes = snapshot_contents_notes(cluster, data, source.contents, state.views.values())
+    has_api_servers = bool(find_api_servers(cluster, state.facts))
+    starts_kubernetes = has_api_servers and (request.creates_cluster or Override.NO_HOOKS not in request.accept)
+    contents_notes = snapshot_contents_notes(
+        cluster, data, source.contents, state.views.values(), starts_kubernetes=starts_kubernetes
+    )
     return Restore(
         state,
         request,

@@ -27,6 +27,7 @@ class RestoreSource:
     uuid: str = ""  # UUID of that cluster, which etcd-flows assigned; empty if unknown
     timeline: int = 0  # number of its timeline; 0 if unknown
     contents: DatabaseContents | None = None  # what was read from the file; None without one
+    kubernetes_versions: tuple[str, ...] = ()  # see Manifest; empty if unknown
 
     @property
     def is_file(self) -> bool:
@@ -59,4 +60,5 @@ def source_from_catalog_entry(
         uuid=manifest.cluster_uuid,
         timeline=timeline,
         contents=contents,
+        kubernetes_versions=manifest.kubernetes_versions,
     )

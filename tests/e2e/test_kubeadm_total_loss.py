@@ -5,29 +5,32 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
+from itertools import pairwise
+from typing import Any
 
 import pytest
 import yaml
 
 from tests.lab import kubernetes
 from tests.lab.hosts import LabHost
-from tests.lab.kubernetes import KUBECTL, PAUSE_IMAGE
+from tests.lab.kubernetes import KUBECTL, PAUSE_IMAGE, UPGRADE_OPTIONS, Release
 from tests.lab.lab import Lab
 from tests.lab.system import run
 from tests.support.cli.cluster_cli import CLI, KILLED_CLI, ClusterCli, find_leftovers
-from tests.support.cli.docs_runner import DocsRunner, link_installed_program
+from tests.support.cli.docs_runner import DocsRunner
 from tests.support.cli.fixtures import MakeProduct
-from tests.support.existing_clusters.external_cluster import init_cluster_file
+from tests.support.existing_clusters.external_cluster import init_cluster_file, set_up_operator
 from tests.support.kubernetes.releases import require_release
 
 # It takes minutes to set up Kubernetes.
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
 
 RESTORE = ("bootstrap-cluster", "--from-snapshot", "latest", "--accept", "old-members-off")
+GET_KUBEADM_CONFIG = "get configmap kubeadm-config -n kube-system"
 ENCRYPTION_FILE = "/etc/kubernetes/extra/encryption.yaml"
 #: The API server sees the directory under another path, and does not start without both files.
 API_SERVER = {
@@ -62,8 +65,16 @@ class KubeadmSite:
     admin_kubeconfig: str
 
     @classmethod
-    def build(cls, operator: ClusterCli, nodes: list[LabHost], new_nodes: list[LabHost], endpoint: str) -> KubeadmSite:
-        release, encryption_config = require_release("1.34.3", "3.6"), make_encryption_config()
+    def build(
+        cls,
+        operator: ClusterCli,
+        nodes: list[LabHost],
+        new_nodes: list[LabHost],
+        endpoint: str,
+        first_release: Release | None = None,
+    ) -> KubeadmSite:
+        new_release, encryption_config = require_release("1.34.3", "3.6"), make_encryption_config()
+        release = first_release or new_release
         audit_policy = {"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": [{"level": "None"}]}
         for node in nodes:
             node.write(ENCRYPTION_FILE, encryption_config, 0o600)
@@ -71,7 +82,7 @@ class KubeadmSite:
         settings = {"controlPlaneEndpoint": endpoint, "apiServer": API_SERVER}
         kubernetes.create_control_plane(nodes, release, settings=settings)
         with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda host: kubernetes.install_node(host, release), new_nodes))
+            list(pool.map(lambda host: kubernetes.install_node(host, new_release), new_nodes))
         first = nodes[0]
         # kube-proxy has no image here, so only its objects exist.
         options = f"--control-plane-endpoint {endpoint} --kubernetes-version {release.version}"
@@ -83,22 +94,22 @@ class KubeadmSite:
         return cls(operator, nodes, new_nodes, token, admin_kubeconfig)
 
     def lose_everything(self, new_operator: ClusterCli) -> DocsRunner:
-        """Keep only the store and the two keys; return a runner for the guide, on the new operator's machine."""
+        """Keep only the store and the two keys; return a runner for the guide, on the new operator's machine.
+
+        That has the store in another place, and another file with the SSH key.
+        """
         old, home = self.operator, new_operator.directory
         signer = old.run_ok("key", program=(*CLI, "snapshots"), as_json=False).stdout.split()[-1]
         shutil.move(old.directory / "prod-a-age.key", home / "age.key")
-        for path in {*old.directory.iterdir()} - {old.store_dir}:
-            run("rm", "-r", path)
-        (home / ".ssh").mkdir()
-        (home / ".ssh/known_hosts").write_text("".join(host.known_hosts_lines() for host in self.new_nodes))
-        environ = new_operator.environment()
-        environ["PATH"] = f"{link_installed_program(home).parent}:{environ['PATH']}"
+        store_dir = shutil.move(old.store_dir, home / "mounted")
+        run("rm", "-r", *old.directory.iterdir())
+        environ = set_up_operator(new_operator, self.new_nodes)
         reader = DocsRunner("docs/kubernetes-total-loss.md", "tests/e2e/test_kubeadm_total_loss.py", home, environ)
         hosts = " ".join(f"--host {host.name}={host.address}" for host in self.new_nodes)
         reader.replace("--host cp-11=10.1.0.21 --host cp-12=10.1.0.22 --host cp-13=10.1.0.23", hosts)
         reader.replace("10.1.0.21", self.new_nodes[0].address)
         reader.replace("kube-prod", "prod-a")
-        reader.replace("/mnt/backups", str(old.store_dir))
+        reader.replace("/mnt/backups", str(store_dir))
         reader.replace("ed25519:11qY...", signer)
         return reader
 
@@ -128,15 +139,6 @@ class KubeadmSite:
         kubectl(first, f"wait daemonset/probe --for jsonpath={{.status.numberReady}}={count} --timeout 200s")
 
 
-def follow_last_step(reader: DocsRunner, home: Path) -> None:
-    file = home / "found/cluster.yaml"
-    content = yaml.safe_load(file.read_text())
-    content["snapshots"]["signing"] = {"previous_keys": [content["snapshots"]["signing"]["public_key"]]}
-    file.write_text(yaml.safe_dump(content))
-    reader.run_chapter("4.")
-    reader.run_commands("etcd-flows check-cluster found/cluster.yaml")
-
-
 @pytest.mark.parametrize("count", [1, 3])
 def test_the_guide_leads_to_a_working_cluster_whose_pods_keep_running(
     lab: Lab, make_product: MakeProduct, count: int
@@ -161,7 +163,8 @@ def test_the_guide_leads_to_a_working_cluster_whose_pods_keep_running(
     query = "get pod survivor -o jsonpath={.status.containerStatuses[0].restartCount}"
     assert kubectl(new_first, query) == "0"
     assert len(processes & set(worker.exec("pidof sleep").split())) >= 2, "its sandbox and its container"
-    follow_last_step(reader, operator.directory)
+    reader.run_chapter("4.")
+    reader.run_commands("etcd-flows check-cluster found/cluster.yaml")
     assert reader.skipped_commands() == []
 
 
@@ -185,6 +188,13 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
     assert backup.code == 1, backup.output
     assert "there is no /etc/kubernetes/pki/sa.pub" in backup.output
     node.exec("mv /root/sa.pub /etc/kubernetes/pki")
+    for edit in ("s/Endpoint: api.test/&:99999/", "s/^    kind: ClusterConfiguration/& [ : /"):
+        saved_config_map = kubectl(node, f"{GET_KUBEADM_CONFIG} -o yaml | grep -v resourceVersion")
+        node.exec(f"sed '{edit}' | {KUBECTL} replace -f -", stdin=saved_config_map)
+        backup = old.run("snapshot-backup")
+        print(backup.output)
+        assert (backup.code, "ConfigMap kubeadm-config" in backup.output) == (1, True), backup.output
+        node.exec(f"{KUBECTL} replace -f -", stdin=saved_config_map)
     old.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
     drill_report = old.run_ok("restore-drill").json
     newest = drill_report["snapshot"]
@@ -217,3 +227,49 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
     operator.run_ok(*RESTORE)
     site.assert_restored("api.test", [])
     assert operator.run_ok(*RESTORE).json["plan"]["empty"]
+
+
+def restore_and_measure_outage(operator: ClusterCli, node: LabHost, snapshot: str) -> tuple[dict[str, Any], float]:
+    """Return the report of a restore, and the longest time in seconds between two successful requests of a client."""
+    request = f"{KUBECTL} get secret password --request-timeout 2s && date +%s >>/root/responses"
+    node.write("/root/client.sh", f"while sleep 0.5; do {request}; done")
+    node.exec("systemd-run --unit client sh /root/client.sh; until [ -s /root/responses ]; do sleep 1; done")
+    result = operator.run_ok("disaster-restore", "--snapshot", snapshot, "--confirm", "prod-a")
+    print(result.output)
+    node.exec(f"systemctl stop client; {request}")
+    times = map(float, node.read("/root/responses").split())
+    return result.json, max(later - earlier for earlier, later in pairwise(times))
+
+
+def test_after_the_restore_of_a_backup_from_before_an_upgrade_the_nodes_version_counts(
+    lab: Lab, make_product: MakeProduct
+) -> None:
+    node, new_node = lab.boot_fresh_hosts(2, [kubernetes.NODE_IMAGE])
+    site = KubeadmSite.build(make_product(), [node], [new_node], node.address, require_release("1.33.4", "3.5"))
+    operator = site.operator
+
+    def back_up_and_show_version() -> list[str]:
+        operator.run_ok("snapshot-backup")
+        details = operator.run_ok("show", "latest", program=(*CLI, "snapshots"), as_json=False).stdout
+        return re.findall(r"^Kubernetes +(.*)", details, re.MULTILINE)
+
+    assert back_up_and_show_version() == ["1.33.4"]
+    kubernetes.upgrade_node(node, require_release("1.34.3", "3.6"))
+    report, outage_seconds = restore_and_measure_outage(operator, node, "latest")
+    print("OUTAGE", outage_seconds, report["seconds_without_api"], report["seconds_until_writable"])
+    assert report["seconds_until_writable"] < outage_seconds < report["seconds_without_api"] + 5
+    notes = "\n".join(report["plan"]["notes"])
+    assert "kube-controller-manager" not in notes
+    advice = re.search(r"from Kubernetes 1\.33\.4, but the nodes keep running 1\.34\.3.*`(kubeadm .*)`", notes)
+    assert advice, notes
+
+    assert "kubernetesVersion: v1.33.4" in kubectl(node, f"{GET_KUBEADM_CONFIG} -o yaml")
+    assert back_up_and_show_version() == ["1.34.3"]
+    print(node.exec(f"{advice[1]} {UPGRADE_OPTIONS} 2>&1", timeout=900))
+    assert "kubernetesVersion: v1.34.3" in kubectl(node, f"{GET_KUBEADM_CONFIG} -o yaml")
+
+    reader = site.lose_everything(make_product())
+    node.power_cut()
+    print(reader.run_chapter("2."))
+    site.assert_restored(new_node.address, [])
+    assert "kubernetesVersion: v1.34.3" in kubectl(new_node, f"{GET_KUBEADM_CONFIG} -o yaml")

@@ -31,6 +31,10 @@ _REPOSITORY = "images.invalid"
 #: A container image that every node has; it only sleeps.
 PAUSE_IMAGE = f"{_REPOSITORY}/pause:3.10"
 _IGNORED_PREFLIGHT_CHECKS = "--ignore-preflight-errors=SystemVerification,Swap"
+#: What `kubeadm upgrade apply` needs on these nodes.
+UPGRADE_OPTIONS = (
+    "--yes --ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration,CreateJob"
+)
 _SLEEP = Path("/bin/sleep")
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
 
@@ -191,8 +195,7 @@ def upgrade_node(host: LabHost, release: Release) -> None:
     _install(host, release)
     edit = f"sed 's/imageTag: .*/imageTag: {release.etcd}-0/'"
     host.exec(f"{KUBECTL} -n kube-system get configmap kubeadm-config -o yaml | {edit} | {KUBECTL} replace -f -")
-    unchecked = "--ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration,CreateJob"
-    host.exec(f"kubeadm upgrade apply --yes {release.version} {unchecked} && systemctl restart kubelet", timeout=900)
+    host.exec(f"kubeadm upgrade apply {release.version} {UPGRADE_OPTIONS} && systemctl restart kubelet", timeout=900)
 
 
 def install_node(host: LabHost, release: Release) -> None:

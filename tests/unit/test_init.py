@@ -6,9 +6,10 @@ from contextlib import suppress
 
 import pytest
 
-from deployments.cli.commands.init import SshConfigEntry, render_cluster_file
+from deployments.cli.commands.init import render_cluster_file
 from deployments.cli.discover import parse_discovered_etcd
 from deployments.cli.etcdctl_variables import read_endpoint_urls, render_certificate_section, render_login_section
+from deployments.cli.ssh_config import SshConfigEntry
 from tasks.errors import InputError
 from tests.support.config.cluster_files import parse_cluster_text
 

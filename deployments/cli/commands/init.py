@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -27,6 +25,7 @@ from deployments.cli.etcdctl_variables import (
     verify_endpoints,
 )
 from deployments.cli.output import print_message, print_report
+from deployments.cli.ssh_config import SshConfigEntry, run_openssh, split_destination
 from tasks.config.cluster import Host, is_loopback_address
 from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.current_cluster import set_current_cluster
@@ -40,65 +39,6 @@ from tasks.local.state_dir import write_file_atomically
 from tasks.output.blocks import Block, Command, Headline, Text
 from tasks.output.report import Report
 from tasks.snapshots.format.age_keys import DecryptionKeys
-
-
-def _run_openssh(*words: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-    """Run a program of OpenSSH."""
-    return subprocess.run(words, input=stdin, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed program
-
-
-def _split_destination(host: str) -> tuple[str, str, str]:
-    """Split ``[USER@]HOST[:PORT]``; parts that are missing are empty."""
-    user, _, destination = host.rpartition("@")
-    name, _, port = destination.partition(":") if destination.count(":") == 1 else (destination, "", "")
-    return user, name, port
-
-
-@dataclass(frozen=True)
-class SshConfigEntry:
-    """How ssh reaches a host, according to its configuration, which etcd-flows itself does not read."""
-
-    address: str
-    user: str
-    port: str = "22"
-    key: str = ""  # only if one is configured
-    jump: SshConfigEntry | None = None
-
-    @classmethod
-    def from_ssh_config(cls, host: str) -> SshConfigEntry:
-        """Read the configuration with ``ssh -G``, which does not connect.
-
-        Args:
-            host: Name, address or alias, also as USER@HOST:PORT.
-
-        Raises:
-            InputError: ssh does not accept this name, or its configuration.
-        """
-        user, name, port = _split_destination(host)
-        result = _run_openssh("ssh", "-G", *(("-l", user) if user else ()), *(("-p", port) if port else ()), "--", name)
-        lines = [line.split(maxsplit=1) for line in result.stdout.splitlines() if " " in line]
-        settings, keys = dict(lines), [value for key, value in lines if key == "identityfile"]
-        if result.returncode or "hostname" not in settings:
-            raise InputError(f"ssh can't use {host!r}: {result.stderr.strip()}", remedy="correct it, or ~/.ssh/config")
-        jump = settings.get("proxyjump", "none")
-        # Without a configured key, ssh names all its default ones.
-        key = keys[0] if len(keys) == 1 else ""
-        return cls(
-            settings["hostname"],
-            settings["user"],
-            settings["port"],
-            key,
-            None if jump == "none" else cls.from_ssh_config(jump),
-        )
-
-    @property
-    def ssh_section(self) -> str:
-        """The section ``ssh`` of the cluster file."""
-        known = {"user": self.user, "port": self.port if self.port != "22" else "", "key": self.key}
-        words = [f"{name}: {value}" for name, value in known.items() if value]
-        if self.jump:
-            words.append(f"jump: {{address: {self.jump.address}, {self.jump.ssh_section[1:]}")
-        return f"{{{', '.join(words)}}}"
 
 
 class InitReport(Report):
@@ -398,7 +338,7 @@ def _render_host_sections(
 
 def _choose_member_name(host: str, number: int) -> str:
     """The host's short name, or a number if it was given by its address."""
-    _, name, _ = _split_destination(host)
+    _, name, _ = split_destination(host)
     try:
         ipaddress.ip_address(name)
     except ValueError:
@@ -410,15 +350,15 @@ def _trust_host_key(login: SshConfigEntry) -> None:
     """Add the host's key to the known ones, after the operator has confirmed its fingerprint."""
     known_hosts = Path("~/.ssh/known_hosts").expanduser()
     entry = login.address if login.port == "22" else f"[{login.address}]:{login.port}"
-    if known_hosts.exists() and _run_openssh("ssh-keygen", "-F", entry, "-f", str(known_hosts)).returncode == 0:
+    if known_hosts.exists() and run_openssh("ssh-keygen", "-F", entry, "-f", str(known_hosts)).returncode == 0:
         return
     if login.jump:
         print_message(f"The key of {entry} is unknown. Log in once with ssh, which shows and stores it.", stderr=True)
         return
-    key = _run_openssh("ssh-keyscan", "-t", "ed25519", "-p", login.port, "--", login.address).stdout
+    key = run_openssh("ssh-keyscan", "-t", "ed25519", "-p", login.port, "--", login.address).stdout
     if not key:
         raise InputError(f"no SSH server with an Ed25519 key responds at {entry}", remedy="correct the address")
-    fingerprint = _run_openssh("ssh-keygen", "-lf", "-", stdin=key).stdout
+    fingerprint = run_openssh("ssh-keygen", "-lf", "-", stdin=key).stdout
     click.echo(err=True)
     print_message(
         f"The SSH key of {entry} is unknown. Its fingerprint is:\n  {fingerprint.strip()}\n"

@@ -17,6 +17,7 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
+from deployments.cli.ssh_config import read_configured_login, split_destination
 from tasks.config.cluster import Cluster
 from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.load import ClusterFileError, parse_cluster
@@ -26,14 +27,8 @@ from tasks.errors import InputError
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.overrides import Override
-from tasks.snapshots.catalog.recovery_bundle import (
-    CLIENT_CERTIFICATE_FILES,
-    BackupLocation,
-    RecoveryBundle,
-    extract_recovery_bundle,
-    find_recovery_bundle,
-    render_recovered_cluster_file,
-)
+from tasks.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
+from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, extract_recovery_bundle, find_recovery_bundle
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.age_keys import load_decryption_keys
 
@@ -61,6 +56,10 @@ class BundleReport(Report):
     directory: Path
     has_kubernetes_keys: bool
     """Whether the bundle has the CAs and keys of a kubeadm control plane; they are not written to the directory."""
+    kubernetes_versions: list[str]
+    """Those that the nodes ran; empty if unknown."""
+    omitted_settings: list[str]
+    """Of the old cluster file, since they don't apply to this machine."""
     has_ca_key: RenderOnly[bool]
     has_new_hosts: RenderOnly[bool]
 
@@ -70,20 +69,22 @@ class BundleReport(Report):
         yield Notes([f"  {name}" for name in self.files])
         uuid = f"; the cluster's UUID is {self.cluster_uuid}" if self.cluster_uuid else ""
         yield Text(f"etcd {self.etcd_version} from {self.etcd_source}{uuid}")
+        if self.kubernetes_versions:
+            yield Text(f"Kubernetes {' and '.join(self.kubernetes_versions)}")
+        yield Notes(self.omitted_settings, title="left out of the cluster file, since this machine does not have them:")
         yield Text(f"secrets of the cluster file, which are not in the bundle: {', '.join(self.secrets) or 'none'}")
         if not (self.has_ca_key or self.has_kubernetes_keys):
             yield Text(_MISSING_CA_KEY, "warning")
         file = str(self.directory / "cluster.yaml")
-        edit = "review" if self.has_new_hosts else "put the new hosts into"
         options = ("--from-snapshot", "latest", "--accept", Override.OLD_MEMBERS_OFF, "--plan")
-        steps = [
-            f"1. {edit} {file}; `{format_command('validate', cluster=file)}`",
-            "2. make sure that the old hosts are wiped or fenced (switched off is not enough)",
-            f"3. {format_command('bootstrap-cluster', *options, cluster=file)}",
-            "4. the same without --plan; README.txt lists what else is needed"
+        steps = [] if self.has_new_hosts else [f"put the new hosts into {file}"]
+        steps += [
+            "make sure that the old hosts are wiped or fenced (switched off is not enough)",
+            format_command("bootstrap-cluster", *options, cluster=file),
+            "the same without --plan; README.txt lists what else is needed"
             + ("" if self.has_kubernetes_keys else " (Kubernetes' encryption keys)"),
         ]
-        yield Notes(steps, title="next steps:")
+        yield Notes([f"{number}. {step}" for number, step in enumerate(steps, 1)], title="next steps:")
 
 
 @click.command(
@@ -111,7 +112,13 @@ class BundleReport(Report):
 )
 @click.option("--identity", default="", metavar="FILE", help="age key that decrypts the backups.")
 @click.option("--snapshot", default="latest", show_default=True, help="Use the bundle of this snapshot.")
-@click.option("--host", "hosts", multiple=True, metavar="NAME=ADDRESS", help="New host of the cluster. Repeatable.")
+@click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="NAME=ADDRESS",
+    help="New host of the cluster, also as NAME=USER@ADDRESS. Your SSH configuration applies to it. Repeatable.",
+)
 @json_option
 def run_snapshots_bundle(
     cluster_name: str,
@@ -138,27 +145,20 @@ def run_snapshots_bundle(
         else None
     )
     cluster = _make_placeholder_cluster(cluster_name, location) if location else load_cluster_with_secrets(cluster_name)
-    new_hosts = [_parse_host(text) for text in hosts]
+    new_hosts = [_build_host_section(text) for text in hosts]
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         entry, bundle = find_recovery_bundle(repository, load_decryption_keys(cluster.snapshots), snapshot)
     _check_cluster_name(bundle, cluster.name)
-    original_file = bundle.files.get("cluster.yaml")
-    if original_file is None:
-        raise InputError(f"the bundle of {entry.id} contains no cluster file", remedy="use another one: --snapshot")
-    header = _format_file_header(bundle, has_new_hosts=bool(new_hosts))
-    cluster_file = render_recovered_cluster_file(
-        original_file,
-        location,
-        new_hosts,
-        header,
-        has_client_certificate=CLIENT_CERTIFICATE_FILES["key"] in bundle.files,
-    )
+    cluster_file = recover_cluster_file(bundle, location, new_hosts, PathContext(destination.absolute()))
+    content = cluster_file.render(_format_file_header(bundle, has_new_hosts=bool(new_hosts)))
     report = BundleReport(
         **bundle.facts,
-        files=list(extract_recovery_bundle(bundle, destination, cluster_file)),
+        files=list(extract_recovery_bundle(bundle, destination, content)),
         directory=destination,
-        has_kubernetes_keys=entry.manifest.has_kubernetes_keys,
+        has_kubernetes_keys=bundle.has_kubernetes_keys,
+        kubernetes_versions=list(entry.manifest.kubernetes_versions),
+        omitted_settings=list(cluster_file.omitted_settings),
         has_ca_key="ca.key" in bundle.files,
         has_new_hosts=bool(new_hosts),
     )
@@ -183,11 +183,14 @@ def _make_file_reference(path: str) -> str:
     return f"file:{_make_absolute(path)}" if path else ""
 
 
-def _parse_host(text: str) -> tuple[str, str]:
-    name, equals, address = text.partition("=")
-    if not (name and equals and address):
+def _build_host_section(text: str) -> dict[str, Any]:
+    """The value of ``--host`` as a host in the cluster file, with this operator's login."""
+    name, _, destination = text.partition("=")
+    _, address, _ = split_destination(destination)
+    if not (name and address):
         raise InputError(f"{text!r} is not a host", remedy="--host etcd-11=10.1.0.11")
-    return name, address
+    login = read_configured_login(name, destination)
+    return {"name": name, "address": address} | ({"ssh": login} if login else {})
 
 
 def _make_placeholder_cluster(name: str, location: BackupLocation) -> Cluster:
@@ -220,6 +223,5 @@ def _format_file_header(bundle: RecoveryBundle, *, has_new_hosts: bool) -> str:
     hosts = "`hosts` has the new hosts" if has_new_hosts else "REPLACE `hosts`: it still has the old hosts"
     return (
         f"Cluster {bundle.facts['cluster']}, as of {bundle.facts['made']}; cluster.yaml.was is the original.\nChanged: "
-        f"pki.state_dir, and the store with its keys; {hosts}.\nReview the rest: its paths and secrets were on a "
-        "machine that may be lost."
+        f"pki.state_dir, the stores and their keys, and paths that this machine does not have; {hosts}."
     )

@@ -121,6 +121,8 @@ def _describe_manifest(manifest: Manifest, now: datetime) -> Iterator[tuple[str,
     yield "imported" if manifest.kind in IMPORTED_KINDS else "captured", period
     source = f"{manifest.source} ({_CAPTURE_METHODS[manifest.via]}), etcd {manifest.etcd_version or unknown}"
     yield "source", f"{source}, read for {format_duration(manifest.held_seconds)}"
+    if manifest.kubernetes_versions:
+        yield "Kubernetes", " and ".join(manifest.kubernetes_versions)
     raft = f", raft term {manifest.raft_term}, index {manifest.raft_index}" if manifest.raft_term else ""
     yield "revision", format_revision_range(manifest) + raft
     if hashkv := manifest.hashkv:

@@ -1,42 +1,69 @@
-"""Reading the keys and the configuration of Kubernetes for the recovery bundle of a backup."""
+"""What a backup reads from kubeadm's nodes: the version of Kubernetes, and the files for the recovery bundle."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from tasks.config.cluster import Cluster
+from tasks.config.cluster import Cluster, Host
 from tasks.errors import HostError, SnapshotError
 from tasks.etcd.connect import ReachableMembers
 from tasks.hosts.control_plane_files import ControlPlaneFiles, read_control_plane_files
+from tasks.hosts.gather import read_static_pods
 from tasks.hosts.node_files import check_node_files_render
+from tasks.hosts.static_pods import API_SERVER_POD, find_static_pod, parse_kubernetes_version, sort_kubernetes_versions
 from tasks.output.progress import emit
+from tasks.parallel import in_thread, run_on_hosts
 from tasks.snapshots.format.manifest import SnapshotKind
 from tasks.ssh.shell import open_shell
 
 
 class ControlPlaneBackup(NamedTuple):
-    """The files for the bundle, or why there are none although they are wanted."""
+    """What a backup has of a control plane.
 
+    Args:
+        versions: Of the nodes' API servers, the oldest first; empty if unknown.
+        files: For the bundle.
+        problem: Why there are no files although they are wanted.
+    """
+
+    versions: tuple[str, ...] = ()
     files: ControlPlaneFiles | None = None
     problem: str = ""
 
 
 def read_control_plane_backup(cluster: Cluster, kind: SnapshotKind, sources: ReachableMembers) -> ControlPlaneBackup:
-    """Read the files from the first node that provides them, if ``snapshots.kubernetes_keys`` is set.
+    """Read the nodes' versions, and with ``snapshots.kubernetes_keys`` the files of the newest node that provides them.
 
-    A safety snapshot has none: it is taken when the API may be down, and a restore is waiting for it.
+    No host is contacted unless etcd runs in static pods. A safety snapshot has no files: it is taken when the API may
+    be down, and a restore is waiting for it.
     """
-    if not cluster.snapshots.kubernetes_keys or kind == "safety":
+    nodes = [host for host in cluster.hosts if host.service == "static-pod"]
+    if not nodes:
         return ControlPlaneBackup()
+    responding_nodes = [node for node in nodes if node.name in sources.addresses]
+    version_by_node, _ = run_on_hosts(responding_nodes, in_thread(_read_api_server_version))
+    versions = sort_kubernetes_versions(version_by_node.values())
+    if not cluster.snapshots.kubernetes_keys or kind == "safety":
+        return ControlPlaneBackup(versions)
+    # During an upgrade, an older node may not understand all that a newer one has written.
+    names = [member.name for member in sources.choices]
+    names.sort(key=lambda name: parse_kubernetes_version(version_by_node.get(name, "")), reverse=True)
     reasons = []
-    for member in sources.choices:
+    for name in names:
         try:
-            with open_shell(cluster.host(member.name)) as shell:
+            with open_shell(cluster.host(name)) as shell:
                 files = read_control_plane_files(shell)
             check_node_files_render(files, cluster)
-            return ControlPlaneBackup(files)
+            return ControlPlaneBackup(versions, files)
         except (HostError, SnapshotError) as error:
             reasons.append(error.summary)
-    problem = f"the keys of Kubernetes are not in the recovery bundle: {'; '.join(reasons)}"
+    problem = f"the keys of Kubernetes are not in the recovery bundle: {'; '.join(dict.fromkeys(reasons))}"
     emit("warning", problem)
-    return ControlPlaneBackup(problem=problem)
+    return ControlPlaneBackup(versions, problem=problem)
+
+
+def _read_api_server_version(host: Host) -> str:
+    """According to its manifest, which can be read while the API is down; empty if unknown."""
+    with open_shell(host) as shell:
+        pod = find_static_pod(read_static_pods(shell), API_SERVER_POD)
+    return pod.version if pod else ""

@@ -120,7 +120,7 @@ class UploadTarget:
     Attributes:
         before_upload: Called for each store in its own thread, before anything is written to it.
         on_stored: Called with the results so far when the first store has the snapshot, and again for further stores.
-        control_plane: The files of Kubernetes for the recovery bundle.
+        control_plane: The versions of Kubernetes for the manifest, and its files for the recovery bundle.
     """
 
     def __init__(
@@ -339,6 +339,7 @@ class _ManifestWriter:
             for_changes=request.for_changes,
             superseded_by=request.superseded_by,
             is_confirmed=request.is_confirmed and facts.keys is not None,  # only a quorum has the cluster's data
+            kubernetes_versions=self.target.control_plane.versions,
             compression=codec.compression,
             encryption=codec.encryption,
             recipients=codec.recipients,

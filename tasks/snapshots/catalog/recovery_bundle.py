@@ -27,7 +27,7 @@ import io
 import json
 import os
 import tarfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -35,12 +35,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-import yaml
 from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, find_secret_references
 from tasks.config.commands import format_command, format_options
-from tasks.config.yaml_reader import YamlLoader
 from tasks.errors import InputError, ManifestError, Refused, SnapshotError, StoreMissing
 from tasks.hosts.control_plane_files import ControlPlaneFiles
 from tasks.local import state_dir
@@ -67,6 +65,11 @@ class RecoveryBundle:
     # `tool_version`, `signer`, `secrets` (references to secrets, which are not included)
     facts: dict[str, Any]
     files: dict[str, bytes] = field(repr=False)  # by name; never printed, since they may include the CA's key
+
+    @property
+    def has_kubernetes_keys(self) -> bool:
+        """Whether it has the files of a control plane."""
+        return any(name.startswith("kubernetes/") for name in self.files)
 
 
 def recovery_bundle_key(snapshot_id: str) -> str:
@@ -261,8 +264,8 @@ What is NOT in this bundle and must come from elsewhere:
 
  - The secrets that the cluster file refers to:
 {secrets}
- - The key that signs manifests. For the restore, pin the public key above (snapshots.signing.public_key); afterwards
-   move it to snapshots.signing.previous_keys, and the next backup makes a new key.
+ - The key that signs manifests. Put the public key above into snapshots.signing.previous_keys, and remove
+   snapshots.signing.public_key: the next backup makes a new key.
 {_MISSING_KUBERNETES_PARTS if has_kubernetes_keys else _MISSING_KUBERNETES_KEYS}
  - The hosts' operating systems, and the SSH keys to log in to them.
 """
@@ -272,23 +275,6 @@ What is NOT in this bundle and must come from elsewhere:
 
 
 RECOVERED_STATE_DIR = "state"
-
-
-@dataclass(frozen=True)
-class BackupLocation:
-    """Location and keys of the backups, in the notation of the cluster file."""
-
-    store: Mapping[str, Any]  # an entry of `snapshots.stores`
-    signer: str = ""  # public key that verifies manifests; empty if unknown
-    identity: str = ""
-
-    def to_snapshots_section(self) -> dict[str, Any]:
-        """Return the ``snapshots`` section of a cluster file that reads these backups."""
-        return {
-            "stores": [dict(self.store)],
-            "encryption": {"identity": self.identity} if self.identity else {},
-            "signing": {"public_key": self.signer} if self.signer else {},
-        }
 
 
 def find_recovery_bundle(
@@ -349,69 +335,6 @@ def open_first_bundle(
                 data = repository.stores[entry.store].get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
                 return entry, open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
     return None
-
-
-def render_recovered_cluster_file(
-    content: bytes,
-    location: BackupLocation | None,
-    hosts: Sequence[tuple[str, str]],
-    header: str,
-    *,
-    has_client_certificate: bool = False,
-) -> bytes:
-    """Create the cluster file for the new hosts: the old one with the new settings. Pure.
-
-    Args:
-        content: The old cluster file.
-        location: Location and keys of the backups; None to keep the old settings.
-        hosts: Name and address of each new host; if empty, the lost hosts are kept, to be replaced.
-        header: Text for a comment at the top of the file.
-        has_client_certificate: Whether the bundle has the files of ``client_certificate``.
-
-    Raises:
-        InputError: The old cluster file is not valid YAML.
-    """
-    try:
-        document = yaml.load(content, Loader=YamlLoader)  # noqa: S506 - a SafeLoader
-    except yaml.YAMLError:
-        document = None
-    if not isinstance(document, dict):
-        raise InputError(
-            "the cluster file in the bundle can't be read as YAML",
-            remedy="use the bundle of another snapshot (--snapshot)",
-        )
-    document["pki"] = {**(document.get("pki") or {}), "state_dir": f"./{RECOVERED_STATE_DIR}"}
-    if hosts:
-        document["hosts"] = [{"name": name, "address": address} for name, address in hosts]
-    if has_client_certificate:
-        document["client_certificate"] = CLIENT_CERTIFICATE_FILES
-    if location is not None:
-        document["snapshots"] = _merge_snapshots_section(document.get("snapshots") or {}, location)
-    comment = "".join(f"# {line}".rstrip() + "\n" for line in header.splitlines())
-    return (comment + yaml.safe_dump(document, sort_keys=False, allow_unicode=True, width=120)).encode()
-
-
-def _merge_snapshots_section(section: Mapping[str, Any], location: BackupLocation) -> dict[str, Any]:
-    overrides = location.to_snapshots_section()
-    stores = list(section.get("stores") or [])
-    if not any(_is_same_store(store, location.store) for store in stores):
-        stores.insert(0, dict(location.store))
-    encryption = {**(section.get("encryption") or {}), **overrides["encryption"]}
-    signing = {**(section.get("signing") or {}), **overrides["signing"]}
-    return {**section, "stores": stores, "encryption": encryption, "signing": signing}
-
-
-def _is_same_store(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    """Whether two entries are the same store; credentials and other settings may differ."""
-
-    def identity(entry: Mapping[str, Any]) -> tuple[str, ...]:
-        server = entry.get("s3") or entry.get("azure") or {}
-        names = (
-            str(server.get(key) or "").strip("/") for key in ("bucket", "account", "container", "prefix", "endpoint")
-        )
-        return (str(entry.get("directory") or ""), *names)
-
-    return identity(first) == identity(second)
 
 
 def extract_recovery_bundle(bundle: RecoveryBundle, directory: Path, cluster_file: bytes) -> tuple[str, ...]:

@@ -108,6 +108,8 @@ class Manifest:
         bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.snapshots.catalog.recovery_bundle`); empty if there
             is none.
         has_kubernetes_keys: Whether that bundle has the files of a control plane.
+        kubernetes_versions: With kubeadm, the versions of the API servers on the members' hosts, the oldest first;
+            several during an upgrade. Empty if unknown.
     """
 
     id: str
@@ -151,6 +153,7 @@ class Manifest:
     for_changes: bool = False
     bundle_sha256: str = ""
     has_kubernetes_keys: bool = False
+    kubernetes_versions: tuple[str, ...] = ()
 
     @property
     def started_at(self) -> datetime:

@@ -19,18 +19,24 @@ def describe_files(host: LabHost, *paths: str) -> str:
     )
 
 
-def init_cluster_file(product: ClusterCli, hosts: list[LabHost], *options: str) -> None:
-    """Have ``init`` write the cluster file, with an SSH configuration that has the lab's key."""
+def set_up_operator(product: ClusterCli, hosts: list[LabHost]) -> dict[str, str]:
+    """Install etcd-flows, and configure ssh with a copy of the lab's key in the home; returns the environment."""
     home = product.directory
     program = link_installed_program(home).with_name("ssh")
     program.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F "$HOME/.ssh/config" "$@"\n')
     program.chmod(0o755)
     (home / ".ssh").mkdir()
-    (home / ".ssh/config").write_text(f"User root\nIdentityFile {hosts[0].lab_context.client_key}\n")
+    key = shutil.copy(hosts[0].lab_context.client_key, home / f".ssh/key-of-{home.name}")
+    (home / ".ssh/config").write_text(f"User root\nIdentityFile {key}\n")
     (home / ".ssh/known_hosts").write_text("".join(host.known_hosts_lines() for host in hosts))
-    product.store_dir.mkdir()
     environ = product.environment()
-    environ["PATH"] = f"{program.parent}:{environ['PATH']}"
+    return environ | {"PATH": f"{program.parent}:{environ['PATH']}"}
+
+
+def init_cluster_file(product: ClusterCli, hosts: list[LabHost], *options: str) -> None:
+    """Have ``init`` write the cluster file."""
+    home, environ = product.directory, set_up_operator(product, hosts)
+    product.store_dir.mkdir()
     reader = DocsRunner(
         "docs/existing-clusters.md", "tests/support/existing_clusters/external_cluster.py", home, environ
     )

@@ -17,6 +17,7 @@ def render_manifest(name: str, flags: list[str], volumes: Mapping[str, tuple[str
     mounts = [{"name": volume, "mountPath": in_pod} for volume, (_, in_pod) in volumes.items()]
     host_paths = [{"name": volume, "hostPath": {"path": on_host}} for volume, (on_host, _) in volumes.items()]
     container = {"command": [name, *flags], "volumeMounts": mounts, "livenessProbe": {"httpGet": {"host": "10.0.0.2"}}}
+    container["image"] = f"registry.example.com:5000/{name}:v1.34.3"
     pod = {"metadata": {"name": name}, "spec": {"containers": [container], "volumes": host_paths}}
     return yaml.safe_dump(pod).encode()
 

@@ -109,6 +109,14 @@ def test_a_host_needs_the_same_kubernetes_and_must_not_be_a_node(changes: dict[s
     assert [reason in message for message in messages] == ([True] if reason else [])
 
 
+def test_a_new_node_gets_the_version_that_ran_although_a_restore_has_made_the_configuration_older() -> None:
+    stored = make_control_plane_files(kubernetesVersion="v1.33.4")
+    facts = NodeFacts("v1.34.0", "v1.34.0", has_kubectl=True, is_node=False, ca_sha256="")
+    assert list(new_node_errors(CLUSTER.hosts[0], facts, stored)) == []
+    kubeadm_config, *_ = render_node_files(stored, CLUSTER, CLUSTER.hosts[0], "api:6443")
+    assert b"kubernetesVersion: v1.34.3" in kubeadm_config.content
+
+
 @pytest.mark.parametrize("path", ["etc/passwd", "/etc/../root/key", "/etc/.", "/etc//a", "/etc/a\nb"])
 def test_a_path_that_is_not_plain_is_refused(path: str) -> None:
     with pytest.raises(ValueError, match="path"):

@@ -47,6 +47,22 @@ def test_the_data_directory_is_found_on_the_host(manifest: str, data_dir: str) -
     assert pod.host_path(pod.flags["data-dir"]) == data_dir
 
 
+@pytest.mark.parametrize(
+    ("image", "version"),
+    [
+        ("registry.example.com:5000/kube-apiserver:v1.34.3", "1.34.3"),
+        ("kube-apiserver:v1.34.3@sha256:0a1b", "1.34.3"),
+        ("kube-apiserver:v1.34.3_vendor.1", "1.34.3+vendor.1"),
+        ("kube-apiserver:v1.35.0-rc.1", "1.35.0-rc.1"),
+        ("kube-apiserver@sha256:0a1b", ""),
+        ("kube-apiserver:latest", ""),
+        ("kube-apiserver:v1.34.3-$(id)", ""),
+    ],
+)
+def test_the_version_is_the_tag_of_the_image(image: str, version: str) -> None:
+    assert parse("kube-apiserver.yaml", f"{API_SERVER}    image: {image}\n").version == version
+
+
 @pytest.mark.parametrize("text", ["", "etcd", "a: [", "spec: {containers: []}", "[" * 60000, "&a {spec: *a}"], ids=len)
 def test_a_file_that_is_not_a_pod_is_ignored(text: str) -> None:
     assert parse_static_pod("/a", text.encode()) is None

@@ -138,6 +138,14 @@ def test_the_notes_say_what_kubernetes_needs_before_the_restore(contents: dict[s
     assert ("encrypted with aescbc key1: BEFORE the restore" in notes) == ("encrypted" in contents)
 
 
+@pytest.mark.parametrize("contents", [FULL, None], ids=["fetched", "not fetched"])
+def test_nobody_is_told_to_restart_controllers_that_the_restore_restarts(contents: DatabaseContents | None) -> None:
+    data = make_restored_data(make_cluster())
+    notes = "\n".join(snapshot_contents_notes(make_cluster(), data, contents, starts_kubernetes=True))
+    assert "CronJobs that have run since the snapshot will run again" in notes
+    assert "kube-controller-manager" not in notes
+
+
 STATUS = parse_member_status(
     "a", '[{"Endpoint": "", "Status": {"header": {"member_id": 1, "cluster_id": 1}, "version": "3.6.17"}}]'
 )

@@ -39,6 +39,12 @@ def test_the_text_starts_with_the_restored_data_and_ends_with_the_command_that_u
     assert report.exit_code == 0
 
 
+def test_with_kubeadm_the_outage_is_that_of_the_api() -> None:
+    text = format_plain(make_report(seconds_without_api=36.0).render())
+    assert "the Kubernetes API was unavailable for up to 36.0 s" in text
+    assert "clients could write" not in text
+
+
 def test_the_markdown_has_the_members_the_phases_and_who_has_asked_why() -> None:
     report = make_report()
     markdown = format_markdown([*report.render(), *report.render_details()])

@@ -2,28 +2,29 @@
 
 from __future__ import annotations
 
+import shutil
 import stat
+import subprocess
 from datetime import datetime, timedelta
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
 import pytest
-import yaml
 
+from deployments.cli.ssh_config import read_configured_login
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
+from tasks.config.values import PathContext
 from tasks.errors import InputError, ManifestError, Refused
-from tasks.snapshots.catalog.recovery_bundle import (
-    BackupLocation,
-    find_recovery_bundle,
-    recovery_bundle_key,
-    render_recovered_cluster_file,
-)
+from tasks.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
+from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, find_recovery_bundle, recovery_bundle_key
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.format.signing import SigningKey, format_public_key
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.cli.outputs import invoke
+from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import KEYS
 from tests.support.snapshots.store_builder import (
@@ -106,28 +107,89 @@ def test_latest_is_refused_if_a_newer_snapshot_has_an_untrusted_signer(
     assert find_recovery_bundle(repository_of(lost_cluster, store), KEYS, old.id)[0].id == old.id
 
 
+FOUND_DIRECTORY = {"name": "recovered", "directory": "/mnt/b"}
+
+
+def recover(directory: Path, files: dict[str, bytes], store: dict[str, Any]) -> tuple[Cluster, tuple[str, ...]]:
+    """Return the cluster in the recovered file, and the settings that were left out."""
+    bundle = RecoveryBundle({"cluster": "prod-a"}, files)
+    location, hosts = BackupLocation(store, TRUSTED, "file:/run/age-key"), [{"name": "etcd-11", "address": "10.1.0.11"}]
+    cluster_file = recover_cluster_file(bundle, location, hosts, PathContext(directory))
+    (directory / "cluster.yaml").write_bytes(cluster_file.render("Of prod-a\nLook."))
+    return load_cluster(directory / "cluster.yaml").cluster, cluster_file.omitted_settings
+
+
 def test_the_new_cluster_file_has_the_new_hosts_store_and_keys(tmp_path: Path) -> None:
-    location = BackupLocation({"name": "recovered", "directory": "/mnt/b"}, TRUSTED, "file:/run/age-key")
-    text = render_recovered_cluster_file(OLD_CLUSTER_FILE, location, [("etcd-11", "10.1.0.11")], "Of prod-a\nLook.")
-    (tmp_path / "cluster.yaml").write_bytes(text)
-    cluster = load_cluster(tmp_path / "cluster.yaml").cluster
-    assert text.startswith(b"# Of prod-a\n# Look.\n")
+    anchors = b"etcd: {heartbeat_ms: &a 100, election_ms: &a 1000}\n"  # as YAML allows, but PyYAML does not
+    cluster, omitted_settings = recover(tmp_path, {"cluster.yaml": anchors + OLD_CLUSTER_FILE}, FOUND_DIRECTORY)
     assert [(host.name, host.address) for host in cluster.hosts] == [("etcd-11", "10.1.0.11")]
     assert cluster.pki.state_dir == tmp_path / "state"
     assert cluster.pki.extra_sans == ("etcd.example.com",)
     assert [store_settings.name for store_settings in cluster.snapshots.stores] == ["recovered", "offsite"]
-    assert cluster.snapshots.signing.public_key == TRUSTED
+    assert (cluster.snapshots.signing.public_key, cluster.snapshots.signing.previous_keys) == (None, (TRUSTED,))
     assert cluster.snapshots.encryption.recipients
-    same_store = BackupLocation(
-        {"name": "x", "s3": {"bucket": "etcd", "prefix": "clusters", "endpoint": "https://s3.example.com"}}
-    )
-    with_anchors = b"x: [&a 1, &a 2]\n" + OLD_CLUSTER_FILE  # as YAML allows, but PyYAML does not
-    assert [
-        store_settings["name"]
-        for store_settings in yaml.safe_load(render_recovered_cluster_file(with_anchors, same_store, [], ""))[
-            "snapshots"
-        ]["stores"]
-    ] == ["offsite"]
+    assert omitted_settings == ()
+
+
+@pytest.mark.parametrize("is_same_machine", [True, False])
+def test_paths_are_kept_only_if_this_machine_has_them(tmp_path: Path, is_same_machine: bool) -> None:
+    old = tmp_path / "old"
+    (old / "backups").mkdir(parents=True)
+    for name in ("key", "known_hosts", "mirror", "signing.key", "backups/prod-a") if is_same_machine else ():
+        (old / name).touch()
+    content = f"""name: prod-a
+ssh: {{user: ops, key: {old}/key, agent: false, known_hosts: {old}/known_hosts, jump: {{address: a, key: {old}/key}}}}
+etcd: {{release: {{source: {old}/mirror}}}}
+snapshots:
+  stores: [{{name: recovered, directory: {old}/backups}}]
+  signing: {{private_key: "file:{old}/signing.key"}}
+"""
+    cluster, omitted_settings = recover(tmp_path, {"cluster.yaml": content.encode()}, FOUND_DIRECTORY)
+    assert (tmp_path / "cluster.yaml").read_text().count(str(old)) == (6 if is_same_machine else 0)
+    assert len(omitted_settings) == (0 if is_same_machine else 6)
+    assert (cluster.hosts[0].ssh.user, cluster.hosts[0].ssh.agent) == ("ops", not is_same_machine)
+
+
+def test_a_bucket_keeps_its_settings_but_gets_the_credentials_that_have_worked(tmp_path: Path) -> None:
+    content = OLD_CLUSTER_FILE.replace(b"bucket: etcd,", b"bucket: etcd, lock: governance, profile: old, ca: /old.crt,")
+    server = {"bucket": "etcd", "prefix": "clusters", "endpoint": "https://s3.example.com", "ca": "/new.crt"}
+    cluster, omitted_settings = recover(tmp_path, {"cluster.yaml": content}, {"name": "recovered", "s3": server})
+    (store_settings,) = cluster.snapshots.stores
+    assert store_settings.s3
+    assert (store_settings.s3.lock, store_settings.s3.ca) == ("governance", Path("/new.crt"))
+    assert omitted_settings == ("s3.profile of the store offsite",)
+
+
+def test_new_nodes_get_the_data_directory_of_kubeadm(tmp_path: Path) -> None:
+    files = make_control_plane_files(etcd={"local": {"dataDir": "/mnt/etcd"}}).to_bundle()
+    files["cluster.yaml"] = OLD_CLUSTER_FILE + b"etcd: {existing: /etc/kubernetes/manifests/etcd.yaml}\n"
+    cluster, _ = recover(tmp_path, files, FOUND_DIRECTORY)
+    assert cluster.hosts[0].paths.data_dir == "/mnt/etcd"
+
+
+@pytest.mark.parametrize(
+    ("config", "destination", "login"),
+    [
+        ("", "10.1.0.11", {}),
+        ("", "root@10.1.0.11:2222", {"user": "root", "port": 2222}),
+        ("Host 10.1.*\nUser ops\nIdentityFile ~/plain", "10.1.0.11", {"user": "ops", "key": "~/plain"}),
+        ("IdentityFile ~/for-the-agent", "10.1.0.11", {}),
+        ("Host etcd-11\nHostName 10.1.0.11\nUser ops", "10.1.0.11", {"user": "ops"}),
+        ("Host etcd-11\nHostName 10.0.0.11\nUser ops", "10.1.0.11", {}),
+    ],
+)
+def test_a_new_host_gets_the_login_that_this_operator_has_configured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: str, destination: str, login: dict[str, Any]
+) -> None:
+    for name, passphrase in (("plain", ""), ("for-the-agent", "secret")):
+        argv = ["ssh-keygen", "-q", "-t", "ed25519", "-a", "1", "-N", passphrase, "-f", str(tmp_path / name)]
+        subprocess.run(argv, check=True)
+    (tmp_path / "config").write_text(config)
+    (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {tmp_path}/config "$@"\n')
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert read_configured_login("etcd-11", destination) == login
 
 
 def test_the_command_needs_only_the_store_the_age_key_and_the_signer(
