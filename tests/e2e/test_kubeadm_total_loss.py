@@ -229,12 +229,12 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
     assert operator.run_ok(*RESTORE).json["plan"]["empty"]
 
 
-def restore_and_measure_outage(operator: ClusterCli, node: LabHost, snapshot: str) -> tuple[dict[str, Any], float]:
+def restore_and_measure_outage(operator: ClusterCli, node: LabHost, *options: str) -> tuple[dict[str, Any], float]:
     """Return the report of a restore, and the longest time in seconds between two successful requests of a client."""
     request = f"{KUBECTL} get secret password --request-timeout 2s && date +%s >>/root/responses"
     node.write("/root/client.sh", f"while sleep 0.5; do {request}; done")
     node.exec("systemd-run --unit client sh /root/client.sh; until [ -s /root/responses ]; do sleep 1; done")
-    result = operator.run_ok("disaster-restore", "--snapshot", snapshot, "--confirm", "prod-a")
+    result = operator.run_ok("disaster-restore", *options, "--confirm", "prod-a")
     print(result.output)
     node.exec(f"systemctl stop client; {request}")
     times = map(float, node.read("/root/responses").split())
@@ -255,7 +255,8 @@ def test_after_the_restore_of_a_backup_from_before_an_upgrade_the_nodes_version_
 
     assert back_up_and_show_version() == ["1.33.4"]
     kubernetes.upgrade_node(node, require_release("1.34.3", "3.6"))
-    report, outage_seconds = restore_and_measure_outage(operator, node, "latest")
+    options = ("--snapshot", "latest", "--accept", "other-version")  # of etcd
+    report, outage_seconds = restore_and_measure_outage(operator, node, *options)
     print("OUTAGE", outage_seconds, report["seconds_without_api"], report["seconds_until_writable"])
     assert report["seconds_until_writable"] < outage_seconds < report["seconds_without_api"] + 5
     notes = "\n".join(report["plan"]["notes"])

@@ -37,11 +37,8 @@ def read_control_plane_backup(cluster: Cluster, kind: SnapshotKind, sources: Rea
     No host is contacted unless etcd runs in static pods. A safety snapshot has no files: it is taken when the API may
     be down, and a restore is waiting for it.
     """
-    nodes = [host for host in cluster.hosts if host.service == "static-pod"]
-    if not nodes:
-        return ControlPlaneBackup()
-    responding_nodes = [node for node in nodes if node.name in sources.addresses]
-    version_by_node, _ = run_on_hosts(responding_nodes, in_thread(_read_api_server_version))
+    nodes = [host for host in cluster.hosts if host.service == "static-pod" and host.name in sources.addresses]
+    version_by_node, _ = run_on_hosts(nodes, in_thread(_read_api_server_version))
     versions = sort_kubernetes_versions(version_by_node.values())
     if not cluster.snapshots.kubernetes_keys or kind == "safety":
         return ControlPlaneBackup(versions)

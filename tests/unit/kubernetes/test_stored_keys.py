@@ -87,7 +87,7 @@ def test_a_configuration_from_which_no_node_can_be_set_up_fails_backup_and_drill
     monkeypatch.setattr(control_plane, "open_shell", nullcontext)
     snapshots = repository.cluster.snapshots.model_copy(update={"kubernetes_keys": True})
     cluster = replace(repository.cluster, snapshots=snapshots)
-    backup = control_plane.read_control_plane_backup(cluster, "manual", Mock(choices=cluster.hosts, addresses={}))
+    backup = control_plane.read_control_plane_backup(cluster, "manual", Mock(choices=cluster.hosts[:1]))
     assert backup.files is None
     assert "kubeadm-config" in backup.problem
 
