@@ -235,7 +235,6 @@ def restore_and_measure_outage(operator: ClusterCli, node: LabHost, *options: st
     node.write("/root/client.sh", f"while sleep 0.5; do {request}; done")
     node.exec("systemd-run --unit client sh /root/client.sh; until [ -s /root/responses ]; do sleep 1; done")
     result = operator.run_ok("disaster-restore", *options, "--confirm", "prod-a")
-    print(result.output)
     node.exec(f"systemctl stop client; {request}")
     times = map(float, node.read("/root/responses").split())
     return result.json, max(later - earlier for earlier, later in pairwise(times))
@@ -257,7 +256,6 @@ def test_after_the_restore_of_a_backup_from_before_an_upgrade_the_nodes_version_
     kubernetes.upgrade_node(node, require_release("1.34.3", "3.6"))
     options = ("--snapshot", "latest", "--accept", "other-version")  # of etcd
     report, outage_seconds = restore_and_measure_outage(operator, node, *options)
-    print("OUTAGE", outage_seconds, report["seconds_without_api"], report["seconds_until_writable"])
     assert report["seconds_until_writable"] < outage_seconds < report["seconds_without_api"] + 5
     notes = "\n".join(report["plan"]["notes"])
     assert "kube-controller-manager" not in notes
@@ -266,11 +264,11 @@ def test_after_the_restore_of_a_backup_from_before_an_upgrade_the_nodes_version_
 
     assert "kubernetesVersion: v1.33.4" in kubectl(node, f"{GET_KUBEADM_CONFIG} -o yaml")
     assert back_up_and_show_version() == ["1.34.3"]
-    print(node.exec(f"{advice[1]} {UPGRADE_OPTIONS} 2>&1", timeout=900))
+    node.exec(f"{advice[1]} {UPGRADE_OPTIONS}", timeout=900)
     assert "kubernetesVersion: v1.34.3" in kubectl(node, f"{GET_KUBEADM_CONFIG} -o yaml")
 
     reader = site.lose_everything(make_product())
     node.power_cut()
-    print(reader.run_chapter("2."))
+    assert "Kubernetes 1.34.3" in reader.run_chapter("2.")
     site.assert_restored(new_node.address, [])
     assert "kubernetesVersion: v1.34.3" in kubectl(new_node, f"{GET_KUBEADM_CONFIG} -o yaml")

@@ -51,7 +51,7 @@ class BundleReport(Report):
     tool_version: str
     signer: str
     secrets: list[str]
-    """References in the cluster file; the secrets themselves are not in the bundle."""
+    """References in the old cluster file; the secrets themselves are not in the bundle."""
     files: list[str]
     directory: Path
     has_kubernetes_keys: bool
@@ -72,7 +72,7 @@ class BundleReport(Report):
         if self.kubernetes_versions:
             yield Text(f"Kubernetes {' and '.join(self.kubernetes_versions)}")
         yield Notes(self.omitted_settings, title="left out of the cluster file, since this machine does not have them:")
-        yield Text(f"secrets of the cluster file, which are not in the bundle: {', '.join(self.secrets) or 'none'}")
+        yield Text(f"secrets of the old cluster file, not in the bundle: {', '.join(self.secrets) or 'none'}")
         if not (self.has_ca_key or self.has_kubernetes_keys):
             yield Text(_MISSING_CA_KEY, "warning")
         file = str(self.directory / "cluster.yaml")
