@@ -183,18 +183,17 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
     assert drill.code == 1, drill.output
     assert "can't decrypt secrets (aescbc key1)" in drill.output
     node.write(ENCRYPTION_FILE, encryption_config, 0o600)
+    for edit in ("s/Endpoint: api.test/&:99999/", "s/^    kind: ClusterConfiguration/& [ : /"):
+        saved_config_map = kubectl(node, f"{GET_KUBEADM_CONFIG} -o yaml | grep -v resourceVersion")
+        node.exec(f"sed '{edit}' | {KUBECTL} replace -f -", stdin=saved_config_map)
+        backup = old.run("snapshot-backup")
+        assert (backup.code, "ConfigMap kubeadm-config" in backup.output) == (1, True), backup.output
+        node.exec(f"{KUBECTL} replace -f -", stdin=saved_config_map)
     node.exec("mv /etc/kubernetes/pki/sa.pub /root")
     backup = old.run("snapshot-backup")
     assert backup.code == 1, backup.output
     assert "there is no /etc/kubernetes/pki/sa.pub" in backup.output
     node.exec("mv /root/sa.pub /etc/kubernetes/pki")
-    for edit in ("s/Endpoint: api.test/&:99999/", "s/^    kind: ClusterConfiguration/& [ : /"):
-        saved_config_map = kubectl(node, f"{GET_KUBEADM_CONFIG} -o yaml | grep -v resourceVersion")
-        node.exec(f"sed '{edit}' | {KUBECTL} replace -f -", stdin=saved_config_map)
-        backup = old.run("snapshot-backup")
-        print(backup.output)
-        assert (backup.code, "ConfigMap kubeadm-config" in backup.output) == (1, True), backup.output
-        node.exec(f"{KUBECTL} replace -f -", stdin=saved_config_map)
     old.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
     drill_report = old.run_ok("restore-drill").json
     newest = drill_report["snapshot"]
