@@ -47,13 +47,14 @@ class SshConfigEntry:
         Raises:
             InputError: ssh does not accept this name, or its configuration.
         """
+        earlier_hops, _, host = host.rpartition(",")  # ProxyJump is a list
         user, name, port = split_destination(host)
         result = run_openssh("ssh", "-G", *(("-l", user) if user else ()), *(("-p", port) if port else ()), "--", name)
         lines = [line.split(maxsplit=1) for line in result.stdout.splitlines() if " " in line]
         settings, keys = dict(lines), [value for key, value in lines if key == "identityfile"]
         if result.returncode or "hostname" not in settings:
             raise InputError(f"ssh can't use {host!r}: {result.stderr.strip()}", remedy="correct it, or ~/.ssh/config")
-        jump = settings.get("proxyjump", "none")
+        jump = earlier_hops or settings.get("proxyjump", "none")
         # Without a configured key, ssh names all its default ones.
         key = keys[0] if len(keys) == 1 else ""
         return cls(
@@ -92,14 +93,20 @@ def read_configured_login(name: str, destination: str) -> dict[str, Any]:
         alias = SshConfigEntry.from_ssh_config(name)
         if name != address and alias.address == address:
             entry = replace(alias, user=user or alias.user, port=port or alias.port)
-    if entry.key and not _is_usable_key(entry.key):  # ssh leaves a key with a passphrase to the agent, too
-        entry = replace(entry, key="")
-    login: dict[str, Any] = yaml.safe_load(entry.ssh_section)
+    login: dict[str, Any] = yaml.safe_load(_without_unusable_keys(entry).ssh_section)
+    if port:
+        login["port"] = int(entry.port)
     if not user and entry.user == getpass.getuser():  # what ssh uses if no user is configured
         del login["user"]
     if entry.address != address:
         login["address"] = entry.address
     return login
+
+
+def _without_unusable_keys(entry: SshConfigEntry) -> SshConfigEntry:
+    """For all hops. ssh leaves a key with a passphrase to the agent, too."""
+    key = entry.key if entry.key and _is_usable_key(entry.key) else ""
+    return replace(entry, key=key, jump=entry.jump and _without_unusable_keys(entry.jump))
 
 
 def _is_usable_key(path: str) -> bool:

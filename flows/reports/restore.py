@@ -14,7 +14,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
-from tasks.kubernetes.api_server import API_SERVER_LOG, find_failing_api_servers
+from tasks.kubernetes.api_server import API_SERVER_LOG, find_api_servers, find_failing_api_servers
 from tasks.output.blocks import Block, Command, Headline, Notes, Text
 from tasks.output.progress import emit
 from tasks.output.report import RenderOnly, ReportPart, Seconds
@@ -181,6 +181,7 @@ class RestoreReport(PlannedReport):
     """Hosts that stopped responding, and lack the data."""
     apply_command: RenderOnly[str] = ""
     data_time: RenderOnly[str] = ""
+    has_api_servers: RenderOnly[bool] = False
 
     @property
     def exit_code(self) -> int:
@@ -243,10 +244,13 @@ class RestoreReport(PlannedReport):
     def _render_outage(self) -> Iterator[Block]:
         if self.seconds_until_writable is None:
             return
-        if self.seconds_without_api is not None:
+        if self.has_api_servers:
+            api_outage = "it is unknown for how long the Kubernetes API is or was unavailable"
+            if self.seconds_without_api is not None:
+                api_outage = f"the Kubernetes API was unavailable for up to {self.seconds_without_api:.1f} s"
+                api_outage += " during this restore"
             yield Text(
-                f"the Kubernetes API was unavailable for up to {self.seconds_without_api:.1f} s during this restore; "
-                f"etcd accepted writes {self.seconds_until_writable:.1f} s after its members were stopped"
+                f"{api_outage}; etcd accepted writes {self.seconds_until_writable:.1f} s after its members were stopped"
             )
             return
         outage = f"clients could write {self.seconds_until_writable:.1f} s after the members were stopped"
@@ -335,6 +339,7 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         hooks_failed=outcome.failed_hooks,
         api_servers_failed=outcome.failed_api_servers,
         api_endpoint=api_endpoint,
+        has_api_servers=bool(find_api_servers(restore.cluster, restore.state.facts)),
         missing=list(outcome.lost_hosts),
         data_time="" if source.is_file else format_time(source.taken_at),  # the date of a file may be that of a copy
     )

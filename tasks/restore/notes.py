@@ -58,20 +58,20 @@ def describe_version_difference(data_versions: Sequence[str], node_versions: Seq
         )
         return
     difference = f"this data is from Kubernetes {' and '.join(data_versions)}, but {running}"
-    data_version = parse_kubernetes_version(data_versions[-1])
+    oldest_data, newest_data = map(parse_kubernetes_version, (data_versions[0], data_versions[-1]))
     oldest_node, newest_node = map(parse_kubernetes_version, (node_versions[0], node_versions[-1]))
-    if data_version[:2] > oldest_node[:2]:
+    if newest_data[:2] > oldest_node[:2]:
         yield (
             f"{difference}: an older API server may drop fields of objects, or fail to read them. Restore an older "
             f"snapshot, or upgrade all nodes to {data_versions[-1]}, if possible before the restore"
         )
-    elif data_version != newest_node:
+    elif oldest_data != newest_node:  # kubeadm upgrades the add-ons with the last node
         yield (
             f"{difference}: the ConfigMap kubeadm-config, kube-proxy and CoreDNS return to their state under "
-            f"{data_versions[-1]}, and kubeadm would set up control-plane nodes with that version. After the restore, "
-            f"run {upgrade} on one node"
+            f"{data_versions[0]}, and kubeadm may set up control-plane nodes with that version. After the restore, "
+            f"run {upgrade} on a node that runs {node_versions[-1]}"
         )
-    if newest_node[:2] > (data_version[0], data_version[1] + 1):
+    if newest_node[:2] > (oldest_data[0], oldest_data[1] + 1):
         yield (
             "Kubernetes does not support skipping a minor version: its API servers may be unable to read objects that "
             "are stored in an API version which was removed since. If you can, restore a newer snapshot"

@@ -24,6 +24,7 @@ from tasks.config.load import ClusterFileError, parse_cluster
 from tasks.config.snapshots import parse_store_location
 from tasks.config.values import PathContext
 from tasks.errors import InputError
+from tasks.hosts.control_plane_files import ControlPlaneFiles
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.overrides import Override
@@ -56,10 +57,12 @@ class BundleReport(Report):
     directory: Path
     has_kubernetes_keys: bool
     """Whether the bundle has the CAs and keys of a kubeadm control plane; they are not written to the directory."""
-    kubernetes_versions: list[str]
-    """Those that the nodes ran; empty if unknown."""
-    omitted_settings: list[str]
-    """Of the old cluster file, since they don't apply to this machine."""
+    kubernetes_version: str
+    """The one that new control-plane nodes get; empty without the keys of Kubernetes."""
+    changes: list[str]
+    """What was changed in the cluster file for this machine."""
+    problems: list[str]
+    """Why the new cluster file can't be loaded on this machine."""
     has_ca_key: RenderOnly[bool]
     has_new_hosts: RenderOnly[bool]
 
@@ -69,9 +72,10 @@ class BundleReport(Report):
         yield Notes([f"  {name}" for name in self.files])
         uuid = f"; the cluster's UUID is {self.cluster_uuid}" if self.cluster_uuid else ""
         yield Text(f"etcd {self.etcd_version} from {self.etcd_source}{uuid}")
-        if self.kubernetes_versions:
-            yield Text(f"Kubernetes {' and '.join(self.kubernetes_versions)}")
-        yield Notes(self.omitted_settings, title="left out of the cluster file, since this machine does not have them:")
+        if self.kubernetes_version:
+            yield Text(f"Kubernetes {self.kubernetes_version}: the new hosts need the programs of this minor version")
+        yield Notes(self.changes, title="changed in the cluster file, for this machine:", tone="warning")
+        yield Notes(self.problems, title="correct this before you continue:", tone="error")
         yield Text(f"secrets of the old cluster file, not in the bundle: {', '.join(self.secrets) or 'none'}")
         if not (self.has_ca_key or self.has_kubernetes_keys):
             yield Text(_MISSING_CA_KEY, "warning")
@@ -148,7 +152,7 @@ def run_snapshots_bundle(
     new_hosts = [_build_host_section(text) for text in hosts]
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
-        entry, bundle = find_recovery_bundle(repository, load_decryption_keys(cluster.snapshots), snapshot)
+        _, bundle = find_recovery_bundle(repository, load_decryption_keys(cluster.snapshots), snapshot)
     _check_cluster_name(bundle, cluster.name)
     cluster_file = recover_cluster_file(bundle, location, new_hosts, PathContext(destination.absolute()))
     content = cluster_file.render(_format_file_header(bundle, has_new_hosts=bool(new_hosts)))
@@ -157,12 +161,22 @@ def run_snapshots_bundle(
         files=list(extract_recovery_bundle(bundle, destination, content)),
         directory=destination,
         has_kubernetes_keys=bundle.has_kubernetes_keys,
-        kubernetes_versions=list(entry.manifest.kubernetes_versions),
-        omitted_settings=list(cluster_file.omitted_settings),
+        kubernetes_version=ControlPlaneFiles.from_bundle(bundle.files).version if bundle.has_kubernetes_keys else "",
+        changes=list(cluster_file.changes),
+        problems=_list_problems(content, destination / "cluster.yaml"),
         has_ca_key="ca.key" in bundle.files,
         has_new_hosts=bool(new_hosts),
     )
     return print_report(report, as_json=as_json)
+
+
+def _list_problems(content: bytes, path: Path) -> list[str]:
+    """Why a cluster file can't be loaded, such as a variable that only the lost machine had."""
+    try:
+        parse_cluster(content, path, os.environ)
+    except ClusterFileError as error:
+        return [f"{path}: {problem.key}: {problem.message}" for problem in error.problems]
+    return []
 
 
 def _build_store_section(location: str, endpoint: str, region: str, ca: str) -> dict[str, Any]:

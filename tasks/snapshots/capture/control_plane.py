@@ -39,7 +39,8 @@ def read_control_plane_backup(cluster: Cluster, kind: SnapshotKind, sources: Rea
     """
     nodes = [host for host in cluster.hosts if host.service == "static-pod" and host.name in sources.addresses]
     version_by_node, _ = run_on_hosts(nodes, in_thread(_read_api_server_version))
-    versions = sort_kubernetes_versions(version_by_node.values())
+    are_all_known = all(version_by_node.get(host.name) for host in cluster.hosts)  # any may be the upgraded one
+    versions = sort_kubernetes_versions(version_by_node.values()) if are_all_known else ()
     if not cluster.snapshots.kubernetes_keys or kind == "safety":
         return ControlPlaneBackup(versions)
     # During an upgrade, an older node may not understand all that a newer one has written.

@@ -26,6 +26,7 @@ _OPTIONAL_PATHS = {
     "release": ("source", "cache"),
     "signing": ("private_key",),
 }
+_KEEP_ALL_SNAPSHOTS = {"last": 100_000, "max_age": "100y"}
 #: Settings of `s3` and `azure` with which a machine gets access.
 _STORE_ACCESS_SETTINGS = ("access_key", "secret_key", "session_token", "profile", "account_key", "sas_token", "ca")
 
@@ -48,10 +49,10 @@ class BackupLocation:
 
 
 class RecoveredClusterFile(NamedTuple):
-    """A cluster file, and the settings of the old one that it lacks, since they don't apply to this machine."""
+    """A cluster file, and what was changed in it for this machine, one sentence each."""
 
     document: dict[str, Any]
-    omitted_settings: tuple[str, ...]
+    changes: tuple[str, ...]
 
     def render(self, header: str) -> bytes:
         """Return the content of the file, with this text in a comment at its top."""
@@ -80,12 +81,14 @@ def recover_cluster_file(
         document["etcd"]["data_dir"] = ControlPlaneFiles.from_bundle(bundle.files).etcd_data_dir
     if CLIENT_CERTIFICATE_FILES["key"] in bundle.files:
         document["client_certificate"] = CLIENT_CERTIFICATE_FILES
-    omitted_settings = _remove_missing_paths(document, (), paths)
+    changes = [f"{setting} is left out: it is not here" for setting in _remove_missing_paths(document, (), paths)]
+    snapshots = document["snapshots"] = document.get("snapshots") or {}
     if location is not None:
-        snapshots = document["snapshots"] = document.get("snapshots") or {}
-        omitted_settings += _update_stores(snapshots, location.store, bundle.facts["cluster"], paths)
-        _update_keys(snapshots, location)
-    return RecoveredClusterFile(document, tuple(omitted_settings))
+        changes += _update_stores(snapshots, location.store, bundle.facts["cluster"], paths)
+    if location is not None and location.identity:
+        snapshots["encryption"] = {**(snapshots.get("encryption") or {}), "identity": location.identity}
+    _trust_signer(snapshots, (location and location.signer) or bundle.facts["signer"])
+    return RecoveredClusterFile(document, tuple(changes))
 
 
 def _parse_old_cluster_file(bundle: RecoveryBundle) -> dict[str, Any]:
@@ -134,31 +137,40 @@ def _update_stores(
     """Use the store that the bundle was found in as it was reached; leave out directories that lack the backups.
 
     Returns:
-        What was left out.
+        What was changed.
     """
-    old_stores, stores, removed_settings = snapshots.get("stores") or [], [], list[str]()
-    for store in old_stores:
-        directory = store.get("directory")
-        if _is_same_store(store, found_store):
-            removed_settings += _replace_store_access(store, found_store)
-        elif directory and _is_missing_path(f"{directory}/{cluster_name}", paths):
-            removed_settings.append(f"the store {store['name']}: {directory}")
-            continue
-        stores.append(store)
-    if not any(_is_same_store(store, found_store) for store in stores):
-        stores.insert(0, {**found_store, "name": _choose_store_name(found_store["name"], stores)})
-    snapshots["stores"] = stores
-    return removed_settings
+    old_stores, changes = snapshots.get("stores") or [], list[str]()
+    directories = [store for store in old_stores if store.get("directory") and not _is_same_store(store, found_store)]
+    missing_stores = [store for store in directories if _is_missing_path(f"{store['directory']}/{cluster_name}", paths)]
+    stores = snapshots["stores"] = [store for store in old_stores if store not in missing_stores]
+    if same_store := next((store for store in stores if _is_same_store(store, found_store)), None):
+        changes += _replace_store_access(same_store, found_store)
+    elif "directory" in found_store and len(missing_stores) == 1:
+        moved_store = missing_stores.pop() | {"directory": found_store["directory"]}
+        stores.insert(0, moved_store)
+        changes.append(f"the store {moved_store['name']} is now in {moved_store['directory']}")
+    else:
+        new_store = {**found_store, "name": _choose_store_name(found_store["name"], stores)}
+        stores.insert(0, new_store)
+        if any(store.get("retention") for store in old_stores):  # it is unknown which of these it is
+            new_store["retention"] = _KEEP_ALL_SNAPSHOTS
+            changes.append(f"the store {new_store['name']} keeps all snapshots until you set its retention")
+    changes += [
+        f"the store {store['name']} is left out, since {store['directory']} has no backups here. It may have newer "
+        "ones: if it still exists, mount it, and run this again"
+        for store in missing_stores
+    ]
+    return changes
 
 
 def _replace_store_access(store: dict[str, Any], found_store: Mapping[str, Any]) -> list[str]:
-    """Replace credentials and CA with those that have just worked; returns the settings that were removed."""
+    """Replace credentials and CA with those that have just worked; returns what was left out."""
     removed_settings = []
     for kind in {"s3", "azure"} & found_store.keys():
         server = store[kind]
         for name in _STORE_ACCESS_SETTINGS:
             if server.pop(name, None) and name not in found_store[kind]:
-                removed_settings.append(f"{kind}.{name} of the store {store['name']}")
+                removed_settings.append(f"{kind}.{name} of the store {store['name']} is left out: it was not needed")
         server.update(found_store[kind])
     return removed_settings
 
@@ -183,10 +195,8 @@ def _is_same_store(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     return identity(first) == identity(second)
 
 
-def _update_keys(snapshots: dict[str, Any], location: BackupLocation) -> None:
-    """Set the age key, and trust the signer. It is not pinned: without its private key, no backup could be taken."""
-    if location.identity:
-        snapshots["encryption"] = {**(snapshots.get("encryption") or {}), "identity": location.identity}
+def _trust_signer(snapshots: dict[str, Any], signer: str) -> None:
+    """Trust the key that has signed the backups. It is not pinned: without its private key, all backups would fail."""
     signing = snapshots["signing"] = snapshots.get("signing") or {}
-    public_keys = (*(signing.get("previous_keys") or ()), signing.pop("public_key", None), location.signer)
+    public_keys = (*(signing.get("previous_keys") or ()), signing.pop("public_key", None), signer)
     signing["previous_keys"] = list(dict.fromkeys(filter(None, public_keys)))

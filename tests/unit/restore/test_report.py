@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
 from flows.reports.restore import RestoredTimeline, RestoreReport
 from tasks.output.markdown import format_markdown
@@ -39,9 +41,10 @@ def test_the_text_starts_with_the_restored_data_and_ends_with_the_command_that_u
     assert report.exit_code == 0
 
 
-def test_with_kubeadm_the_outage_is_that_of_the_api() -> None:
-    text = format_plain(make_report(seconds_without_api=36.0).render())
-    assert "the Kubernetes API was unavailable for up to 36.0 s" in text
+@pytest.mark.parametrize(("seconds", "words"), [(36.0, "API was unavailable for up to 36.0 s"), (None, "is unknown")])
+def test_with_kubeadm_the_outage_is_that_of_the_api(seconds: float | None, words: str) -> None:
+    text = format_plain(make_report(has_api_servers=True, seconds_without_api=seconds).render())
+    assert words in text
     assert "clients could write" not in text
 
 

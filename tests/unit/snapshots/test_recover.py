@@ -111,24 +111,24 @@ FOUND_DIRECTORY = {"name": "recovered", "directory": "/mnt/b"}
 
 
 def recover(directory: Path, files: dict[str, bytes], store: dict[str, Any]) -> tuple[Cluster, tuple[str, ...]]:
-    """Return the cluster in the recovered file, and the settings that were left out."""
+    """Return the cluster in the recovered file, and what was changed."""
     bundle = RecoveryBundle({"cluster": "prod-a"}, files)
     location, hosts = BackupLocation(store, TRUSTED, "file:/run/age-key"), [{"name": "etcd-11", "address": "10.1.0.11"}]
     cluster_file = recover_cluster_file(bundle, location, hosts, PathContext(directory))
     (directory / "cluster.yaml").write_bytes(cluster_file.render("Of prod-a\nLook."))
-    return load_cluster(directory / "cluster.yaml").cluster, cluster_file.omitted_settings
+    return load_cluster(directory / "cluster.yaml").cluster, cluster_file.changes
 
 
 def test_the_new_cluster_file_has_the_new_hosts_store_and_keys(tmp_path: Path) -> None:
     anchors = b"etcd: {heartbeat_ms: &a 100, election_ms: &a 1000}\n"  # as YAML allows, but PyYAML does not
-    cluster, omitted_settings = recover(tmp_path, {"cluster.yaml": anchors + OLD_CLUSTER_FILE}, FOUND_DIRECTORY)
+    cluster, changes = recover(tmp_path, {"cluster.yaml": anchors + OLD_CLUSTER_FILE}, FOUND_DIRECTORY)
     assert [(host.name, host.address) for host in cluster.hosts] == [("etcd-11", "10.1.0.11")]
     assert cluster.pki.state_dir == tmp_path / "state"
     assert cluster.pki.extra_sans == ("etcd.example.com",)
     assert [store_settings.name for store_settings in cluster.snapshots.stores] == ["recovered", "offsite"]
     assert (cluster.snapshots.signing.public_key, cluster.snapshots.signing.previous_keys) == (None, (TRUSTED,))
     assert cluster.snapshots.encryption.recipients
-    assert omitted_settings == ()
+    assert changes == ()
 
 
 @pytest.mark.parametrize("is_same_machine", [True, False])
@@ -144,20 +144,35 @@ snapshots:
   stores: [{{name: recovered, directory: {old}/backups}}]
   signing: {{private_key: "file:{old}/signing.key"}}
 """
-    cluster, omitted_settings = recover(tmp_path, {"cluster.yaml": content.encode()}, FOUND_DIRECTORY)
+    cluster, changes = recover(tmp_path, {"cluster.yaml": content.encode()}, FOUND_DIRECTORY)
     assert (tmp_path / "cluster.yaml").read_text().count(str(old)) == (6 if is_same_machine else 0)
-    assert len(omitted_settings) == (0 if is_same_machine else 6)
+    assert len(changes) == (0 if is_same_machine else 6)
     assert (cluster.hosts[0].ssh.user, cluster.hosts[0].ssh.agent) == ("ops", not is_same_machine)
+
+
+@pytest.mark.parametrize(
+    ("other_store", "name", "kept_snapshots"),
+    [("", "archive", 500), ("{name: b, directory: /lost}", "recovered", 100_000)],
+)
+def test_a_directory_in_another_place_keeps_its_old_snapshots(
+    tmp_path: Path, other_store: str, name: str, kept_snapshots: int
+) -> None:
+    archive = "{name: archive, directory: /lost/archive, retention: {last: 500}}"
+    content = f"name: prod-a\nsnapshots: {{stores: [{archive}, {other_store}]}}"
+    cluster, changes = recover(tmp_path, {"cluster.yaml": content.encode()}, FOUND_DIRECTORY)
+    assert [(store.name, store.directory) for store in cluster.snapshots.stores] == [(name, Path("/mnt/b"))]
+    assert cluster.snapshots.get_store_retention(name).last == kept_snapshots
+    assert any("may have newer" in change for change in changes) == bool(other_store)
 
 
 def test_a_bucket_keeps_its_settings_but_gets_the_credentials_that_have_worked(tmp_path: Path) -> None:
     content = OLD_CLUSTER_FILE.replace(b"bucket: etcd,", b"bucket: etcd, lock: governance, profile: old, ca: /old.crt,")
     server = {"bucket": "etcd", "prefix": "clusters", "endpoint": "https://s3.example.com", "ca": "/new.crt"}
-    cluster, omitted_settings = recover(tmp_path, {"cluster.yaml": content}, {"name": "recovered", "s3": server})
+    cluster, changes = recover(tmp_path, {"cluster.yaml": content}, {"name": "recovered", "s3": server})
     (store_settings,) = cluster.snapshots.stores
     assert store_settings.s3
     assert (store_settings.s3.lock, store_settings.s3.ca) == ("governance", Path("/new.crt"))
-    assert omitted_settings == ("s3.profile of the store offsite",)
+    assert changes == ("s3.profile of the store offsite is left out: it was not needed",)
 
 
 def test_new_nodes_get_the_data_directory_of_kubeadm(tmp_path: Path) -> None:
@@ -173,6 +188,12 @@ def test_new_nodes_get_the_data_directory_of_kubeadm(tmp_path: Path) -> None:
         ("", "10.1.0.11", {}),
         ("", "root@10.1.0.11:2222", {"user": "root", "port": 2222}),
         ("Host 10.1.*\nUser ops\nIdentityFile ~/plain", "10.1.0.11", {"user": "ops", "key": "~/plain"}),
+        ("", "10.1.0.11:22", {"port": 22}),
+        (
+            "IdentityFile ~/for-the-agent\nHost 10.*\nProxyJump u@a:23,v@b",
+            "10.1.0.11",
+            {"jump": {"address": "b", "user": "v", "jump": {"address": "a", "user": "u", "port": 23}}},
+        ),
         ("IdentityFile ~/for-the-agent", "10.1.0.11", {}),
         ("Host etcd-11\nHostName 10.1.0.11\nUser ops", "10.1.0.11", {"user": "ops"}),
         ("Host etcd-11\nHostName 10.0.0.11\nUser ops", "10.1.0.11", {}),
