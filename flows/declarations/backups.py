@@ -332,7 +332,9 @@ class RestoreKeys(FlowOptions):
                 f"{format_options('--plan')} and {format_options('--apply')} exclude each other",
                 remedy="use one of them",
             )
-        changes_plan = self.on_conflict != "skip" or self.delete_extra or self.with_leased
+        plan_overrides = {Override.OLD_ENCRYPTION_KEY, Override.LEAVE_OUT_TAKEN}.intersection(self.accept)
+        has_rules = self.on_conflict != "skip" or self.delete_extra or self.with_leased
+        changes_plan = has_rules or plan_overrides or self.kubernetes_prefix != "/registry"
         if self.apply and (self.snapshot or self.undo or any(self.selectors) or changes_plan):
             raise InputError(
                 f"{format_options('--apply')} can't be combined with a state, keys, or rules for them",

@@ -25,6 +25,7 @@ from tasks.kubernetes.allocations import (
     parse_allocations,
 )
 from tasks.kubernetes.keys import parse_kubernetes_metadata
+from tasks.output.keys import format_key
 from tasks.output.units import plural
 from tasks.overrides import Override
 
@@ -40,10 +41,17 @@ class AllocationConflict(NamedTuple):
     key: bytes
     value: AllocatedValue
     holder: Holder  # according to the restored object
-    other_holder: Holder | None  # None if the value is outside the ranges from which Kubernetes allocates
+    other_holder: Holder | None  # None if the value is outside Kubernetes' ranges, or is a volume that is missing
+
+    @property
+    def is_missing_volume(self) -> bool:
+        """Whether a claim would be bound to a volume that does not exist."""
+        return self.other_holder is None and self.value.kind == "volume"
 
     def __str__(self) -> str:
         subject = f"{self.value} of {self.holder}"
+        if self.is_missing_volume:
+            return f"{subject} would not exist"
         if self.other_holder is None:
             return f"{subject} is outside the cluster's ranges"
         if str(self.other_holder) == str(self.holder):
@@ -57,12 +65,15 @@ class PlannedAllocations:
 
     # Each with the revision that its key must still have to be written; without values if the key is deleted.
     by_key: dict[bytes, Allocations] = field(default_factory=dict)
+    deleted_keys: set[bytes] = field(default_factory=set)
 
     def record_write(self, write: PlannedWrite, old_item: KeyValue | None) -> None:
         """Process one write of the plan; ``old_item`` is its key in the snapshot."""
         if list_competing_prefixes(write.key):
             allocations = parse_allocations(old_item) if old_item else _NO_ALLOCATIONS
             self.by_key[write.key] = replace(allocations, mod_revision=write.mod_revision)
+            if old_item is None:
+                self.deleted_keys.add(write.key)
 
     def find_pending(self, current: AllocationsByKey) -> dict[bytes, Allocations]:
         """The writes that can still happen: their keys have not changed since the plan was created."""
@@ -76,7 +87,13 @@ class PlannedAllocations:
         """The conflicts that there would be after the pending writes. Pure."""
         pending = self.find_pending(current)
         future = {**current, **pending}
-        return [*find_duplicate_values(pending, future), *_find_values_out_of_range(pending, current, future)]
+        for key in self.deleted_keys.intersection(pending):
+            del future[key]
+        return [
+            *find_duplicate_values(pending, future),
+            *_find_values_out_of_range(pending, current, future),
+            *_find_missing_volumes(pending, future),
+        ]
 
     def warnings(self) -> list[str]:
         """Warnings to show with the plan."""
@@ -151,6 +168,18 @@ def find_duplicate_values(keys: Iterable[bytes], objects: AllocationsByKey) -> I
                 yield AllocationConflict(key, value, holder, other_holders[0])
 
 
+def _find_missing_volumes(pending: AllocationsByKey, future: AllocationsByKey) -> Iterator[AllocationConflict]:
+    """Bound claims that are written without their volume, and volumes that are deleted without their claim."""
+    for key, allocations in future.items():
+        for value, holder in allocations.holders.items():
+            if value.kind != "volume" or value.volume_key in future:
+                continue
+            if value.volume_key in pending:
+                yield AllocationConflict(value.volume_key, value, holder, None)
+            elif key in pending:
+                yield AllocationConflict(key, value, holder, None)
+
+
 def _find_values_out_of_range(
     pending: AllocationsByKey, current: AllocationsByKey, future: AllocationsByKey
 ) -> Iterator[AllocationConflict]:
@@ -186,7 +215,11 @@ def allocation_conflict_error(conflicts: Sequence[AllocationConflict]) -> Refuse
     steps = []
     if any(conflict.other_holder for conflict in conflicts):
         steps.append("free these values, by changing or re-creating the objects that have them now")
-    if not all(conflict.other_holder for conflict in conflicts):
+    volume_keys = [conflict.value.volume_key for conflict in conflicts if conflict.is_missing_volume]
+    if volume_keys:
+        options = " ".join(format_options("--key", format_key(key)) for key in volume_keys[:_MAX_LISTED_CONFLICTS])
+        steps.append(f"use a state that has the claims and their volumes, and select both ({options})")
+    if not all(conflict.other_holder or conflict.is_missing_volume for conflict in conflicts):
         steps.append("extend the ranges (a ServiceCIDR, or the API server's --service-node-port-range)")
     return Refused(
         f"{plural(object_count, 'object')} can't be restored: {describe_conflicts(conflicts)}",

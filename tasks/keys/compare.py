@@ -129,7 +129,8 @@ def compare_keyspaces(
 
     def decide(pair: OldAndNewKey) -> KeyOutcome:
         outcome = decide_key_outcome(pair, policy, undo.was_changed_again(pair) if undo else None)
-        return "taken" if outcome in KEY_WRITE_KINDS and pair[0] and pair[0].key in left_out.keys else outcome
+        is_left_out = any(item and item.key in left_out.keys for item in pair)
+        return "taken" if is_left_out and outcome in KEY_WRITE_KINDS else outcome
 
     prerequisites = PrerequisiteResolver(snapshot, current, selection, policy, header, get=get, decide=decide).resolve()
     if errors := prerequisites.errors:

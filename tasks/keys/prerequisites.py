@@ -228,14 +228,16 @@ class PrerequisiteResolver:
         is_frozen = any(self._now.read_metadata(namespace) is None for namespace in self._list_namespace_keys(key))
         if not controller_key or deletes_replacements or is_frozen or self._get(key) is not None:
             return False
-        # With one Pod too many, its controller deletes one immediately, and perhaps the one that works.
-        is_pod = key.startswith(resource_key_prefixes("pods", self._registry))
+        # With one Pod too many, its controller deletes one immediately, and perhaps the one that works. The same
+        # happens to EndpointSlices, even in the transaction of their Service: its controller may see that first (seen).
+        prefixes = (resource_key_prefixes(resource, self._registry)[0] for resource in ("pods", "endpointslices"))
+        is_counted = key.startswith(tuple(prefixes))
         now = self._now.read_metadata(controller_key)
         if now and not now.terminating:
-            return is_pod or key not in self._selection.named_keys
+            return is_counted or key not in self._selection.named_keys
         # Only the direct dependents of an object without owners can be written at the same time as it.
         before = self._before.read_metadata(controller_key)
-        return bool(before and not before.terminating and (is_pod or before.owners))
+        return bool(before and not before.terminating and (is_counted or before.owners))
 
     def _check_write(self, item: KeyValue, current_item: KeyValue | None) -> None:
         key, metadata = item.key, parse_kubernetes_metadata(item.value)

@@ -208,7 +208,9 @@ def volume_deletion_errors(
             remedy = f"first restore the claims from an earlier state; this prints the command: {history}"
         elif recreated_keys:
             why = "were deleted or created again since the snapshot"
-            remedy = f"restore the old claims first: {restore(*options, '--on-conflict', 'overwrite')}"
+            options += ["--on-conflict", "overwrite"]
+            options += [word for key in [*unclaimed][:_MAX_LISTED_OBJECTS] for word in ("--key", _format_key(key))]
+            remedy = f"restore the old claims and their volumes first: {restore(*options)}"
         else:
             remedy = f"restore the claims too: {restore(*words, *options)}"
         errors.append(

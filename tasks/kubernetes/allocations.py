@@ -64,6 +64,11 @@ class AllocatedValue(NamedTuple):
         """The key of the IPAddress that reserves it, if it is a cluster IP."""
         return self.registry + b"ipaddresses/" + self.text.encode()
 
+    @property
+    def volume_key(self) -> bytes:
+        """The key of the PersistentVolume, if it is a volume."""
+        return self.registry + b"persistentvolumes/" + self.text.encode()
+
 
 class Holder(NamedTuple):
     """The object to which a value is allocated."""

@@ -80,7 +80,7 @@ def choose_options(cluster: KubernetesCluster, incident: Incident, first: int, r
     if way == "undo":
         return ["--undo", f"{first}..{cluster.read_revision()}"]
     if way == "from":
-        return ["--from", f"revision {first - 1}", "--prefix", "/registry/", *incident.policy]
+        return ["--from", f"revision {first - 1}", *incident.options]
     output = invoke(["history", str(cluster.etcd.file), *incident.selectors]).output
     assert output.count("etcd-flows restore-keys ") == 1, output
     return shlex.split(output.partition("etcd-flows restore-keys ")[2].splitlines()[0])[1:]

@@ -76,7 +76,7 @@ class Incident(NamedTuple):
     """What an operator would type to find and undo an accident."""
 
     selectors: tuple[str, ...]  # of ``history``
-    policy: tuple[str, ...] = ()  # what ``--from`` needs in addition
+    options: tuple[str, ...] = ("--prefix", "/registry/")  # of ``restore-keys --from``
 
 
 def _delete_namespace(application: Application) -> Incident:
@@ -117,7 +117,8 @@ def _delete_services(application: Application) -> Incident:
 
 def _close_ports(application: Application) -> Incident:
     application.kubectl("patch", "service", "public", "-p", '{"spec": {"type": "ClusterIP"}}')
-    return Incident(("--resource", "services", "--namespace", application.name), ("--on-conflict", "overwrite"))
+    options = ("--resource", "services", "--resource", "ranges", "--on-conflict", "overwrite")
+    return Incident(("--resource", "services", "--namespace", application.name), options)
 
 
 #: Each causes an accident, and returns when kubectl is done; controllers may still be working.

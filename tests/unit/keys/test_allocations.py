@@ -81,6 +81,7 @@ CONFLICTS = {
         "volume disk of PersistentVolumeClaim shop/data is allocated to PersistentVolumeClaim lab/data",
     ),
     "volume": (make_volume("shop/data"), make_volume("lab/data") | make_claim("lab/data"), "Claim lab/data"),
+    "no-volume": (make_claim("shop/data"), {}, "volume disk of PersistentVolumeClaim shop/data would not exist"),
     "claim-of-that-name": (make_claim("shop/data"), make_volume("shop/data", "new"), "another PersistentVolumeClaim"),
 }
 
@@ -109,6 +110,14 @@ def test_available_values_are_restored(old: Objects, now: Objects, tmp_path: Pat
     progress = apply_key_plan(plan, as_snapshot(snapshot), cluster.live(), TransactionLimits(operations=1), pause=0)
     assert progress.unwritten_reasons == []
     assert cluster.values.items() >= old.items()
+
+
+def test_the_volume_of_a_bound_claim_is_never_deleted(tmp_path: Path) -> None:
+    old, now = make_etcd(make_claim("shop/data")), make_etcd(make_claim("shop/data") | make_volume("shop/data"))
+    with pytest.raises(Refused, match="volume disk of PersistentVolumeClaim shop/data would not exist"):
+        create_plan(old, now, tmp_path, KeyRestorePolicy(delete_extra=True))
+    policy = KeyRestorePolicy(delete_extra=True, accept=("leave-out-taken",))
+    assert create_plan(old, now, tmp_path, policy).write_count == 0
 
 
 def test_on_request_a_service_is_left_out_with_its_dependents(tmp_path: Path) -> None:

@@ -107,9 +107,10 @@ def test_everything_that_depends_on_a_definition_is_found() -> None:
     [
         {"apply": "0" * 12, "on_conflict": "overwrite"},
         {"apply": "0" * 12, "keys": ["/a"]},
+        {"apply": "0" * 12, "accept": ["leave-out-taken"]},
         {"undo": "5", "delete_extra": True},
     ],
-    ids=["rule-with-apply", "key-with-apply", "delete-extra-with-undo"],
+    ids=["rule-with-apply", "key-with-apply", "override-with-apply", "delete-extra-with-undo"],
 )
 def test_an_option_that_would_have_no_effect_is_an_error(options: dict[str, Any]) -> None:
     with pytest.raises(InputError, match="can't be combined"):
