@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
-from tasks.config.commands import count_formatted_commands
 from tasks.errors import Refused
 from tasks.next_steps import NextStep, NextStepKind, format_steps
 
@@ -82,15 +81,10 @@ class Advice:
     def with_remedy(self, remedy: str | None, members: tuple[str, ...] = (), task: str = "") -> Advice:
         """Return the advice with a manual step for the remedy of an error or a finding.
 
-        A step has at most one command. A remedy with several is quoted in the details, and the step refers to it.
-
         Args:
             members: Names of the members that the remedy is for.
             task: What the remedy achieves, as an instruction; without either of the two, there is no step.
         """
-        if remedy and count_formatted_commands(remedy) > 1:
-            step = NextStep("fix", f"{task or 'Correct that'}, with the remedy above", members=members)
-            return self.with_details(f"remedy: {remedy}").with_steps(step)
         text = ": ".join(part for part in (task, remedy) if part)
         return self.with_steps(NextStep("fix", text, members=members)) if text else self
 

@@ -54,16 +54,6 @@ def find_formatted_commands(text: str) -> tuple[FormattedCommand, ...]:
     return tuple(command for command in _formatted_commands.copy() if command.line in text)
 
 
-def count_formatted_commands(text: str) -> int:
-    """Return how many different command lines of this process a text has; options alone don't count."""
-    lines = {command.line for command in find_formatted_commands(text) if command.name}
-    count = 0
-    for line in sorted(lines, key=len, reverse=True):  # a shorter one may be only the start of a longer one
-        count += line in text
-        text = text.replace(line, "")
-    return count
-
-
 def add_formatted_commands(commands: Iterable[FormattedCommand]) -> None:
     """Add the commands and options that another process has formatted, before its message is quoted."""
     _formatted_commands.update(commands)

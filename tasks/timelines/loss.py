@@ -195,22 +195,31 @@ class DataComparison:
     def previous_data(self) -> ComparedCopy | None:
         """The newest copy of the data that most members had on the current timeline; None if none was compared.
 
-        Of sides with equally many members, it is one that the restore has given up.
+        Of sides with equally many members, it is one that the restore has given up. Histories without lost writes are
+        one side, since they are all part of the restored data.
         """
-        histories = _group_by_history(copy for copy in self.compared if copy.host and copy.timeline >= self.timeline)
+        lost_histories = {writes.newest.history for writes in self.lost}
+        member_copies = [copy for copy in self.compared if copy.host and copy.timeline >= self.timeline]
+        sides = _group_by_history(copy for copy in member_copies if copy.history in lost_histories)
+        if kept_copies := [copy for copy in member_copies if copy.history not in lost_histories]:
+            sides.append(_sort_newest_first(kept_copies))
 
         def rank(copies: Sequence[ComparedCopy]) -> tuple[bool, int, bool, int]:
             newest = copies[0]
             return newest.timeline == self.timeline, len(copies), newest.has_lost_writes, newest.revision
 
-        largest = max(histories, key=rank, default=None)
+        largest = max(sides, key=rank, default=None)
         return largest[0] if largest else None
+
+
+def _sort_newest_first(copies: Iterable[ComparedCopy]) -> tuple[ComparedCopy, ...]:
+    return tuple(sorted(copies, key=lambda copy: (-copy.revision, copy.name)))
 
 
 def _group_by_history(copies: Iterable[ComparedCopy]) -> list[tuple[ComparedCopy, ...]]:
     """In each group, the newest copy comes first."""
     groups = dict[str, list[ComparedCopy]]()
-    for copy in sorted(copies, key=lambda copy: (-copy.revision, copy.name)):
+    for copy in _sort_newest_first(copies):
         groups.setdefault(copy.history, []).append(copy)
     return [tuple(group) for group in groups.values()]
 

@@ -3,8 +3,8 @@
 Stored files survive a power failure: a file gets its name only when its bytes are on the disk, and no operation reports
 success before the name is on the disk (rename(2), fsync(2)). A file being written has a hidden name in the same
 directory.
-Files are 0600, directories 0700: snapshots contain every secret of the cluster. No other user's symbolic link is
-followed (see :mod:`tasks.local.no_links`).
+Files are 0600, directories 0700: snapshots contain every secret of the cluster. No symbolic link inside the
+store is followed (see :mod:`tasks.local.no_links`).
 """
 
 from __future__ import annotations

@@ -19,7 +19,6 @@ from tasks.bootstrap.checks import can_only_start_members
 from tasks.bootstrap.phases import plan_start_stopped_members
 from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.commands import format_command
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
 from tasks.install.unmanaged import required_data_owner
@@ -116,18 +115,6 @@ def test_members_that_a_bootstrap_has_waited_for_in_vain_get_the_next_remedy(
 ) -> None:
     next_step = advise_next_step(after_failed_bootstrap(make_cluster_state(*conditions.split())), BACKUP)  # type: ignore[arg-type]
     assert (next_step.action, next_step.command) == (action, f"etcd-flows {command}" if command else "")
-
-
-@pytest.mark.parametrize("flows", ["", "disaster-restore", "disaster-restore maintain-cluster"])
-def test_no_step_has_two_commands_whatever_the_remedy_of_a_failed_run(flows: str) -> None:
-    format_command("disaster-restore", cluster=CLUSTER)  # the start of another command is no second one
-    commands = [format_command(flow, "--plan", cluster=CLUSTER) for flow in flows.split()]
-    remedy = "; or ".join(commands)
-    state = make_cluster_state("runs", "runs", "stopped")
-    advice = advise_next_step(replace(state, failed_runs=(FailedRun("bootstrap-cluster", 0.0, "it failed", remedy),)))
-    assert list_step_kinds(advice) == ["fix", "run"]
-    assert advice.steps[0].text.count("etcd-flows") == (len(commands) == 1)
-    assert remedy in advice.text
 
 
 def list_step_kinds(advice: Advice) -> list[str]:

@@ -144,5 +144,10 @@ def test_of_two_equally_large_sides_the_previous_data_is_the_one_that_was_given_
     assert compare(given_up, restored).previous_data == given_up
 
 
+def test_members_that_were_only_behind_the_restored_data_are_not_the_previous_data() -> None:
+    behind = [member(host, 18, history="s1", snapshot="s1", is_assumed=True) for host in ("b", "c")]
+    assert compare(member("a"), *behind).previous_data == member("a")
+
+
 def test_data_of_an_earlier_timeline_is_not_the_previous_data() -> None:
     assert compare(member("c", 5, timeline=0, snapshot="s1"), required_hosts=HOSTS).previous_data is None
