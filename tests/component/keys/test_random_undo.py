@@ -30,8 +30,8 @@ pytestmark = [pytest.mark.component, pytest.mark.timeout(1200), pytest.mark.exte
 
 SEEDS = range(1, 4)
 OBSERVATION_SECONDS = 60
-#: Kubernetes writes these for Services; they need not be the same objects after an undo.
-DERIVED_KINDS = ("Endpoints", "IPAddress", "RangeAllocation")
+#: Kubernetes writes these for Services and CRDs; they need not be the same objects after an undo.
+DERIVED_KINDS = ("Endpoints", "IPAddress", "RangeAllocation", "APIService")
 
 Objects = dict[bytes, Manifest]
 
@@ -120,7 +120,7 @@ def cause_and_undo(cluster: KubernetesCluster, application: Application, acciden
     plan = load_key_plan(key_plans_dir(load_cluster(str(cluster.etcd.file)).cluster.pki), digest)
     written_keys = {write.key for write in plan.iter_writes() if write.sha256}
     assert written_keys
-    for service in (before[key] for key in written_keys if before[key]["kind"] == "Service"):
+    for service in (item for key, item in before.items() if key in written_keys and item["kind"] == "Service"):
         assert list_available_values(cluster.api, service) == []
     lost_keys = {key for key, item in before.items() if not is_same_object(item, after.get(key))}
     return {
