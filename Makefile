@@ -3,7 +3,7 @@
 # make test-all   those and costly variants of them: before a release
 # make lint       style, types, imports, shell scripts        make bench       measurements
 # make audit      known vulnerabilities of the packages that constraints.txt pins; asks the network
-# make interruptions  every step of all flows killed, powered off and checked for unsynced data, and the services: an hour
+# make interruptions  every step of all flows killed, powered off and checked for unsynced data, and the services: two hours
 # make robustness  random histories of faults on real hosts, then the advice: SEED=1 COUNT=150, or HISTORY='empty 1 2'
 # make lab-up N=3 hosts to play with                          make lab-status, make lab-down
 #
