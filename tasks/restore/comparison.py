@@ -20,6 +20,7 @@ from tasks.timelines.history import (
     group_by_history,
     has_snapshot_data,
     infer_common_revision,
+    may_have_branched_off,
     search_common_revision,
 )
 from tasks.timelines.host_timelines import known_timeline_numbers
@@ -68,6 +69,7 @@ class SourceComparer:
 
     def compare_heads(self, inventory: Inventory, stored: StoredCopies) -> Iterator[ComparedCopy]:
         """Compare the heads that no member has: snapshots, and directories that a restore has prepared."""
+        source_copy = inventory.find_state(self.source.name)
         for head in inventory.heads:
             if head.kind in ("member", "directory") or head.name == self.source.name:
                 continue
@@ -76,6 +78,8 @@ class SourceComparer:
                 revision, snapshot = max(revision, stored.entries[head.name].manifest.revision_max), head.name
             with open_hash_reader(None, head.hash) as read_hash:
                 common_revision, is_assumed = self.find_common_revision(head, read_hash, inventory)
+            if is_assumed and common_revision < revision and source_copy and may_have_branched_off(source_copy, head):
+                common_revision = 0
             yield ComparedCopy(head.name, "", head.timeline, revision, common_revision, head.name, snapshot, is_assumed)
 
 

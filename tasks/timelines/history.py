@@ -114,6 +114,16 @@ def infer_common_revision(
     return CommonRevision(0)
 
 
+def may_have_branched_off(copy: DataCopy, snapshot: DataCopy) -> bool:
+    """Whether a copy with a lower revision than a snapshot's may have been written after that snapshot was taken.
+
+    Its member was behind, or was reset and has accepted other writes. So its revision does not show where they part.
+    """
+    is_unread = not copy.revision
+    is_behind = copy.timeline == snapshot.timeline and copy.revision < snapshot.revision
+    return is_behind and (is_unread or copy.time > snapshot.time)
+
+
 def has_snapshot_data(copy: DataCopy, read_hash: HashReader, snapshot: DataCopy, inventory: Inventory) -> bool:
     """Whether a member's data has all writes of a snapshot: by its hash if possible, otherwise by the inventory."""
     if copy.revision < snapshot.revision:
