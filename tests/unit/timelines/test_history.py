@@ -12,6 +12,7 @@ from tasks.timelines.history import (
     group_by_history,
     has_snapshot_data,
     infer_common_revision,
+    may_have_branched_off,
     search_common_revision,
 )
 from tasks.timelines.inventory import DataCopy, DataHash, build_inventory
@@ -115,3 +116,23 @@ def test_a_member_has_the_data_of_a_backup_by_its_hash_or_else_by_the_inventory(
     inventory = build_inventory([backup, copy], (), 100.0)
     assert inventory.newest_backups == [backup]
     assert has_snapshot_data(copy, make_reader(writes, compacted), backup, inventory) == expected
+
+
+@pytest.mark.parametrize(
+    ("timeline", "revision", "time", "expected"),
+    [
+        pytest.param(1, 15, 50.0, False, id="an earlier state"),
+        pytest.param(1, 15, 200.0, True, id="later, with a lower revision"),
+        pytest.param(1, 0, 50.0, True, id="not read"),
+        pytest.param(1, 30, 200.0, False, id="a later state"),
+        pytest.param(2, 15, 200.0, False, id="the record of its timeline says where it starts"),
+    ],
+)
+def test_a_copy_behind_a_snapshot_may_have_branched_off_unless_it_is_older(
+    timeline: int, revision: int, time: float, *, expected: bool
+) -> None:
+    snapshot = DataCopy("backup", "backup", "id", timeline=1, revision=25, time=100.0)
+    assert (
+        may_have_branched_off(DataCopy("etcd-01:/data", "directory", "id", timeline, revision, time), snapshot)
+        == expected
+    )
