@@ -27,7 +27,7 @@ from tasks.restore.model import Milestone, Restore
 from tasks.restore.previous_data import list_data_dirs_to_store, plan_note, plan_previous_data_storage
 from tasks.restore.previous_snapshots import Replacement, record_members_in_snapshot
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
-from tasks.restore.verification import CompareRevision, VerifyRestoredMember, run_trial_start, verify_restored_cluster
+from tasks.restore.verification import CompareRevision, ExpectedMemberData, run_trial_start, verify_restored_cluster
 from tasks.snapshots.capture.tasks import take_snapshot
 
 
@@ -150,10 +150,11 @@ def plan_switch(restore: Restore, host: Host) -> Step:
 def verify_restored_data(restore: Restore, hosts: Iterable[Host]) -> Phase:
     """Read and write through each of these members, and compare their hashes and their numbers of keys."""
     data, members = restore.data, tuple(hosts)
-    expected = VerifyRestoredMember(data.first_revision, data.keys)
+    expected = ExpectedMemberData(data.first_revision, data.keys)
     keys = f", {plural(data.keys, 'key')}" if data.keys is not None else ""
     summary = f"read and write; equal hashes at revision {data.first_revision}{keys}; no alarms"
-    steps = tuple(Step(host.name, "verify", summary, expected) for host in members)
+    # The revision is not part of what is approved: it rises with each write to the cluster that is replaced.
+    steps = tuple(Step(host.name, "verify", summary) for host in members)
     verify = partial(verify_restored_cluster, members, data.timeline, expected)
     return ClusterPhase("verify-data", "verify the restored data", steps, verify, milestone=Milestone.VERIFIED)
 

@@ -30,7 +30,7 @@ from tasks.install.download import fetch_worker_tools
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.parallel import run_on_hosts
-from tasks.plans.model import PlainAction, RunContext
+from tasks.plans.model import RunContext
 from tasks.restore.model import Restore
 from tasks.run import task
 from tasks.snapshots.verify.temporary_member import (
@@ -123,7 +123,7 @@ class CompareRevision:
 
 
 @dataclass(frozen=True)
-class VerifyRestoredMember(PlainAction):
+class ExpectedMemberData:
     """What every restored member has to report.
 
     Args:
@@ -188,7 +188,7 @@ _COMPARE_ATTEMPTS = 3
 
 
 def verify_restored_cluster(
-    hosts: Sequence[Host], timeline: Timeline, expected: VerifyRestoredMember, context: RunContext
+    hosts: Sequence[Host], timeline: Timeline, expected: ExpectedMemberData, context: RunContext
 ) -> None:
     """Read and write through each member, and compare their data.
 
@@ -220,7 +220,7 @@ def can_compare_restored_members(statuses: Sequence[RestoredMemberStatus]) -> bo
 
 
 def restore_verification_errors(
-    timeline: Timeline, expected: VerifyRestoredMember, statuses: Sequence[RestoredMemberStatus]
+    timeline: Timeline, expected: ExpectedMemberData, statuses: Sequence[RestoredMemberStatus]
 ) -> list[str]:
     """Everything that is known to be wrong with the restored cluster; data is left out if it can't be compared.
 
@@ -256,7 +256,7 @@ def restore_verification_errors(
 
 
 def check_restored_cluster(
-    timeline: Timeline, expected: VerifyRestoredMember, statuses: Sequence[RestoredMemberStatus]
+    timeline: Timeline, expected: ExpectedMemberData, statuses: Sequence[RestoredMemberStatus]
 ) -> None:
     """Verify that the restored cluster is as expected.
 

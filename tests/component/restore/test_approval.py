@@ -1,4 +1,4 @@
-"""A restore of the newest data starts again after its approval, and finds what the approved plan has shown."""
+"""A restore starts again after its approval, and finds what the approved plan has shown."""
 
 from __future__ import annotations
 
@@ -49,3 +49,22 @@ def test_one_approval_is_enough_and_the_survivor_is_compared(
         assert report.loss is not None
         assert report.loss.statements[0] == f"the restored data has all writes of {NAMES[0]}"
         assert [(copy.name, copy.reason) for copy in report.loss.unknown] == [(name, "no-data") for name in NAMES[1:]]
+
+
+def test_one_approval_is_enough_although_clients_write_meanwhile(
+    etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with run_loopback_cluster(etcd_release_dir, VERSIONS[0], {}) as members:
+
+        def attempt_restore(request: ApprovalRequest) -> RestoreReport:
+            monkeypatch.setattr(approval, "build_approval_request", lambda *_options: request)
+            return get_direct_flow(disaster_restore)(str(members.file), DisasterRestore(snapshot="latest"))
+
+        members.run("snapshot-backup")
+        with pytest.raises(ApprovalNeeded) as suspension:
+            attempt_restore(ApprovalRequest(60, "", ""))
+        members.etcdctl(NAMES[0], "put data meanwhile")
+        digest, snapshot = suspension.value.question.split("\n")
+        report = attempt_restore(ApprovalRequest(60, "", "", Approval("demo", "a test"), digest, snapshot))
+        assert report.loss is not None
+        assert [bool(writes.snapshot) for writes in report.loss.lost] == [True]

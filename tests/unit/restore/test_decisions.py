@@ -17,8 +17,8 @@ from tasks.restore.checks import restore_source_errors
 from tasks.restore.revision_bump import MAX_BUMPED_REVISION, MIN_REVISION_BUMP, WEEK_SECONDS, compute_revision_bump
 from tasks.restore.source import RestoreSource
 from tasks.restore.verification import (
+    ExpectedMemberData,
     RestoredMemberStatus,
-    VerifyRestoredMember,
     query_restored_member,
     restore_verification_errors,
 )
@@ -121,7 +121,7 @@ def member_status(name: str, **changes: object) -> RestoredMemberStatus:
 
 
 def test_verification_reports_each_way_in_which_members_disagree() -> None:
-    timeline, expected = make_restored_data(make_cluster()).timeline, VerifyRestoredMember(1_000_000_100, 20)
+    timeline, expected = make_restored_data(make_cluster()).timeline, ExpectedMemberData(1_000_000_100, 20)
     statuses = [member_status(f"etcd-0{n}") for n in (1, 2, 3)]
     assert restore_verification_errors(timeline, expected, statuses) == []
     assert (

@@ -308,3 +308,9 @@ def test_a_noted_directory_is_left_to_store_only_after_the_commit(
         build_cluster_state(state.cluster, {**other_facts, host.name: facts}, {}, state.views)
     )
     assert unstored == [(host.name, path)] * is_unstored
+
+
+def test_writes_while_a_plan_waits_for_approval_do_not_change_it() -> None:
+    restore = make_restore(make_state("runs", "runs", "runs"))
+    after_writes = replace(restore, data=replace(restore.data, revision_bump=restore.data.revision_bump + 1))
+    assert plan_restore(after_writes).digest == plan_restore(restore).digest

@@ -18,7 +18,7 @@ from tasks.plans.executor import run_phase
 from tasks.plans.model import NoLock, Outcome, RunContext, Step, make_plan
 from tasks.plans.phases import HostPhase
 from tasks.restore import verification
-from tasks.restore.verification import CompareRevision, RestoredMemberStatus, VerifyRestoredMember
+from tasks.restore.verification import CompareRevision, ExpectedMemberData, RestoredMemberStatus
 from tasks.snapshots.database.bolt_file import BoltEditor
 from tasks.snapshots.verify.temporary_member import TemporaryMemberExited
 from tasks.ssh.shell import Shell, close_all_connections
@@ -103,7 +103,7 @@ def test_a_restore_is_verified_only_if_the_members_were_seen_to_have_the_same_da
         return replace(member, status=replace(member.status, name=shell.host.name))
 
     monkeypatch.setattr(verification, "query_restored_member", answer)
-    timeline, expected = make_restored_data(context.cluster).timeline, VerifyRestoredMember(BASE_REVISION, 20)
+    timeline, expected = make_restored_data(context.cluster).timeline, ExpectedMemberData(BASE_REVISION, 20)
     with pytest.raises(HealthCheckFailed, match=message) if message else nullcontext():
         verification.verify_restored_cluster(context.cluster.hosts, timeline, expected, context)
     assert remaining == {"a": [], "b": []}
