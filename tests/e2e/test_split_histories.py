@@ -203,7 +203,7 @@ def test_a_reset_is_noticed_although_the_revision_is_higher_again(cluster: Runni
         lose_data(host)
     refusal = product.run("disaster-restore", *CONFIRM).errors[0]
     commands = re.findall(
-        r"(etcd-flows \S+ \S+ --snapshot \S+ --plan) \(.*? UTC, revision \d+, \d+ keys\)", str(refusal)
+        r"UTC, revision \d+, \d+ keys: `?(etcd-flows \S+ \S+ --snapshot \S+ --plan)", refusal["remedy"]
     )
     assert len(commands) == 2, refusal
     (lost,) = run_printed_command(cluster, commands[1]).json["loss"]["lost"]
