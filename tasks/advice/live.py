@@ -15,7 +15,7 @@ from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
-from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
+from tasks.hosts.lock import BACKUP_FLOW_NAMES, UNTIL_LOCK_IS_FREE, read_lock_owners
 from tasks.next_steps import NextStep
 from tasks.parallel import ErrorsByHost
 from tasks.preflight.run import blocked_peer_findings
@@ -53,10 +53,8 @@ def advise_if_locked(state: ClusterState) -> Advice | None:
     owners, _ = read_lock_owners(state.cluster.with_only_hosts(state.facts).hosts)
     for owner in owners.values():
         if owner and owner.flow not in BACKUP_FLOW_NAMES and owner.run != current_run().id:
-            step = NextStep(
-                "wait", "Wait until it has ended. If it hangs, cancel it, or stop its process on that machine"
-            )
-            return Advice("wait", f"{owner.description}, is working on this cluster.", (step,))
+            step = NextStep("wait", f"Wait {UNTIL_LOCK_IS_FREE}")
+            return Advice("wait", f"The cluster is locked by {owner.description}.", (step,))
     return None
 
 

@@ -52,6 +52,11 @@ EARLIER_COMMAND_WAIT_SECONDS = 30  # seconds to wait for the last command of an 
 RELOCK_WAIT_SECONDS = 20.0  # seconds that a command waits until the run has the lock on its host again
 BACKUP_LOCK_WAIT_SECONDS = 300.0  # seconds that other flows wait for a backup, which only reads
 BACKUP_FLOW_NAMES = frozenset({"snapshot-backup", "continuous-backup"})
+#: When a lock that is held becomes free, to follow "wait".
+UNTIL_LOCK_IS_FREE = (
+    "until that run has ended; a host that was cut off from it notices that within "
+    f"{LOCK_LEASE_SECONDS / 60:g} minutes. If the run hangs, cancel it, or stop its process on that machine"
+)
 
 _EXIT_HELD = 75  # exit code of the scripts: another run has the lock
 _EXIT_LOST = 98  # this run has lost it
@@ -402,7 +407,7 @@ def _lock_held_error(host: Host, owner: LockOwner) -> LockHeld:
         f"the cluster is locked by {owner.description}",
         host=host.name,
         state="this run has not changed any host",
-        remedy="wait until that run has ended. If it hangs, cancel it, or stop its process on that machine",
+        remedy=f"wait {UNTIL_LOCK_IS_FREE}",
     )
     error.flow = owner.flow
     return error

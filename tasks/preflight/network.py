@@ -69,15 +69,16 @@ def _port_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[F
 
 
 def _is_member_socket(host: Host, facts: HostFacts, socket: ListeningSocket) -> bool:
-    """Whether the socket is the member's own. If a member runs, a socket with an unknown owner counts as its own.
+    """Whether the socket is that of a member which runs, or which systemd or the kubelet is about to restart.
 
-    If systemd or the kubelet was about to restart the member when the facts were read, it may be running now as
-    another process.
+    A member that keeps failing may be another process than when the facts were read. While a process exits, its
+    sockets are still listed, but without an owner.
     """
-    is_restarted_pod = host.service == "static-pod" and socket.program == "etcd"
-    if facts.service.active == "activating" and (socket.unit == SYSTEMD_UNIT or is_restarted_pod):
-        return True
-    return facts.service.running and socket.pid in (facts.service.main_pid, 0)
+    is_restarting = facts.service.active == "activating"
+    if not (facts.service.running or is_restarting):
+        return False
+    is_restarted_pod = is_restarting and host.service == "static-pod" and socket.program == "etcd"
+    return socket.pid in (facts.service.main_pid, 0) or socket.unit == SYSTEMD_UNIT or is_restarted_pod
 
 
 def _port_setting(host: Host, port: int) -> str:

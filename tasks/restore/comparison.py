@@ -25,7 +25,7 @@ from tasks.timelines.history import (
 )
 from tasks.timelines.host_timelines import known_timeline_numbers
 from tasks.timelines.inventory import DataCopy, Inventory
-from tasks.timelines.loss import ComparedCopy, DataComparison, UnreadCopy
+from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy
 from tasks.timelines.record import Timeline
 
 
@@ -132,12 +132,15 @@ def compare_named_source(
     ]
     unread += [UnreadCopy(copy.name, "damaged") for copy in compared if copy.snapshot in state.damaged_sources]
     compared = [copy for copy in compared if copy.snapshot not in state.damaged_sources]
-    missing_backups = [
-        backup
-        for backup in inventory.newest_backups
-        if not any(has_snapshot_data(copy, readers[copy.name], backup, inventory) for copy in members.copies.values())
-    ]
-    return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), missing_backups)
+    backups = []
+    for backup in inventory.newest_backups:
+        holders = [
+            copy.host
+            for copy in members.copies.values()
+            if has_snapshot_data(copy, readers[copy.name], backup, inventory)
+        ]
+        backups.append(ServedBackup(backup, frozenset(holders)))
+    return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
 
 
 def _has_hash_of(read_hash: HashReader, read_other_hash: HashReader, revision: int) -> bool:
@@ -183,16 +186,18 @@ def compare_only_head(
         is_assumed = copy != head and copy.name not in matching_names
         history = copy.name if is_assumed else head.name
         compared.append(to_compared_copy(copy, CommonRevision(copy.revision, is_assumed), history))
-    highest_revision = max((copy.revision for copy in copies), default=0)
-    missing_backups = [backup for backup in inventory.newest_backups if backup.revision > highest_revision]
-    return _build_comparison(state, compared, unread, missing_backups)
+    backups = [
+        ServedBackup(backup, frozenset(copy.host for copy in copies if copy.revision >= backup.revision))
+        for backup in inventory.newest_backups
+    ]
+    return _build_comparison(state, compared, unread, backups)
 
 
 def _build_comparison(
     state: ClusterState,
     compared: Iterable[ComparedCopy],
     unread: Iterable[UnreadCopy],
-    missing_backups: Iterable[DataCopy],
+    backups: Iterable[ServedBackup],
 ) -> DataComparison:
     """Add to the compared copies which ones there should be. Pure."""
     names = tuple(host.name for host in state.cluster.hosts)
@@ -202,5 +207,6 @@ def _build_comparison(
         unread=(*(UnreadCopy(name, "unreachable") for name in names if name not in state.facts), *unread),
         required_hosts=() if has_majority else names,
         timeline=state.current_timeline_number,
-        missing_backups=tuple(missing_backups),
+        backups=tuple(backups),
+        tolerated_failures=len(names) - state.cluster.quorum,
     )

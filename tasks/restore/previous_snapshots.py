@@ -33,7 +33,7 @@ from tasks.ssh.shell import open_shell
 from tasks.timelines.history import CommonRevision, HashReader, has_snapshot_data
 from tasks.timelines.host_timelines import get_data_dir_timeline
 from tasks.timelines.inventory import DataCopy, Inventory
-from tasks.timelines.loss import ComparedCopy, DataComparison, UnreadCopy, UnreadReason
+from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy, UnreadReason
 from tasks.timelines.record import Timeline, timeline_start_time
 
 
@@ -71,7 +71,7 @@ class _ReadHistory:
 
     Args:
         common: With the restored data.
-        backups: Those of the missing backups whose data the first one has.
+        backups: Those of the newest backups whose data the first one has.
     """
 
     copies: tuple[DataCopy, ...]
@@ -81,6 +81,13 @@ class _ReadHistory:
     def has_any(self, names: Collection[str]) -> bool:
         """Whether one of its directories has one of these names."""
         return any(copy.name in names for copy in self.copies)
+
+    def add_holders(self, backup: ServedBackup) -> ServedBackup:
+        """Return a backup with those of its members that have all its writes."""
+        if backup.snapshot not in self.backups:
+            return backup
+        holders = {copy.host for copy in self.copies if copy.revision >= backup.snapshot.revision}
+        return replace(backup, holders=backup.holders | holders)
 
     def to_compared_copies(self, snapshot: str, followers: Sequence[ComparedCopy]) -> list[ComparedCopy]:
         """Describe its directories, which are in this snapshot, and those of members that have applied the same log."""
@@ -160,7 +167,7 @@ def store_previous_data_dirs(
     in_step = _read_revisions_of_stored_members(state, directories, comparison)
     selected = _select_to_read(directories, in_step, comparison)
     followers = [copy for name, copy in in_step.items() if name not in {directory.name for directory in selected}]
-    missing_backups = set(comparison.missing_backups)
+    backups = comparison.backups
     with (
         restore_scratch_dir(cluster) as scratch,
         open_source_comparer(state, replacement.source, stored, scratch) as comparer,
@@ -175,13 +182,13 @@ def store_previous_data_dirs(
                 snapshot = reader.store_as_snapshot(read_dirs[newest], superseded_by=replacement.timeline_number)
             emit("info", f"data from before the restore is in snapshot {snapshot}", host=newest.host)
             compared += history.to_compared_copies(snapshot, followers if history.has_any(in_step) else ())
-            missing_backups -= history.backups
+            backups = tuple(map(history.add_holders, backups))
     # One member that has served shows what the cluster has accepted until it was stopped.
     final_hosts = {copy.host for copy in compared} | {copy.host for copy in in_step.values() if not selected}
     return replace(
         comparison.updated_with(compared, unread),
         has_later_writes=comparison.has_later_writes and final_hosts.isdisjoint(state.serving_members),
-        missing_backups=tuple(backup for backup in comparison.missing_backups if backup in missing_backups),
+        backups=backups,
     )
 
 
@@ -276,9 +283,9 @@ def _group_and_compare(
             contained = [copy for copy in others if copy.hash and copy.hash == read_hash(copy.revision)]
             common = _find_common_revision(newest, read_hash, comparer, inventory, comparison.find(newest.name))
             backups = frozenset(
-                backup
-                for backup in comparison.missing_backups
-                if has_snapshot_data(newest, read_hash, backup, inventory)
+                backup.snapshot
+                for backup in comparison.backups
+                if has_snapshot_data(newest, read_hash, backup.snapshot, inventory)
             )
         remaining = [copy for copy in others if copy not in contained]
         yield _ReadHistory((newest, *contained), common, backups)

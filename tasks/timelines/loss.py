@@ -99,6 +99,18 @@ class LostWrites:
 
 
 @dataclass(frozen=True)
+class ServedBackup:
+    """One of the newest backups. A majority of the members had its data when it was taken.
+
+    Args:
+        holders: Names of the members whose previous data was seen to have all its writes.
+    """
+
+    snapshot: DataCopy
+    holders: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
 class DataComparison:
     """How the restored data compares with the previous copies.
 
@@ -106,8 +118,9 @@ class DataComparison:
         required_hosts: The hosts whose data is needed to know all acknowledged writes: none if a majority has served,
             otherwise all, since a member may not know yet that a write was committed.
         timeline: Number of the timeline that these hosts must have.
-        missing_backups: The newest backups whose data no compared member has. The members that served that data were
-            reset, so nothing shows what they accepted after the backup.
+        backups: The newest one of each history. If more members lack its data than may have been behind, members
+            were reset, and nothing shows what they had accepted after the backup.
+        tolerated_failures: How many members may be behind a majority.
         has_later_writes: Whether members may have accepted writes after they were compared.
     """
 
@@ -115,7 +128,8 @@ class DataComparison:
     unread: tuple[UnreadCopy, ...] = ()
     required_hosts: tuple[str, ...] = ()
     timeline: int = 0
-    missing_backups: tuple[DataCopy, ...] = ()
+    backups: tuple[ServedBackup, ...] = ()
+    tolerated_failures: int = 0
     has_later_writes: bool = False
 
     def find(self, name: str) -> ComparedCopy | None:
@@ -166,16 +180,26 @@ class DataComparison:
         return {copy.name for copy in self.unread if copy.reason == "not-read"}
 
     @property
+    def missing_backups(self) -> dict[str, str]:
+        """For each member that may have been reset to before a backup, the name of that backup."""
+        not_read_hosts = {copy.host for copy in self.unread if copy.reason == "not-read"}
+        read_hosts = {copy.host for copy in self.compared if copy.host} - not_read_hosts
+        missing_backups = dict[str, str]()
+        for backup in reversed(self.backups):
+            lacking_hosts = read_hosts - backup.holders
+            if len(lacking_hosts) > self.tolerated_failures:
+                missing_backups |= dict.fromkeys(lacking_hosts, backup.snapshot.name)
+        return missing_backups
+
+    @property
     def unknown(self) -> list[UnreadCopy]:
         """The copies that may have had further writes: those that were not read, and those that no longer exist."""
         unread_hosts = {copy.host for copy in self.unread}
-        member_copies = [copy for copy in self.compared if copy.host]
-        may_have_backups = not self.missing_backups or bool(self._not_read_names)
-        current_hosts = {copy.host for copy in member_copies if copy.timeline == self.timeline}
-        outdated_hosts = {copy.host for copy in member_copies}
-        if may_have_backups:
-            outdated_hosts &= set(self.required_hosts) - current_hosts
-        empty_hosts = set(self.required_hosts) - {copy.host for copy in member_copies}
+        hosts_with_data = {copy.host for copy in self.compared if copy.host}
+        current_hosts = {copy.host for copy in self.compared if copy.timeline == self.timeline}
+        outdated_hosts = (hosts_with_data & set(self.required_hosts)) - current_hosts
+        outdated_hosts.update(self.missing_backups)
+        empty_hosts = set(self.required_hosts) - hosts_with_data
         return [
             *self.unread,
             *(UnreadCopy(name, "no-data") for name in sorted(empty_hosts - unread_hosts)),
@@ -325,8 +349,8 @@ def _describe_unknown(comparison: DataComparison, to_store: Collection[str]) -> 
         explanation = _EXPLANATIONS[copy.reason]
         if copy.reason == "not-read" and copy.name in to_store:
             explanation += "; it will be read and stored after the restore"
-        if copy.reason == "outdated" and comparison.missing_backups:
-            explanation += f"; nothing shows what was written after snapshot {comparison.missing_backups[0].name}"
+        if copy.reason == "outdated" and (backup_name := comparison.missing_backups.get(copy.host)):
+            explanation += f"; nothing shows what was written after snapshot {backup_name}"
         names_by_explanation.setdefault(explanation, []).append(copy.name)
     for explanation, names in names_by_explanation.items():
         yield f"UNKNOWN whether {', '.join(names)} had writes that the restored data lacks: {explanation}"

@@ -389,23 +389,27 @@ def test_the_rollback_of_a_compacted_cluster_names_the_lost_revisions(cluster: R
     ]
 
 
-@pytest.mark.parametrize("is_serving", [True, False], ids=["serving", "stopped"])
-def test_writes_after_the_newest_backup_are_unknown_if_all_members_were_reset(
-    cluster: RunningCluster, is_serving: bool
+@pytest.mark.parametrize(
+    ("reset_count", "is_serving"), [(3, True), (3, False), (2, True)], ids=["all, serving", "all, stopped", "two"]
+)
+def test_writes_after_the_newest_backup_are_unknown_if_most_members_were_reset(
+    cluster: RunningCluster, reset_count: int, is_serving: bool
 ) -> None:
-    """Also if the restored backup is an older one, whose data the members have."""
+    """Also if the restored backup is an older one, whose data the members have, or if one member has the newest."""
     product, hosts = cluster.product, cluster.hosts
     write_keys(hosts[0], "older", 1)
     older = product.run_ok("snapshot-backup").json["snapshot"]
     save_images(hosts)
     write_keys(hosts[0], "newest", 2)
     newest = product.run_ok("snapshot-backup").json["snapshot"]
+    for host in hosts[reset_count:]:
+        host.exec("systemctl stop etcd")
     write_keys(hosts[0], "unknown", 2)
-    reset_to_images(hosts)
+    reset_to_images(hosts[:reset_count])
     for host in () if is_serving else hosts:
         host.exec(f"systemctl stop etcd; sed -i s/^HELD=.*/HELD=yes/ {STATE_FILE}")
     loss = product.run_ok("disaster-restore", "--snapshot", older, *CONFIRM).json["loss"]
-    assert loss["unknown"] == [{"name": host.name, "reason": "outdated"} for host in hosts], loss
+    assert loss["unknown"] == [{"name": host.name, "reason": "outdated"} for host in hosts[:reset_count]], loss
     assert f"nothing shows what was written after snapshot {newest}" in str(loss["statements"])
     check(cluster, "none")
 

@@ -20,6 +20,8 @@ from tests.support.robustness.site import Pause, Repair, Site, Words
 MAX_COMMANDS = 5
 #: How long to wait for an election, or for systemd to restart a member, if there is no advice.
 _PATIENCE_SECONDS = 20
+#: How much longer to wait if that is the advice: for as long as it says that a lock can outlast its run.
+_LOCK_SECONDS = 120
 #: Exit codes of a command that has changed nothing, because of its input or a safety check.
 REFUSED = (2, 3)
 #: A command in a sentence ends at a punctuation mark.
@@ -42,11 +44,13 @@ class ReportedAdvice:
     Args:
         text: The sentences to act on: the headline, and the errors unless it has a command for them.
         commands: The advised commands, of which the operator runs one.
+        patience: For how many seconds the operator checks again if there is nothing to do.
     """
 
     is_healthy: bool
     text: str
     commands: list[Words]
+    patience: int = _PATIENCE_SECONDS
 
 
 class Operator:
@@ -102,7 +106,7 @@ class Operator:
                 command, pending_fault = self._chance.choice(commands), self._late_fault
                 if not self._run_with_choices(command) and self._late_fault is pending_fault:
                     refused_command = command
-            elif time.monotonic() < idle_since + _PATIENCE_SECONDS:
+            elif time.monotonic() < idle_since + advice.patience:
                 time.sleep(3)
                 continue
             else:
@@ -117,6 +121,10 @@ class Operator:
             return ReportedAdvice(False, text, find_commands(text))
         report = result.json
         text = f"{join_advice(report)}\n"
+        if any(step["kind"] == "wait" for step in report["steps"]):
+            self._site.note(f"  {report['headline']}")
+            time.sleep(10)
+            return ReportedAdvice(False, "", [], _PATIENCE_SECONDS + _LOCK_SECONDS)
         if not report["command"]:
             errors = [finding for finding in report["findings"] if finding["level"] == "error"]
             text += "".join(f"{finding['text']}: {finding['remedy']}\n" for finding in errors)

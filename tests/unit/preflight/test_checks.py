@@ -233,22 +233,26 @@ def test_timings_that_fit_are_proposed() -> None:
     assert tuned_scenario.problems() == []
 
 
-def test_a_running_member_holds_its_own_ports() -> None:
+@pytest.mark.parametrize(
+    ("service", "pid", "unit", "is_taken"),
+    [
+        pytest.param(RUNNING, 77, "etcd.service", False, id="running"),
+        pytest.param(RUNNING, 78, "etcd.service", False, id="running as another process by now"),
+        pytest.param(RUNNING, 78, "other.service", True, id="running next to another etcd"),
+        pytest.param(ServiceFact(True, "activating"), 78, "etcd.service", False, id="started again by now"),
+        pytest.param(ServiceFact(True, "activating"), 0, "", False, id="started again, and exiting"),
+        pytest.param(ServiceFact(True, "activating"), 78, "other.service", True, id="failing next to another etcd"),
+        pytest.param(ServiceFact(True, "inactive"), 0, "", True, id="stopped"),
+    ],
+)
+def test_only_the_port_of_another_process_than_the_member_is_taken(
+    service: ServiceFact, pid: int, unit: str, is_taken: bool
+) -> None:
     scenario = PreflightScenario(cluster_by_address())
-    scenario.set_facts("etcd-02", service=RUNNING, data_dir=make_data_dir("etcd"))
-    scenario.set_probe("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 77, "etcd", "etcd.service"),))
-    assert {finding.check for finding in scenario.problems()} == {"disk-speed"}
-    scenario.set_probe("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "other.service"),))
-    assert {finding.check for finding in scenario.problems() if finding.level == "error"} == {"ports"}
-
-
-def test_a_member_that_systemd_was_about_to_start_again_may_hold_its_ports_by_now() -> None:
-    scenario = PreflightScenario(cluster_by_address())
-    scenario.set_facts("etcd-02", service=ServiceFact(True, "activating"), data_dir=make_data_dir("etcd"))
-    scenario.set_probe("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "etcd.service"),))
-    assert not [finding for finding in scenario.problems() if finding.level == "error"]
-    scenario.set_probe("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, 78, "etcd", "other.service"),))
-    assert {finding.check for finding in scenario.problems() if finding.level == "error"} == {"ports"}
+    scenario.set_facts("etcd-02", service=service, data_dir=make_data_dir("etcd"))
+    scenario.set_probe("etcd-02", sockets=(ListeningSocket("10.0.0.12", 2380, pid, "etcd" if pid else "", unit),))
+    failed_checks = {finding.check for finding in scenario.problems() if finding.level == "error"}
+    assert failed_checks == ({"ports"} if is_taken else set())
 
 
 def test_a_wrong_clock_on_the_worker_is_not_blamed_on_the_hosts() -> None:

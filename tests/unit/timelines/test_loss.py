@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 
 from tasks.timelines.inventory import DataCopy
-from tasks.timelines.loss import ComparedCopy, DataComparison, UnreadCopy, describe_loss
+from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy, describe_loss
 
 HOSTS = ("a", "b", "c")
 UNKNOWN = "UNKNOWN whether {} had writes that the restored data lacks: {}"
 CRASH_CAVEAT = "if the members have crashed together, their very last write may be in no copy"
 NOT_COMPARED = "the data of {} is not newer than the restored data, but could not be compared with it by hash; {}"
-BACKUP = DataCopy("b1", "backup", "c1", 1, 25, 0.0)
+BACKUP = DataCopy("b1", "backup", "c1", 1, 20, 0.0)
+RESET = "the data was replaced with other or older data; nothing shows what was written after snapshot b1"
 
 
 def member(host: str, revision: int = 20, **changes: Any) -> ComparedCopy:
@@ -23,7 +24,7 @@ def member(host: str, revision: int = 20, **changes: Any) -> ComparedCopy:
 
 
 def compare(*copies: ComparedCopy, **changes: Any) -> DataComparison:
-    return DataComparison(copies, timeline=1, **changes)
+    return DataComparison(copies, timeline=1, tolerated_failures=1, **changes)
 
 
 REPORTS = {
@@ -92,14 +93,16 @@ REPORTS = {
         ],
     ),
     "all members are behind the backup": (
-        compare(*(member(host, 5) for host in HOSTS), missing_backups=(BACKUP,)),
-        [
-            "the restored data has all writes that were found on a, b, c",
-            UNKNOWN.format(
-                "a, b, c",
-                "the data was replaced with other or older data; nothing shows what was written after snapshot b1",
-            ),
-        ],
+        compare(*(member(host, 5) for host in HOSTS), backups=(ServedBackup(BACKUP),)),
+        ["the restored data has all writes that were found on a, b, c", UNKNOWN.format("a, b, c", RESET)],
+    ),
+    "a majority is behind the backup": (
+        compare(member("a", 5), member("b", 5), member("c"), backups=(ServedBackup(BACKUP, frozenset("c")),)),
+        ["the restored data has all writes that were found on a, b, c", UNKNOWN.format("a, b", RESET)],
+    ),
+    "a minority is behind the backup": (
+        compare(member("a", 5), member("b"), member("c"), backups=(ServedBackup(BACKUP, frozenset("bc")),)),
+        ["nothing was lost: the restored data has all writes of a, b, c"],
     ),
 }
 
