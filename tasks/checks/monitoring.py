@@ -32,5 +32,5 @@ def monitoring_findings(inspection: HealthInspection) -> list[Finding]:
     ]
     if unscraped_names:
         text = f"Prometheus has no metrics from {', '.join(unscraped_names)}"
-        return [Finding("warning", "monitoring", text, host.name, remedy)]
+        return [Finding("warning", "monitoring", text, host.name, f"unless etcd has only just started: {remedy}")]
     return [Finding("ok", "monitoring", "Prometheus has metrics from all members", host.name)]

@@ -455,6 +455,10 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     waiting_run = site.run("trigger", "snapshot-backup", "alpha", "--detach").stdout.strip()
     state = site.wait_until_ended(restore_by_http(site, snapshot="latest", confirm="alpha", reason="3 a.m."))
     assert state["type"] == "COMPLETED", state
+    repeated_run = site.run(
+        "trigger", "disaster-restore", "alpha", "-p", "snapshot=latest", "-p", "again=true", "--confirm", "alpha"
+    )
+    assert "the restored data is as of" in repeated_run.stderr, repeated_run
     late_run = site.run("trigger", "disaster-restore", "alpha", "--confirm", "alpha", "--idempotency-key", "incident-7")
     assert (late_run.returncode, "nothing was started" in late_run.stderr) == (3, True), late_run
     assert site.request("GET", f"/flow_runs/{waiting_run}")["state"]["type"] == "SCHEDULED", (

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -184,7 +185,11 @@ def _render_endpoints_file(name: str, urls: list[str], backups: str) -> str:
 
 def _ensure_backup_directory(backups: str) -> None:
     if not parse_store_location(backups) and not (directory := Path(backups).expanduser()).is_dir():
-        click.confirm(f"The directory {directory} does not exist. Create it?", abort=True, err=True)
+        try:
+            click.confirm(f"The directory {directory} does not exist. Create it?", abort=True, err=True)
+        except click.Abort:  # also without a terminal
+            remedy = f"create it, then run this again: {shlex.join(['mkdir', '-p', '-m', '700', str(directory)])}"
+            raise InputError(f"the directory for backups, {directory}, does not exist", remedy=remedy) from None
         directory.mkdir(mode=0o700, parents=True)
 
 

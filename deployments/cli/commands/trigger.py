@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import logging
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -206,13 +207,13 @@ def _start_run(client: SyncPrefectClient, deployment_id: UUID, parameters: dict[
 
 
 def _follow_run(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> FlowRun:
-    """Show the run's log until it has ended."""
+    """Show the run's steps until it has ended, and then its report; that of a failed run is its state's message."""
     from prefect.client.schemas.filters import LogFilter, LogFilterFlowRunId, LogFilterLevel
     from prefect.client.schemas.sorting import LogSort
 
-    from flows.runtime.prefect.logs import STEP_LOGGER_NAME
+    from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, STEP_LOGGER_NAME
 
-    log_filter = LogFilter(flow_run_id=LogFilterFlowRunId(any_=[run_id]), level=LogFilterLevel(ge_=20))
+    log_filter = LogFilter(flow_run_id=LogFilterFlowRunId(any_=[run_id]), level=LogFilterLevel(ge_=logging.INFO))
     offset, last_status, had_ended = 0, "", False
     for _ in poll_for(NO_TIMEOUT, interval=_POLL_SECONDS):
         run = client.read_flow_run(run_id)
@@ -227,7 +228,9 @@ def _follow_run(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> Flow
         while lines := client.read_logs(log_filter, limit=200, offset=offset, sort=LogSort.TIMESTAMP_ASC):
             offset += len(lines)
             for line in lines:
-                if line.name.endswith(f".{STEP_LOGGER_NAME}") and not quiet:
+                is_step = line.name.endswith(f".{STEP_LOGGER_NAME}")
+                is_report = line.name.endswith(f".{RESULT_LOGGER_NAME}") and line.level == logging.INFO
+                if (is_step or is_report) and not quiet:
                     print_message(line.message, stderr=True)
         # Once more after the end: the last lines arrive later, and an automation may change the final state.
         if had_ended and has_ended and offset == previous_offset:

@@ -37,6 +37,13 @@ def test_no_remedy_contradicts_the_advised_command(advice: Advice, first: str, r
     assert (CLOCKS.text in text, CLOCKS.text in format_plain(report.render_details())) == (False, True)
 
 
+def test_the_log_of_a_member_that_only_lacks_a_quorum_is_not_recommended() -> None:
+    waiting = Finding("error", "member", "no response to a read", "etcd-01", "its log shows the reason")
+    unreachable = Finding("error", "member", "unreachable", "etcd-02", "check the network")
+    text = str(CheckReport.from_findings("prod-a", (waiting, unreachable), replace(BRING_BACK, members=("etcd-02",))))
+    assert (waiting.remedy in text, unreachable.remedy in text) == (False, True)
+
+
 def test_a_finding_on_some_hosts_is_not_reported_for_all() -> None:
     serving = Finding("ok", "service", "etcd is running", "etcd-01")
     findings = (serving, STOPPED, replace(STOPPED, host="etcd-03"))
