@@ -20,6 +20,7 @@ from tasks.config.commands import FormattedCommand, find_formatted_commands
 from tasks.errors import (
     EtcdFlowsError,
     HealthCheckFailed,
+    HostUnreachable,
     LockHeld,
     MultipleErrors,
     PkiError,
@@ -161,6 +162,8 @@ def _describe_failure(flow: str, error: EtcdFlowsError) -> FailedRun:
     is_choice = [step.kind for step in first_error.steps] == ["choose"]
     if first_error.steps:  # the advice finds the steps that are still needed, and the commands
         remedy = "; ".join(step.text for step in first_error.steps if step.kind == "fix")
+    if isinstance(first_error, HostUnreachable):  # the advice sees whether the host is back
+        remedy = ""
     choices = first_error.alternatives if is_choice else ()
     return FailedRun(flow, time.time(), summary, remedy, find_unready_members(error), "", commands, choices)
 

@@ -15,6 +15,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import exec_permission_errors
 from tasks.install.identity import latest_host_timeline
 from tasks.install.unmanaged import member_conflict_errors, unmanaged_etcd_errors
+from tasks.next_steps import run_step
 from tasks.output.units import plural
 from tasks.shared_steps.host_checks import disk_space_errors, host_ownership_errors
 
@@ -74,15 +75,14 @@ def membership_change_errors(
 
 def _other_learner_error(cluster: Cluster, quorum: Quorum, learner: MemberListEntry) -> Refused:
     host_name = next((name for name, member in quorum.membership_by_host.items() if member == learner), "")
-    if host_name:
-        remedy = (
-            f"finish that first: {cluster.member_change_command('replace-member', host_name)}; if its host is lost: "
-            f"{cluster.member_change_command('remove-member', host_name)}"
-        )
-    else:
-        remedy = f"remove it: {format_command('etcdctl', '--', 'member', 'remove', learner.member_id, cluster=cluster)}"
     learner_name = host_name or learner.name or learner.member_id
-    return Refused(f"the cluster already has a learner ({learner_name}); it can have only one", remedy=remedy)
+    message = f"the cluster already has a learner ({learner_name}); it can have only one"
+    if not host_name:
+        command = format_command("etcdctl", "--", "member", "remove", learner.member_id, cluster=cluster)
+        return Refused(message, remedy=f"remove it: {command}")
+    finish = run_step("Finish that first", cluster.member_change_command("replace-member", host_name))
+    removal = run_step("If its host is lost, remove it", cluster.member_change_command("remove-member", host_name))
+    return Refused(message).with_steps([finish], [removal])
 
 
 def joining_host_errors(cluster: Cluster, host: Host, facts: HostFacts, quorum: Quorum) -> tuple[EtcdFlowsError, ...]:

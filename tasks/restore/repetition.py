@@ -59,11 +59,11 @@ def is_created_from_snapshot(state: ClusterState, owner: Cluster, request: Resto
         return True
     choice, cluster = request.choice, state.cluster
     source = ("--file", choice.file) if choice.file else ("--snapshot", choice.snapshot)
-    raise Refused(
-        "these hosts already have the data of a cluster",
-        remedy=f"to keep it: {format_command('bootstrap-cluster', cluster=cluster)}; to replace it with a snapshot's: "
-        f"{format_command('disaster-restore', *source, '--plan', cluster=cluster)}",
+    keeping = run_step("To keep it", format_command("bootstrap-cluster", cluster=cluster))
+    replacement = run_step(
+        "To replace it with a snapshot's", format_command("disaster-restore", *source, "--plan", cluster=cluster)
     )
+    raise Refused("these hosts already have the data of a cluster").with_steps([keeping], [replacement])
 
 
 def _is_created_as_requested(state: ClusterState, timeline: Timeline, owner: Cluster, request: RestoreRequest) -> bool:

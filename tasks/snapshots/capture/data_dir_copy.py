@@ -23,6 +23,7 @@ from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.errors import InputError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, MemberStatus, last_error_line
 from tasks.hosts.services import MAX_SERVICE_RESTARTS, get_service_manager
+from tasks.next_steps import run_step
 from tasks.polling import poll_for
 from tasks.releases.etcd_tools import LocalEtcdBinaries
 from tasks.snapshots.capture.member import MemberSnapshotCapture, SnapshotSourceFacts, manifest_members_from_config
@@ -324,10 +325,8 @@ def _enable_auth_in_stream(pieces: Iterator[bytes], path: Path) -> Iterator[byte
 
 def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> SnapshotDamaged:
     """The error for a data directory of which not even the database can be read."""
-    return SnapshotDamaged(
-        f"etcd does not start on a copy of {listing.where}: {error.message}",
-        host=listing.host or None,
-        state="nothing was changed",
-        remedy=f"use another member's data, or a snapshot from `{format_command('snapshots list')}`; if there is "
-        f"neither, see {format_command('salvage', '--help', cluster=NO_CLUSTER)}",
-    )
+    other_data = run_step("Use another member's data, or one of these snapshots", format_command("snapshots list"))
+    salvage = run_step("If there is neither, see", format_command("salvage", "--help", cluster=NO_CLUSTER))
+    message = f"etcd does not start on a copy of {listing.where}: {error.message}"
+    damage = SnapshotDamaged(message, host=listing.host or None, state="nothing was changed")
+    return damage.with_steps([other_data], [salvage])
