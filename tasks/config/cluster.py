@@ -280,6 +280,11 @@ class Cluster:
         return len(self.hosts) // 2 + 1
 
     @property
+    def tolerated_failures(self) -> int:
+        """Number of members that a majority does not need."""
+        return len(self.hosts) - self.quorum
+
+    @property
     def initial_cluster(self) -> str:
         """``name=peer-url`` of all members, in the format of ETCD_INITIAL_CLUSTER."""
         return ",".join(f"{host.name}={host.peer_url}" for host in self.hosts)

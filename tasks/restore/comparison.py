@@ -208,5 +208,5 @@ def _build_comparison(
         required_hosts=() if has_majority else names,
         timeline=state.current_timeline_number,
         backups=tuple(backups),
-        tolerated_failures=len(names) - state.cluster.quorum,
+        tolerated_failures=state.cluster.tolerated_failures,
     )

@@ -108,7 +108,8 @@ def describe_interrupted_replacement(state: ClusterState, directories: Sequence[
     unread += [UnreadCopy(name, _explain_missing_note(state, name)) for name in other_names]
     previous_timelines = filter(None, (_find_timeline(state, directory) for directory in directories))
     previous_number = max((previous.number for previous in previous_timelines), default=0)
-    comparison = DataComparison(unread=tuple(unread), timeline=previous_number)
+    tolerated_failures = state.cluster.tolerated_failures
+    comparison = DataComparison(unread=tuple(unread), timeline=previous_number, tolerated_failures=tolerated_failures)
     return Replacement(state.current_timeline_number, source, comparison, was_interrupted=True)
 
 
@@ -167,14 +168,18 @@ def store_previous_data_dirs(
     in_step = _read_revisions_of_stored_members(state, directories, comparison)
     selected = _select_to_read(directories, in_step, comparison)
     followers = [copy for name, copy in in_step.items() if name not in {directory.name for directory in selected}]
-    backups = comparison.backups
     with (
         restore_scratch_dir(cluster) as scratch,
         open_source_comparer(state, replacement.source, stored, scratch) as comparer,
     ):
         reader = DataDirReader(cluster, state.facts, scratch, "the data from before a restore")
         read_dirs, unread = _read_data_dirs(state, reader, selected)
-        compared = _compare_given_up_heads(stored, replacement, comparer) if replacement.was_interrupted else []
+        compared = list[ComparedCopy]()
+        if replacement.was_interrupted:
+            earlier_inventory = _take_earlier_inventory(stored, replacement.timeline_number)
+            compared += comparer.compare_heads(earlier_inventory, stored)
+            comparison = replace(comparison, backups=tuple(map(ServedBackup, earlier_inventory.newest_backups)))
+        backups = comparison.backups
         for history in _group_and_compare(reader, read_dirs, comparer, stored, comparison):
             newest = history.copies[0]
             snapshot = _find_snapshot_with_data(newest, stored, replacement, comparison)
@@ -192,11 +197,8 @@ def store_previous_data_dirs(
     )
 
 
-def _compare_given_up_heads(
-    stored: StoredCopies, replacement: Replacement, comparer: SourceComparer
-) -> list[ComparedCopy]:
-    """Compare the snapshots that were heads until the restore, except those that it has taken itself."""
-    number = replacement.timeline_number
+def _take_earlier_inventory(stored: StoredCopies, number: int) -> Inventory:
+    """The snapshots as they counted until the restore of this timeline, without those that it has taken itself."""
     earlier_copies = [
         copy
         for copy in stored.copies
@@ -205,7 +207,7 @@ def _compare_given_up_heads(
     start_time = timeline_start_time(number).timestamp()
     earlier_decisions = frozenset(decision for decision in stored.decisions if decision.time < start_time)
     earlier = StoredCopies(tuple(earlier_copies), earlier_decisions, stored.entries)
-    return list(comparer.compare_heads(earlier.take_inventory(datetime.now(UTC)), stored))
+    return earlier.take_inventory(datetime.now(UTC))
 
 
 def _read_revisions_of_stored_members(

@@ -74,13 +74,13 @@ def _store_data_dir(
                 ),
             )
             return ""
+        remedy = f"only if that data is not needed: {format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}"
+        if not isinstance(error, SnapshotDamaged):  # whose remedy is to restore other data
+            remedy = f"{error.remedy or 'run it again'}; {remedy}"
         raise Refused(
             f"{location} could not be stored as a snapshot: {error.message}",
             state="no data was removed or replaced",
-            remedy=(
-                f"{error.remedy or 'run it again'}; only if that data is not needed: "
-                f"{format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}"
-            ),
+            remedy=remedy,
         ) from error
     if snapshot_id:
         compare_command = format_command("restore-keys", "--from", snapshot_id, "--prefix", "", cluster=cluster)

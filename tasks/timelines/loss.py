@@ -118,8 +118,8 @@ class DataComparison:
         required_hosts: The hosts whose data is needed to know all acknowledged writes: none if a majority has served,
             otherwise all, since a member may not know yet that a write was committed.
         timeline: Number of the timeline that these hosts must have.
-        backups: The newest one of each history. If more members lack its data than may have been behind, members
-            were reset, and nothing shows what they had accepted after the backup.
+        backups: The newest one of each history. If more members lack its data than may be behind, they may have
+            been reset, and nothing shows what they had accepted after the backup.
         tolerated_failures: How many members may be behind a majority.
         has_later_writes: Whether members may have accepted writes after they were compared.
     """
@@ -350,6 +350,8 @@ def _describe_unknown(comparison: DataComparison, to_store: Collection[str]) -> 
         if copy.reason == "not-read" and copy.name in to_store:
             explanation += "; it will be read and stored after the restore"
         if copy.reason == "outdated" and (backup_name := comparison.missing_backups.get(copy.host)):
+            # Not certainly a reset: members that crash may not know yet that the backup's last write was committed.
+            explanation = "the data lacks writes of a backup, as after a reset"
             explanation += f"; nothing shows what was written after snapshot {backup_name}"
         names_by_explanation.setdefault(explanation, []).append(copy.name)
     for explanation, names in names_by_explanation.items():

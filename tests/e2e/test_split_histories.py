@@ -5,14 +5,11 @@ The tests share the hosts, and each leaves a healthy cluster.
 
 from __future__ import annotations
 
-import json
 import re
 import secrets
 import shlex
 import shutil
-from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -21,11 +18,8 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import run, wait_until
 from tests.support.cli.cluster_cli import (
-    CLI,
     KILLED_CLI,
-    PAUSED_CLI,
     STATE_FILE,
-    CliResult,
     RunningCluster,
     bootstrap_with_store,
     data_dir,
@@ -34,64 +28,27 @@ from tests.support.cli.cluster_cli import (
     lose_data,
 )
 from tests.support.cli.fixtures import MakeProduct
+from tests.support.timelines.splits import (
+    CONFIRM,
+    SNAPSHOTS,
+    check,
+    count_keys,
+    list_keys_in_snapshot,
+    read_revision,
+    read_status,
+    reset_to_images,
+    run_printed_command,
+    save_images,
+    start,
+    write_keys,
+)
 
 pytestmark = pytest.mark.extended
-
-SNAPSHOTS = (*CLI, "snapshots")
-CONFIRM = ("--confirm", "prod-a")
-#: The paths on a host that differ between timelines.
-IMAGE_PATHS = "var/lib/etcd var/lib/etcd-flows etc/etcd"
 
 
 @pytest.fixture(scope="module")
 def cluster(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     return bootstrap_with_store(make_product(), lab.boot_fresh_hosts(3))
-
-
-def write_keys(host: LabHost, prefix: str, amount: int) -> None:
-    host.exec(f"for n in $(seq {amount}); do etcdctl put {prefix}/$n x; done", timeout=180)
-
-
-def count_keys(host: LabHost, prefix: str) -> int:
-    return len(etcdctl(host, f"get {prefix}/ --prefix --keys-only").split())
-
-
-def start(hosts: Iterable[LabHost], serving: Iterable[LabHost]) -> None:
-    for host in hosts:
-        host.exec("systemctl start --no-block etcd")
-    for host in serving:
-        host.exec("until etcdctl endpoint health; do sleep 0.2; done")
-
-
-def save_images(hosts: list[LabHost]) -> None:
-    for host in hosts:
-        host.exec("systemctl kill -s KILL etcd; systemctl stop etcd")
-    for host in hosts:
-        host.exec(f"rm -rf /root/image; mkdir /root/image; cd /; cp -a --parents {IMAGE_PATHS} /root/image")
-    start(hosts, hosts)
-
-
-def reset_to_images(hosts: list[LabHost]) -> None:
-    for host in hosts:
-        host.exec(f"systemctl kill -s KILL etcd; systemctl stop etcd; cd /; rm -rf {IMAGE_PATHS}")
-        host.exec(f"cd /root/image; cp -a --parents {IMAGE_PATHS} /")
-    start(hosts, hosts)
-
-
-def run_printed_command(cluster: RunningCluster, command: str) -> CliResult:
-    """Run a printed command, which has to succeed."""
-    _, verb, _, *words = shlex.split(command)
-    result = (
-        cluster.product.run(verb, *words) if verb == "snapshot-backup" else cluster.product.run_printed_command(command)
-    )
-    assert result.code == 0, result.output
-    return result
-
-
-def check(cluster: RunningCluster, action: str) -> dict[str, Any]:
-    result = cluster.product.run("check-cluster")
-    assert (result.json["action"], result.code) == (action, int(action != "none")), result.output
-    return result.json
 
 
 def test_a_safety_snapshot_is_restored_if_only_it_has_the_newest_writes(cluster: RunningCluster) -> None:
@@ -268,19 +225,6 @@ def test_a_member_is_stored_before_it_is_rebuilt_if_its_hash_cannot_be_compared(
     )
 
 
-def list_keys_in_snapshot(cluster: RunningCluster, snapshot_id: str, prefix: str) -> list[str]:
-    words = ("etcdctl", snapshot_id, "--", "get", f"{prefix}/", "--prefix", "--keys-only")
-    return cluster.product.run_ok(*words, program=SNAPSHOTS, as_json=False).stdout.split()
-
-
-def read_status(host: LabHost) -> dict[str, Any]:
-    return dict(json.loads(etcdctl(host, "endpoint status -w json"))[0]["Status"])
-
-
-def read_revision(host: LabHost) -> int:
-    return int(read_status(host)["header"]["revision"])
-
-
 def split_data(hosts: list[LabHost], name: str) -> int:
     """Reset two members while the third is cut off, and reconnect it; returns the first revision that differs.
 
@@ -348,72 +292,6 @@ def test_each_side_is_offered_if_no_majority_has_the_same_data(cluster: RunningC
     check(cluster, "none")
 
 
-def test_a_restore_that_loses_nothing_says_so(cluster: RunningCluster) -> None:
-    cluster.product.run_ok("snapshot-backup")
-    loss = cluster.product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM).json["loss"]
-    assert loss["statements"] == ["nothing was lost: the restored data has all writes of etcd-01, etcd-02, etcd-03"]
-
-
-def test_a_reset_member_that_cannot_be_compared_with_the_newest_backup_is_stored(cluster: RunningCluster) -> None:
-    """Its revision is lower, and the backup was compacted past it: nothing shows that it has writes of its own."""
-    product, hosts = cluster.product, cluster.hosts
-    save_images(hosts)
-    write_keys(hosts[0], "compacted", 6)
-    etcdctl(hosts[0], f"compact {read_revision(hosts[0])}")
-    product.run_ok("snapshot-backup")
-    reset_to_images(hosts)
-    write_keys(hosts[0], "uncompared", 2)
-    hosts[0].exec("systemctl stop etcd")
-    lose_data(hosts[1])
-    lose_data(hosts[2])
-    hosts[0].exec("systemctl start --no-block etcd")
-    loss = product.run_ok("disaster-restore", *CONFIRM).json["loss"]
-    (not_compared,) = loss["not_compared"]
-    assert len(list_keys_in_snapshot(cluster, not_compared["snapshot"], "uncompared")) == 2
-    assert loss["statements"][0].startswith("the data of etcd-01 is not newer than the restored data, but could not")
-    assert count_keys(hosts[0], "compacted") == 6
-    check(cluster, "none")
-
-
-def test_the_rollback_of_a_compacted_cluster_names_the_lost_revisions(cluster: RunningCluster) -> None:
-    product, host = cluster.product, cluster.hosts[0]
-    write_keys(host, "kept", 1)
-    product.run_ok("snapshot-backup")
-    write_keys(host, "undone", 3)
-    revision = read_revision(host)
-    etcdctl(host, f"compact {revision}")
-    report = product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM).json
-    assert report["loss"]["statements"] == [
-        f"revisions {revision - 2} to {revision} of etcd-01, etcd-02, etcd-03 were lost (earlier ones could not be "
-        f"compared); they are in snapshot {report['safety_snapshot']}"
-    ]
-
-
-@pytest.mark.parametrize(
-    ("reset_count", "is_serving"), [(3, True), (3, False), (2, True)], ids=["all, serving", "all, stopped", "two"]
-)
-def test_writes_after_the_newest_backup_are_unknown_if_most_members_were_reset(
-    cluster: RunningCluster, reset_count: int, is_serving: bool
-) -> None:
-    """Also if the restored backup is an older one, whose data the members have, or if one member has the newest."""
-    product, hosts = cluster.product, cluster.hosts
-    write_keys(hosts[0], "older", 1)
-    older = product.run_ok("snapshot-backup").json["snapshot"]
-    save_images(hosts)
-    write_keys(hosts[0], "newest", 2)
-    newest = product.run_ok("snapshot-backup").json["snapshot"]
-    for host in hosts[reset_count:]:
-        host.exec("systemctl stop etcd")
-    write_keys(hosts[0], "unknown", 2)
-    reset_to_images(hosts[:reset_count])
-    for host in () if is_serving else hosts:
-        host.exec(f"systemctl stop etcd; sed -i s/^HELD=.*/HELD=yes/ {STATE_FILE}")
-    loss = product.run_ok("disaster-restore", "--snapshot", older, *CONFIRM).json["loss"]
-    assert loss["unknown"] == [{"name": host.name, "reason": "outdated"} for host in hosts[:reset_count]], loss
-    assert f"nothing shows what was written after snapshot {newest}" in str(loss["statements"])
-    check(cluster, "none")
-
-
 def restore_by_hand(hosts: list[LabHost], snapshot: Path, *flags: str) -> None:
     """Put the snapshot's data into the directories in use, with a new cluster id."""
     token, members = secrets.token_hex(4), ",".join(f"{host.name}=https://{host.address}:2380" for host in hosts)
@@ -454,75 +332,6 @@ def test_no_data_is_missing_after_a_restore_by_hand_of_the_newest_snapshot(
     assert snapshot_ids[1] not in str(check(cluster, "none")["findings"]), "the backup has recorded it"
     assert newest in product.run_ok("show", "latest", program=SNAPSHOTS).output
     product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM)
-
-
-def start_writing(host: LabHost) -> None:
-    """Count up the key ``last``, until a write fails, or is the first one on restored data."""
-    host.exec(
-        "rm -f /root/stopped; (n=0; while n=$((n + 1)); old=$(etcdctl put last $n --prev-kv) &&"
-        ' [ $n = 1 -o "${old##*[!0-9]}" = $((n - 1)) ];'
-        " do echo $n >/root/acknowledged; sleep 0.1; done; touch /root/stopped)"
-        " </dev/null >/dev/null 2>&1 &"
-    )
-
-
-def assert_has_last_write(cluster: RunningCluster, snapshot_id: str) -> None:
-    acknowledged = cluster.hosts[0].exec("until [ -e /root/stopped ]; do sleep 0.1; done; cat /root/acknowledged")
-    stored = cluster.product.run_ok("etcdctl", snapshot_id, "--", "get", "last", program=SNAPSHOTS, as_json=False)
-    assert int(stored.stdout.split()[1]) >= int(acknowledged)
-
-
-def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster) -> None:
-    start_writing(cluster.hosts[0])
-    report = cluster.product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM).json
-    assert_has_last_write(cluster, report["safety_snapshot"])
-    check(cluster, "none")
-
-
-@pytest.mark.parametrize(("point", "action"), [("done/etcd-01/switch", "start"), ("done/etcd-03/gate", "finish")])
-def test_the_last_writes_are_stored_although_the_restore_was_killed_after_its_commit(
-    cluster: RunningCluster, point: str, action: str
-) -> None:
-    product = cluster.product
-    restore = ("disaster-restore", "--snapshot", product.run_ok("snapshot-backup").json["snapshot"], *CONFIRM)
-    start_writing(cluster.hosts[0])
-    assert product.run(*restore, program=(*KILLED_CLI, point)).code < 0
-    command = check(cluster, action)["command"]
-    assert command in product.run(*restore).errors[0]["remedy"]
-    report = run_printed_command(cluster, command).json
-    (stored,) = report["previous_data"]
-    assert [lost["snapshot"] for lost in report["loss"]["lost"]] == [stored]
-    assert_has_last_write(cluster, stored)
-    check(cluster, "none")
-
-
-def test_the_run_that_finishes_a_restore_says_which_host_was_reset(cluster: RunningCluster) -> None:
-    product, hosts = cluster.product, cluster.hosts
-    restore = ("disaster-restore", "--snapshot", product.run_ok("snapshot-backup").json["snapshot"], *CONFIRM)
-    save_images(hosts)
-    write_keys(hosts[0], "interrupted", 2)
-    assert product.run(*restore, program=(*KILLED_CLI, "done/etcd-03/gate")).code < 0
-    hosts[2].exec(f"systemctl kill -s KILL etcd; systemctl stop etcd; cd /; rm -rf {IMAGE_PATHS}")
-    hosts[2].exec(f"cd /root/image; cp -a --parents {IMAGE_PATHS} /")
-    product.run_ok("replace-member", hosts[2].name, *CONFIRM)
-    report = run_printed_command(cluster, check(cluster, "finish")["command"]).json
-    assert report["loss"]["unknown"] == [{"name": hosts[2].name, "reason": "outdated"}]
-    check(cluster, "none")
-
-
-def test_the_data_of_a_host_that_is_lost_during_a_restore_is_unknown(cluster: RunningCluster, tmp_path: Path) -> None:
-    product, host, flag = cluster.product, cluster.hosts[2], tmp_path / "continue"
-    backup, directory = product.run_ok("snapshot-backup").json["snapshot"], data_dir(host)
-    restore = ("disaster-restore", str(product.file), "--snapshot", backup, *CONFIRM, "--json")
-    process = product.start(*PAUSED_CLI, "done/etcd-01/switch", str(flag), *restore)
-    wait_until("the restore is committed", (tmp_path / "continue.paused").exists, 120)
-    host.power_cut()
-    flag.touch()
-    report = CliResult.from_process(process).json
-    assert report["loss"]["unknown"] == [{"name": f"{host.name}:{directory}", "reason": "unreachable"}]
-    host.boot()
-    run_printed_command(cluster, check(cluster, "start")["command"])
-    check(cluster, "none")
 
 
 def test_the_last_backup_before_a_mass_deletion_is_pinned(cluster: RunningCluster) -> None:
