@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from tasks.config.cluster import Cluster, Host
+from tasks.config.release import ReleaseSpec
 from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, MemberStatus
 from tasks.hosts.facts import HostFacts
@@ -51,6 +52,7 @@ class DataDirCopy:
     """A copied data directory.
 
     Args:
+        binaries: The programs that read it.
         etcd_starts: Whether etcd starts on it; if not, only its database can be read.
         keys: Number of live keys.
         hashkv: Of its newest revision; None if etcd does not even start on the database alone.
@@ -61,6 +63,7 @@ class DataDirCopy:
     data: DataDirListing
     copy: Path
     status: MemberStatus
+    binaries: LocalEtcdBinaries
     etcd_starts: bool
     keys: int
     hashkv: HashKV | None = None
@@ -133,9 +136,7 @@ class DataDirReader:
         request = build_backup_request(self.cluster, timeline, kind, self.reason)
         request = replace(request, superseded_by=superseded_by)
         if not copy.etcd_starts:
-            inspection = inspect_snapshot_file(
-                copy.database, self._etcd_binaries(copy.host), self.scratch, skip_hash_check=True
-            )
+            inspection = inspect_snapshot_file(copy.database, copy.binaries, self.scratch, skip_hash_check=True)
             note = "imported: a member's database without its log"
             database = ImportableDatabase(
                 copy.database, copy.data.where, "raw", (note,), written=copy.data.last_write_time
@@ -178,23 +179,29 @@ class DataDirReader:
         Raises:
             SnapshotError: etcd does not start.
         """
-        binaries = self._etcd_binaries(copy.host)
         if copy.etcd_starts:
-            with data_dir_copy.run_force_new_cluster_member(copy.copy, binaries) as client:
+            with data_dir_copy.run_force_new_cluster_member(copy.copy, copy.binaries) as client:
                 yield client
             return
         with (
             local_scratch_directory(self.scratch) as scratch,
-            serve_snapshot_temporarily(copy.database, binaries, scratch, skip_hash_check=True) as client,
+            serve_snapshot_temporarily(copy.database, copy.binaries, scratch, skip_hash_check=True) as client,
         ):
             yield client
 
-    def _etcd_binaries(self, host: Host) -> LocalEtcdBinaries:
-        """The programs of the version that is installed on the host: newer ones can't read every log (rule 43)."""
-        version = ""
-        if host.name in self.facts:
-            version = installed_etcd_version(host, self.facts[host.name]) or ""
-        return ensure_local_etcd_binaries(release_for_snapshot(self.cluster.release, version))
+    def _list_releases_to_try(self, host: Host) -> list[ReleaseSpec]:
+        """First the version that is installed on the host, since newer ones can't read every log (rule 43).
+
+        Then those of the other hosts: one that was reset to before an upgrade gets log entries of the newer version
+        from its peers, and its own etcd does not start on those.
+        """
+        versions = {
+            peer.name: installed_etcd_version(peer, self.facts[peer.name])
+            for peer in self.cluster.with_only_hosts(self.facts).hosts
+        }
+        own_version = versions.get(host.name) or ""
+        all_versions = dict.fromkeys([own_version, *filter(None, versions.values())])
+        return [release_for_snapshot(self.cluster.release, version) for version in all_versions]
 
     def _copy_files(self, host: Host, listing: DataDirListing, shell: Shell | None) -> tuple[DataDirListing, Path]:
         emit("start", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
@@ -214,11 +221,13 @@ class DataDirReader:
     def _inspect_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Start etcd on a copy; if there is no log, or that fails, read only the database."""
         reason = "it has no write-ahead log"
-        if listing.has_wal:
+        releases = self._list_releases_to_try(host)
+        for release in releases if listing.has_wal else ():
+            binaries = ensure_local_etcd_binaries(release)
             try:
-                status, keys, hashkv = data_dir_copy.inspect_data_dir(host, copy, self._etcd_binaries(host))
+                status, keys, hashkv = data_dir_copy.inspect_data_dir(host, copy, binaries)
                 emit("info", f"{listing.where}: revision {status.revision}")
-                return DataDirCopy(host, listing, copy, status, etcd_starts=True, keys=keys, hashkv=hashkv)
+                return DataDirCopy(host, listing, copy, status, binaries, etcd_starts=True, keys=keys, hashkv=hashkv)
             except (TemporaryMemberExited, SnapshotDamaged) as error:
                 reason = f"etcd does not start on a copy: {error.message}"
         try:
@@ -230,7 +239,8 @@ class DataDirReader:
             f"{listing.where}: only the database can be used, at revision {contents.revision}, since {reason}",
         )
         status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
-        database_only = DataDirCopy(host, listing, copy, status, etcd_starts=False, keys=contents.keys)
+        binaries = ensure_local_etcd_binaries(releases[0])
+        database_only = DataDirCopy(host, listing, copy, status, binaries, etcd_starts=False, keys=contents.keys)
         # Without a hash, nothing would show that it has other writes than a copy with a higher revision.
         with suppress(EtcdFlowsError), self.serve(database_only) as client:
             return replace(database_only, hashkv=client.hash_kv(contents.revision))

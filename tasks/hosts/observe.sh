@@ -240,10 +240,11 @@ report_force_new_cluster() {
     while IFS= read -r path; do blob service_forces "$path"; done
 }
 
-report_systemd() {
-  states=$(systemctl show -p LoadState -p ActiveState -p UnitFileState -p MainPID -p NeedDaemonReload \
+# Sets $states to the properties of a unit, and $pid to its process.
+read_unit() {
+  states=$(systemctl show -p LoadState -p ActiveState -p SubState -p UnitFileState -p MainPID -p NeedDaemonReload \
     -p Environment -p DropInPaths -p NRestarts -p ExecMainCode -p ExecMainStatus -p FragmentPath -p EnvironmentFiles \
-    -- "$1" 2>/dev/null) || return 0
+    -- "$1" 2>/dev/null) || return 1
   pid=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do [ "$name" != MainPID ] || echo "$value"; done)
   # A unit in a crash loop has a process for a moment of each round. It is reported as between two rounds, whenever it
   # is observed: otherwise a plan would change from one second to the next.
@@ -257,6 +258,26 @@ report_systemd() {
       fi
       ;;
   esac
+}
+
+# Whether only the unit's next start will show if etcd stays up: that start is being prepared, or etcd has exited for
+# the first time. systemd counts from 0 again after each start by hand, also after ours.
+awaits_start() {
+  [ "${pid:-0}" = 0 ] || return 1
+  case $states in *SubState=start-pre*) return 0 ;; esac
+  for property in ActiveState=activating ExecMainCode=1 NRestarts=0; do
+    case $states in *"$property"*) ;; *) return 1 ;; esac
+  done
+}
+
+report_systemd() {
+  read_unit "$1" || return 0
+  half_seconds=0
+  while awaits_start && [ "$half_seconds" -lt 14 ]; do # our unit is restarted after five seconds
+    sleep 0.5
+    half_seconds=$((half_seconds + 1))
+    read_unit "$1" || return 0
+  done
   blob service_systemd "$states"
   [ "${pid:-0}" = 0 ] || report_process "$pid"
   # shellcheck disable=SC2046 # paths, separated by spaces; systemd may not have read a drop-in yet
