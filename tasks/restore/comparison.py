@@ -106,11 +106,13 @@ def compare_named_source(
     Directories of members that do not run are read only after the restore, which must not depend on them. Large
     databases are hashed only then, too: that would make the outage longer.
     """
-    if source.database and source.database.stat().st_size > MAX_HASHED_BYTES:
-        source = replace(source, database=None)
     members = read_running_members(state.cluster, state, state.views)
     inventory, stored = take_inventory(catalogs, members, state), list_stored_copies(catalogs)
     readers = members.create_hash_readers()
+    if source.database is None and source.name in readers:
+        source = _catch_up_with_member(source, members.copies.values(), readers[source.name])
+    elif source.database and source.database.stat().st_size > MAX_HASHED_BYTES:
+        source = replace(source, database=None)
     compared = list[ComparedCopy]()
     with open_source_comparer(state, source, stored, scratch) as comparer:
         if source.name in readers:
@@ -141,6 +143,15 @@ def compare_named_source(
         ]
         backups.append(ServedBackup(backup, frozenset(holders)))
     return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
+
+
+def _catch_up_with_member(source: RestoredState, copies: Iterable[DataCopy], read_hash: HashReader) -> RestoredState:
+    """A plan's source, if it is a running member: the restore will take what that member has by then.
+
+    Members that accept writes are never read at the same moment, so it may have the revision of another one already.
+    """
+    revisions = [copy.revision for copy in copies if copy.name == source.name or read_hash(copy.revision)]
+    return replace(source, revision=max(revisions))
 
 
 def _has_hash_of(read_hash: HashReader, read_other_hash: HashReader, revision: int) -> bool:

@@ -128,6 +128,16 @@ def assert_has_last_write(cluster: RunningCluster, snapshot_id: str) -> None:
     assert int(stored.stdout.split()[1]) >= int(acknowledged)
 
 
+def test_the_plan_to_restore_a_member_that_accepts_writes_calls_none_of_them_lost(cluster: RunningCluster) -> None:
+    source = f"etcd-02:{data_dir(cluster.hosts[1])}"
+    start_writing(cluster.hosts[0])
+    plan = cluster.product.run_ok("disaster-restore", "--from-data-dir", source, "--plan").json
+    assert (plan["loss"]["lost"], plan["loss"]["later_writes"]) == ([], True)
+    cluster.product.run_ok("disaster-restore", "--from-data-dir", source, *CONFIRM)
+    cluster.hosts[0].exec("until [ -e /root/stopped ]; do sleep 0.1; done")
+    check(cluster, "none")
+
+
 def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster) -> None:
     start_writing(cluster.hosts[0])
     report = cluster.product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM).json
