@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from statistics import median
 from threading import Thread
 
 import pytest
@@ -106,4 +107,5 @@ def test_work_grows_about_linearly_with_the_data(prepare: Callable[[int], Callab
         return time.thread_time() - started
 
     small, large = prepare(count), prepare(TIMES * count)
-    assert min(cpu(large) for _ in range(3)) < 3 * TIMES * min(cpu(small) for _ in range(3))
+    # In pairs, since the speed of a shared machine changes from one moment to the next.
+    assert median(cpu(large) / cpu(small) for _ in range(5)) < 3 * TIMES

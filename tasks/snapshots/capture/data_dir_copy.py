@@ -327,6 +327,8 @@ def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> Sn
     """The error for a data directory of which not even the database can be read."""
     other_data = run_step("Use another member's data, or one of these snapshots", format_command("snapshots list"))
     salvage = run_step("If there is neither, see", format_command("salvage", "--help", cluster=NO_CLUSTER))
-    message = f"etcd does not start on a copy of {listing.where}: {error.message}"
-    damage = SnapshotDamaged(message, host=listing.host or None, state="nothing was changed")
-    return damage.with_steps([other_data], [salvage])
+    return SnapshotDamaged(
+        f"etcd does not start on a copy of {listing.where}: {error.message}",
+        host=listing.host or None,
+        state="nothing was changed",
+    ).with_steps([other_data], [salvage])
