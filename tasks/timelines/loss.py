@@ -103,7 +103,7 @@ class ServedBackup:
     """One of the newest backups. A majority of the members had its data when it was taken.
 
     Args:
-        holders: Names of the members whose previous data was seen to have all its writes.
+        holders: Names of the members whose previous data has all its writes: by its hash, or else by revisions.
     """
 
     snapshot: DataCopy
