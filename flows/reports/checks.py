@@ -142,10 +142,10 @@ class CheckReport(FindingsReport):
     def _drop_competing_remedy(self, finding: Finding) -> Finding:
         """The finding, without its remedy if that would compete with the advised command.
 
-        That command deals with the members, and warnings can wait for the next check. While members are down, the
-        others only lack a quorum.
+        That command deals with the members, and warnings can wait for the next check. While members are down, that is
+        why the others have no leader.
         """
-        if finding.check == "member" and self.action in ("start", "respond") and finding.host not in self.members:
+        if finding.check == "leader" and finding.host and self.members and self.action in ("start", "respond"):
             return replace(finding, remedy="")
         is_covered = finding.level != "error" or finding.remedy == self.command
         if finding.check == "service" or (finding.check in _MEMBER_CHECKS and self.action in ("replace", "restore")):

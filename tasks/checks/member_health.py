@@ -14,6 +14,7 @@ from tasks.checks import member_remedies as remedies
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
+from tasks.etcd.errors import QuorumMissing, auth_remedy, list_auth_steps
 from tasks.etcd.health import is_fragmented
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match_hosts_to_members
 from tasks.etcd.quota import is_database_full, is_database_nearly_full
@@ -26,6 +27,8 @@ from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of,
 MAX_RAFT_LAG_ENTRIES = 5000
 #: The checks of this module that can fail, and the comparison of the members' data.
 _HEALTH_CHECKS = ("member", "leader", "database", "membership", "alarms", "access", "data")
+#: In the status of a member that has no quorum (etcd: ErrNoLeader).
+_NO_LEADER_ERROR = "etcdserver: no leader"
 
 
 def member_health_findings(
@@ -41,7 +44,7 @@ def member_health_findings(
         errors: Of the members that have not.
         quotas: In bytes, from the members' metrics: etcd 3.5 does not have the quota in its status.
     """
-    findings = [Finding("error", "member", error.message, name, error.remedy or "") for name, error in errors.items()]
+    findings = [_failed_request_finding(name, error) for name, error in errors.items()]
     if not views:
         return findings
     statuses = [view.status for view in views.values()]
@@ -66,7 +69,16 @@ def advise_on_health_errors(advice: Advice, findings: Iterable[Finding]) -> Advi
         return advice
     first = next((error for error in errors if error.remedy), errors[0])
     names = (first.host,) if first.host else ()
-    return Advice("fix", f"{first.summary}.", members=names).with_remedy(first.remedy, names)
+    advice = Advice("fix", f"{first.summary}.", members=names)
+    if first.remedy == auth_remedy():
+        step, *alternatives = list_auth_steps(names)
+        return advice.with_steps(step).with_alternatives(*alternatives)
+    return advice.with_remedy(first.remedy, names)
+
+
+def _failed_request_finding(name: str, error: EtcdFlowsError) -> Finding:
+    check = "leader" if isinstance(error, QuorumMissing) else "member"
+    return Finding("error", check, error.message, name, error.remedy or "")
 
 
 def _leader_finding(statuses: Sequence[MemberStatus]) -> Finding:
@@ -195,7 +207,8 @@ def _alarm_finding(cluster: Cluster, views: Mapping[str, ClusterView]) -> Findin
 def _reported_error_findings(cluster: Cluster, name: str, view: ClusterView) -> Iterator[Finding]:
     for error in view.status.errors:
         if not _is_alarm(error):
-            yield Finding("error", "member", error, name, remedies.see_log(cluster, name))
+            check = "leader" if error == _NO_LEADER_ERROR else "member"
+            yield Finding("error", check, error, name, remedies.see_log(cluster, name))
     if view.refused:
         remedy = remedies.allow_reads(cluster, name, view.refused)
         yield Finding("error", "access", f"it refuses reads: {view.refused}", name, remedy)

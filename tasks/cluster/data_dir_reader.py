@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from tasks.config.cluster import Cluster, Host
 from tasks.config.release import ReleaseSpec
-from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
+from tasks.errors import EtcdFlowsError, HostError, ReleaseError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, MemberStatus
 from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import installed_etcd_version
@@ -221,15 +221,15 @@ class DataDirReader:
     def _inspect_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Start etcd on a copy; if there is no log, or that fails, read only the database."""
         reason = "it has no write-ahead log"
-        releases = self._list_releases_to_try(host)
-        for release in releases if listing.has_wal else ():
-            binaries = ensure_local_etcd_binaries(release)
+        own_release, *other_releases = self._list_releases_to_try(host)
+        if listing.has_wal:
             try:
-                status, keys, hashkv = data_dir_copy.inspect_data_dir(host, copy, binaries)
-                emit("info", f"{listing.where}: revision {status.revision}")
-                return DataDirCopy(host, listing, copy, status, binaries, etcd_starts=True, keys=keys, hashkv=hashkv)
+                return _inspect_with_log(host, listing, copy, own_release)
             except (TemporaryMemberExited, SnapshotDamaged) as error:
                 reason = f"etcd does not start on a copy: {error.message}"
+            for release in other_releases:
+                with suppress(ReleaseError, SnapshotError):  # only a further attempt: the database may still be read
+                    return _inspect_with_log(host, listing, copy, release)
         try:
             contents = read_database_contents(copy / "member" / listing.database_path)
         except SnapshotError as error:
@@ -239,7 +239,7 @@ class DataDirReader:
             f"{listing.where}: only the database can be used, at revision {contents.revision}, since {reason}",
         )
         status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
-        binaries = ensure_local_etcd_binaries(releases[0])
+        binaries = ensure_local_etcd_binaries(own_release)
         database_only = DataDirCopy(host, listing, copy, status, binaries, etcd_starts=False, keys=contents.keys)
         # Without a hash, nothing would show that it has other writes than a copy with a higher revision.
         with suppress(EtcdFlowsError), self.serve(database_only) as client:
@@ -252,6 +252,14 @@ class DataDirReader:
         with open_cluster_stores(self.cluster) as stores:
             yield UploadTarget.from_cluster(self.cluster, stores, progress)
             progress.done()
+
+
+def _inspect_with_log(host: Host, listing: DataDirListing, copy: Path, release: ReleaseSpec) -> DataDirCopy:
+    """Start this release of etcd on the copy of a data directory."""
+    binaries = ensure_local_etcd_binaries(release)
+    status, keys, hashkv = data_dir_copy.inspect_data_dir(host, copy, binaries)
+    emit("info", f"{listing.where}: revision {status.revision}")
+    return DataDirCopy(host, listing, copy, status, binaries, etcd_starts=True, keys=keys, hashkv=hashkv)
 
 
 def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:

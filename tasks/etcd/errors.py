@@ -10,6 +10,7 @@ from tasks.config.commands import format_command
 from tasks.config.current_cluster import get_current_cluster
 from tasks.config.etcd import OPERATOR_COMMON_NAME, admin_common_names
 from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, HostError, RequestTooLarge
+from tasks.next_steps import NextStep
 
 #: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes). Our
 #: own limit for answers is reported with a capital R.
@@ -26,6 +27,10 @@ class DatabaseFull(HostError):
 
 class EtcdctlUnusable(CommandFailed):
     """No request was sent, since etcdctl can't be run on the host. That says nothing about the member."""
+
+
+class QuorumMissing(CommandFailed):
+    """The member reports its status, but does not complete a request that needs a quorum."""
 
 
 class LoginFailed(AccessDenied):
@@ -110,22 +115,29 @@ def check_login_accepted(errors: Iterable[EtcdFlowsError]) -> None:
 
 def auth_remedy() -> str:
     """What to do if etcd's authentication is enabled, and our user lacks the role root, or does not exist."""
+    return ". ".join(step.text for step in list_auth_steps())
+
+
+def list_auth_steps(members: tuple[str, ...] = ()) -> list[NextStep]:
+    """Return :func:`auth_remedy` as a step for the members with these names, followed by its alternatives."""
     cluster = get_current_cluster()
     if cluster and cluster.client_login:
         grant = shlex.join(["etcdctl", "user", "grant-role", cluster.client_login.user, "root"])
-        return f"as etcd's user root, run: {grant}"
+        return [NextStep("fix", f"as etcd's user root, run: {grant}", members=members)]
     if cluster and cluster.is_externally_managed:
-        return (
+        text = (
             "etcd's authentication is enabled: give the role root to the user with the common name of the client "
             f"certificate, or {ADD_LOGIN_REMEDY}"
         )
+        return [NextStep("fix", text, members=members)]
     users = shlex.join(admin_common_names(host.name for host in cluster.hosts)) if cluster else OPERATOR_COMMON_NAME
     add = f'for user in {users}; do etcdctl user add "$user" --no-password; etcdctl user grant-role "$user" root; done'
     settings = format_command("client-certificate", "root", "--days", "1")
-    return (
-        f"etcd's authentication is enabled: create users with the role root for these certificates: `{add}`. "
-        f"Without root's password, run that with the settings that `{settings}` prints"
+    texts = (
+        f"etcd's authentication is enabled: create users with the role root for these certificates: `{add}`",
+        f"Without root's password, run that with the settings that `{settings}` prints",
     )
+    return [NextStep("fix", text, members=members) for text in texts]
 
 
 def is_auth_error(message: str) -> bool:

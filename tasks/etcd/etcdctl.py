@@ -25,7 +25,7 @@ from tasks.etcd.connection import (
     MemberConnection,
     MemberSnapshot,
 )
-from tasks.etcd.errors import EtcdctlUnusable, HistoryCompacted, error_from_refusal
+from tasks.etcd.errors import EtcdctlUnusable, HistoryCompacted, QuorumMissing, error_from_refusal
 from tasks.etcd.members import (
     ETCDCTL_CERT_NAME,
     Alarm,
@@ -55,6 +55,7 @@ CAPTURE_DISK_RESERVE_BYTES = 512 << 20  # bytes that must stay free: etcd itself
 _DISK_FULL_EXIT_CODE = 73
 #: Exit codes of a shell, and of ``run_trusted`` and ``member_etcdctl``, for a program that was not run.
 _REFUSED_EXIT_CODE, _NOT_FOUND_EXIT_CODE = 126, 127
+_MEMBER_LIST_REQUEST = "member list (needs a quorum)"
 _ETCDCTL_LOGIN_SCRIPT = load_script(__file__, "etcdctl_login.sh")
 _SAVE_SNAPSHOT_SCRIPT = load_script(__file__, "save_snapshot.sh")
 
@@ -104,7 +105,7 @@ class EtcdctlConnection(MemberConnection):
 
     def list_members(self) -> tuple[MemberListEntry, ...]:
         """See :class:`~tasks.etcd.connection.MemberConnection`; needs a quorum, and has all changes of the list."""
-        text = self._send("member list (needs a quorum)", "member list -w json")
+        text = self._send(_MEMBER_LIST_REQUEST, "member list -w json")
         return sort_members(parse_member_list(self._host.name, text))
 
     def view(self) -> ClusterView:
@@ -114,7 +115,7 @@ class EtcdctlConnection(MemberConnection):
         output = self._shell.run(script, timeout=2 * self._timeout + _SCRIPT_GRACE_SECONDS, check=False)
         parts = f"{output.text}\n".split("----\n")
         if not output.ok:
-            requests = ("status", "member list (needs a quorum)", "alarm list")
+            requests = ("status", _MEMBER_LIST_REQUEST, "alarm list")
             raise self._request_error(requests[min(len(parts), len(requests)) - 1], output)
         with translate_parse_errors(name, "the member's report"):
             status, members, alarms, refused, auth = parts
@@ -212,7 +213,8 @@ class EtcdctlConnection(MemberConnection):
             return EtcdctlUnusable(f"etcdctl can't be run: {'; '.join(reasons)}", host=host.name, remedy=remedy)
         message = f"{what} on {host.client_url} failed: {last_error_line(response)}"
         remedy = f"{describe_log_location(host)} show the reason"
-        return error_from_refusal(message, response, host.name) or CommandFailed(message, host=host.name, remedy=remedy)
+        error_class = QuorumMissing if what == _MEMBER_LIST_REQUEST else CommandFailed
+        return error_from_refusal(message, response, host.name) or error_class(message, host=host.name, remedy=remedy)
 
     def _parse_field(self, text: str, name: str) -> int:
         """Read a number from the output of ``-w fields``."""

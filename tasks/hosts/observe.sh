@@ -265,7 +265,8 @@ read_unit() {
 awaits_start() {
   [ "${pid:-0}" = 0 ] || return 1
   case $states in *SubState=start-pre*) return 0 ;; esac
-  for property in ActiveState=activating ExecMainCode=1 NRestarts=0; do
+  case $states in *ExecMainCode=[13]*) ;; *) return 1 ;; esac # it has exited, or dumped core
+  for property in ActiveState=activating NRestarts=0; do
     case $states in *"$property"*) ;; *) return 1 ;; esac
   done
 }

@@ -8,9 +8,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from tasks.cluster.inventory import read_running_members, take_inventory
+from tasks.cluster.inventory import RunningMembers, read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
 from tasks.etcd.members import MAX_HASHED_BYTES
+from tasks.etcd.tasks import get_member_status
 from tasks.snapshots.catalog.inventory import StoredCopies, list_stored_copies
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.verify.hashes import open_hash_reader, serve_database
@@ -110,7 +111,7 @@ def compare_named_source(
     inventory, stored = take_inventory(catalogs, members, state), list_stored_copies(catalogs)
     readers = members.create_hash_readers()
     if source.database is None and source.name in readers:
-        source = _catch_up_with_member(source, members.copies.values(), readers[source.name])
+        source = _catch_up_with_member(source, members)
     elif source.database and source.database.stat().st_size > MAX_HASHED_BYTES:
         source = replace(source, database=None)
     compared = list[ComparedCopy]()
@@ -145,13 +146,13 @@ def compare_named_source(
     return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
 
 
-def _catch_up_with_member(source: RestoredState, copies: Iterable[DataCopy], read_hash: HashReader) -> RestoredState:
+def _catch_up_with_member(source: RestoredState, members: RunningMembers) -> RestoredState:
     """A plan's source, if it is a running member: the restore will take what that member has by then.
 
-    Members that accept writes are never read at the same moment, so it may have the revision of another one already.
+    Members that accept writes are never read at the same moment, so it is asked once more, after all others.
     """
-    revisions = [copy.revision for copy in copies if copy.name == source.name or read_hash(copy.revision)]
-    return replace(source, revision=max(revisions))
+    copy = next(copy for copy in members.copies.values() if copy.name == source.name)
+    return replace(source, revision=get_member_status(members.addresses[copy.host]).revision)
 
 
 def _has_hash_of(read_hash: HashReader, read_other_hash: HashReader, revision: int) -> bool:

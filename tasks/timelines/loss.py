@@ -350,8 +350,9 @@ def _describe_unknown(comparison: DataComparison, to_store: Collection[str]) -> 
         if copy.reason == "not-read" and copy.name in to_store:
             explanation += "; it will be read and stored after the restore"
         if copy.reason == "outdated" and (backup_name := comparison.missing_backups.get(copy.host)):
-            # Not certainly a reset: members that crash may not know yet that the backup's last write was committed.
-            explanation = "the data lacks writes of a backup, as after a reset"
+            # Not certain: members that crash may not know yet that the backup's last write was committed, and data
+            # that was restored by hand may have no hash to compare.
+            explanation = "the data may lack writes of a backup, as after a reset"
             explanation += f"; nothing shows what was written after snapshot {backup_name}"
         names_by_explanation.setdefault(explanation, []).append(copy.name)
     for explanation, names in names_by_explanation.items():

@@ -187,6 +187,21 @@ def test_an_inaccessible_path_raises_access_denied(tmp_path: Path) -> None:
             parse_host_facts(arguments, process.stdout)
 
 
+@pytest.mark.parametrize("main_code", [1, 3], ids=["exit", "core dump"])
+def test_a_member_that_fails_is_known_to_fail_before_systemd_has_restarted_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, main_code: int
+) -> None:
+    """The real systemd can't be held at that moment; this one restarts the unit after the first query."""
+    systemctl = tmp_path / "systemctl"
+    systemctl.write_text(
+        f"#!/bin/sh\nprintf '%s\\n' LoadState=loaded ActiveState=activating MainPID=0 ExecMainCode={main_code}\n"
+        'case "$*" in *NRestarts*) [ -e "$0.asked" ] && echo NRestarts=1 || echo NRestarts=0; : >"$0.asked" ;; esac\n'
+    )
+    systemctl.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    assert gather_facts(replace(local_host(), service="systemd")).service.exits
+
+
 def test_the_etcd_version_and_missing_tools_are_reported(tmp_path: Path) -> None:
     binary = tmp_path / "etcd"
     binary.write_text("#!/bin/sh\necho 'etcd Version: 3.6.16'\necho 'Git SHA: x'\n")

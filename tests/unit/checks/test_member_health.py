@@ -96,7 +96,7 @@ CASES = {
     ),
     "no leader": (
         Observation(first_status={"leader_id": "0", "errors": ("etcdserver: no leader",)}),
-        ["error leader: the members have no common leader", "error member: etcdserver: no leader"],
+        ["error leader: the members have no common leader", "error leader: etcdserver: no leader"],
     ),
     "lag": (Observation(first_status={"raft_applied": 1}), ["warning raft: 8999 entries behind"]),
     "two versions": (
@@ -145,6 +145,12 @@ def test_each_problem_has_a_remedy_that_the_cluster_supports(cluster: Cluster) -
         for finding in observation.judge(cluster):
             assert (finding.level == "ok") is not bool(finding.remedy), finding
             assert not [name for name in unsupported_flows if name in finding.remedy], finding
+
+
+def test_each_step_for_a_member_that_refuses_our_user_has_one_command() -> None:
+    findings = Observation(first_view={"refused": "etcdserver: permission denied"}).judge(MANAGED)
+    advice = advise_on_health_errors(Advice("none", "healthy"), findings)
+    assert [step.text.count("`") for step in (*advice.steps, *advice.alternatives)] == [2, 2]
 
 
 @pytest.mark.parametrize(("observation", "expected"), CASES.values(), ids=list(CASES))

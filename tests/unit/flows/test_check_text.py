@@ -8,10 +8,14 @@ import pytest
 
 from flows.reports.checks import CheckReport
 from tasks.advice.model import Advice
+from tasks.checks.member_health import member_health_findings
+from tasks.errors import CommandFailed, HostUnreachable
+from tasks.etcd.errors import QuorumMissing
 from tasks.findings import Finding
 from tasks.next_steps import NextStep, run_step
 from tasks.output.errors import render_error
 from tasks.output.plain import format_plain
+from tests.support.config import etcd_specs as specs
 
 STOPPED = Finding("error", "service", "etcd is inactive", "etcd-02", "read the log")
 OVERDUE = Finding("warning", "backups", "the backup is overdue", None, "take one")
@@ -38,10 +42,14 @@ def test_no_remedy_contradicts_the_advised_command(advice: Advice, first: str, r
 
 
 def test_the_log_of_a_member_that_only_lacks_a_quorum_is_not_recommended() -> None:
-    waiting = Finding("error", "member", "no response to a read", "etcd-01", "its log shows the reason")
-    unreachable = Finding("error", "member", "unreachable", "etcd-02", "check the network")
-    text = str(CheckReport.from_findings("prod-a", (waiting, unreachable), replace(BRING_BACK, members=("etcd-02",))))
-    assert (waiting.remedy in text, unreachable.remedy in text) == (False, True)
+    errors = {
+        "etcd-01": QuorumMissing("no response to a read", remedy="its log shows the reason"),
+        "etcd-02": HostUnreachable("unreachable", remedy="check the network"),
+        "etcd-03": CommandFailed("its certificate is unknown", remedy="renew it"),
+    }
+    findings = member_health_findings(specs.make_cluster(specs.make_host()), {}, errors, {})
+    text = str(CheckReport.from_findings("prod-a", findings, replace(BRING_BACK, members=("etcd-02",))))
+    assert [name for name, error in errors.items() if str(error.remedy) in text] == ["etcd-02", "etcd-03"]
 
 
 def test_a_finding_on_some_hosts_is_not_reported_for_all() -> None:

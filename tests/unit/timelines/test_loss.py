@@ -15,7 +15,7 @@ UNKNOWN = "UNKNOWN whether {} had writes that the restored data lacks: {}"
 CRASH_CAVEAT = "if the members have crashed together, their very last write may be in no copy"
 NOT_COMPARED = "the data of {} is not newer than the restored data, but could not be compared with it by hash; {}"
 BACKUP = DataCopy("b1", "backup", "c1", 1, 20, 0.0)
-RESET = "the data lacks writes of a backup, as after a reset; nothing shows what was written after snapshot b1"
+RESET = "the data may lack writes of a backup, as after a reset; nothing shows what was written after snapshot b1"
 
 
 def member(host: str, revision: int = 20, **changes: Any) -> ComparedCopy:
