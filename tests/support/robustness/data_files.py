@@ -23,7 +23,10 @@ _BRANCH_PAGE, _LEAF_PAGE = 1, 2
 _META = struct.Struct("<16xI12xQ16xQQ")
 _MAGIC = 0xED0CDAED
 _BUCKET_HEADER_BYTES = 16
-_LOG_ENTRY, _LOG_STATE = 2, 3
+_LOG_METADATA, _LOG_ENTRY, _LOG_STATE = 1, 2, 3
+#: The type of an entry that changes the members, and the types of changes after which a member has no vote, or has one.
+_MEMBER_CHANGE = 1
+_IS_VOTER_AFTER = {0: True, 1: False, 3: False}
 _MAX_LOG_RECORD_BYTES = 1 << 24
 #: What damaged bytes cause in the functions below.
 _DAMAGE = (ValueError, LookupError, TypeError, struct.error, RecursionError)
@@ -114,19 +117,36 @@ def _walk_tree(data: bytes, page_offset: int) -> Iterator[tuple[bytes, bytes]]:
 def _add_log(copy: Copy, applied_index: int, segments: list[Path]) -> Copy:
     """Add the writes that follow those in the database; the log is read up to its first damage."""
     entries, commit_index, is_intact = dict[int, bytes](), 0, bool(segments)
+    member_id, member_changes = 0, dict[int, dict[int, Any]]()
     try:
         for kind, message in _read_log_records(segments):
-            if kind == _LOG_STATE:
+            if kind == _LOG_METADATA:
+                member_id = message[1]
+            elif kind == _LOG_STATE:
                 commit_index = message.get(3, 0)
-            elif message[3] > applied_index:
+            else:
                 # A new leader's entry replaces the one with its index, and all later ones.
                 entries = {index: data for index, data in entries.items() if index < message[3]}
-                entries[message[3]] = message.get(4, b"")
+                member_changes = {index: change for index, change in member_changes.items() if index < message[3]}
+                if message.get(1) == _MEMBER_CHANGE:
+                    member_changes[message[3]] = _parse_message(message[4])
+                elif message[3] > applied_index:
+                    entries[message[3]] = message.get(4, b"")
     except (FileNotFoundError, *_DAMAGE):
         is_intact = False
+    is_voter = _is_voter(member_id, [change for index, change in member_changes.items() if index <= commit_index])
     committed = _find_writes(data for index, data in entries.items() if index <= commit_index)
     uncommitted = _find_writes(data for index, data in entries.items() if index > commit_index)
-    return replace(copy, committed=committed, uncommitted=uncommitted, is_intact=is_intact)
+    return replace(copy, committed=committed, uncommitted=uncommitted, is_intact=is_intact, is_voter=is_voter)
+
+
+def _is_voter(member_id: int, changes: list[dict[int, Any]]) -> bool:
+    """Return whether a member has a vote after these changes of the members, oldest first."""
+    is_voter = True
+    for change in changes:
+        if change.get(3) == member_id:
+            is_voter = _IS_VOTER_AFTER.get(change.get(2, 0), is_voter)
+    return is_voter
 
 
 def _find_writes(requests: Iterator[bytes]) -> frozenset[Write]:
@@ -134,11 +154,11 @@ def _find_writes(requests: Iterator[bytes]) -> frozenset[Write]:
 
 
 def _read_log_records(segments: list[Path]) -> Iterator[tuple[int, dict[int, Any]]]:
-    """Yield the kind and the fields of each entry, and of each saved state."""
+    """Yield the kind and the fields of the log's metadata, of each entry, and of each saved state."""
     for segment in segments:
         with segment.open("rb") as file:
             for record in map(_parse_message, _read_frames(file)):
-                if record[1] in (_LOG_ENTRY, _LOG_STATE):
+                if record[1] in (_LOG_METADATA, _LOG_ENTRY, _LOG_STATE):
                     yield record[1], _parse_message(record[3])
 
 

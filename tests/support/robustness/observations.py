@@ -60,6 +60,7 @@ class Copy:
         uncommitted: Later writes in the log. They may have been acknowledged, since the commit index is saved lazily.
         is_in_use: Whether it is the directory that the host's state file names.
         is_intact: False if the log of a directory is missing or damaged.
+        is_voter: False if its log says that its member was removed, or is a learner. etcd does not start alone on that.
         compacted: The revision up to which the database is compacted; 0 if it never was.
     """
 
@@ -71,6 +72,7 @@ class Copy:
     uncommitted: frozenset[Write] = frozenset()
     is_in_use: bool = False
     is_intact: bool = True
+    is_voter: bool = True
     compacted: int = 0
 
     @property
