@@ -43,7 +43,8 @@ def assert_works(nodes: ExternalCluster) -> None:
     """Assert that controllers, scheduler and kubelet run a pod, and that kubeadm's setup is unchanged."""
     first = nodes.hosts[0]
     for host in nodes.hosts:
-        assert run_kubectl(host, "get configmap kube-root-ca.crt")
+        # The backup of a cluster that is seconds old lacks it, until the controllers have started again.
+        run_kubectl(host, "wait --for=create configmap/kube-root-ca.crt --timeout=120s")
     name = run_kubectl(first, f"create deployment probe --image {kubernetes.PAUSE_IMAGE} -o name").strip()
     run_kubectl(first, f"rollout status {name}")
     run_kubectl(first, f"delete {name}")

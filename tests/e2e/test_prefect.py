@@ -16,9 +16,9 @@ from tests.support.prefect.server import PrefectServer, query_api
 
 @pytest.mark.extended  # tests/component/test_without_prefect.py
 def test_flows_work_with_a_live_a_dead_and_no_prefect_server(
-    fresh_hosts: Callable[[int], list[LabHost]], product: ClusterCli, prefect_server: PrefectServer
+    fresh_hosts: Callable[[int], list[LabHost]], visible_product: ClusterCli, prefect_server: PrefectServer
 ) -> None:
-    (host,) = fresh_hosts(1)
+    product, (host,) = visible_product, fresh_hosts(1)
     product.write_cluster_file([host], name="recorded-7")
     program = shutil.which("etcd-flows", path=str(Path(sys.executable).parent))
     assert program, "the console script is installed next to Python"
