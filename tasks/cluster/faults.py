@@ -190,7 +190,7 @@ def has_never_served(host: Host, facts: HostFacts) -> bool:
     directory = facts.data_dir.in_use
     if directory is None or not directory.start_empty:
         return False
-    # Only our own unit removes the permit to start without data.
+    # Only our own unit keeps the permit to start without data exactly until the member is ready.
     return not directory.log or (host.service == "systemd" and not host.existing)
 
 

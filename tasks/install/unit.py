@@ -17,6 +17,12 @@ from tasks.timelines.record import PREPARED_RECORD_FILE, START_EMPTY_MARKER, TIM
 
 _SOCKET_LIMIT = 100  # sun_path has 108 bytes (unix(7)); supervisor appends a process ID while it creates the socket
 
+# supervisord runs nothing after a start, so this runs next to etcd ($$), until that has written its log or has ended.
+_REMOVE_PERMIT_SCRIPT = (
+    f'while [ -e "$ETCD_DATA_DIR/{START_EMPTY_MARKER}" ] && kill -0 $$ 2>/dev/null; do sleep 0.1; '
+    f'! ls "$ETCD_DATA_DIR"/member/wal/*.wal >/dev/null 2>&1 || rm -f "$ETCD_DATA_DIR/{START_EMPTY_MARKER}"; done'
+)
+
 MANAGED_FILE_HEADER = (
     "Written by etcd-flows from the cluster file, and written again on its next run: change the cluster file instead."
 )
@@ -128,7 +134,8 @@ def render_supervisor_config(cluster: Cluster, host: Host) -> str:
     """``supervisord.conf`` (supervisor 4.3) for a member without systemd and without root.
 
     etcd gets the same environment file as under systemd, from a shell that replaces itself with etcd; the environment
-    of the user that started supervisord is not passed on.
+    of the user that started supervisord is not passed on. The permit to start without data is removed as soon as there
+    is a write-ahead log.
 
     Raises:
         InputError: The prefix is too long for a unix socket below it.
@@ -143,7 +150,8 @@ def render_supervisor_config(cluster: Cluster, host: Host) -> str:
         )
     program = shlex.quote(f"{paths.install_dir}/etcd")
     settings = f". {shlex.quote(paths.env_file)}; . {shlex.quote(paths.state_file)}"
-    script = f"set -a; {settings}; set +a; ({start_guard_script(host)}) || exit 1; exec {program}"
+    guard = f"({start_guard_script(host)}) || exit 1"
+    script = f"set -a; {settings}; set +a; {guard}; ({_REMOVE_PERMIT_SCRIPT} &); exec {program}"
     command = shlex.join(["/usr/bin/env", "-i", "PATH=/usr/bin:/bin", "/bin/sh", "-c", script])
 
     def literal(text: str) -> str:
