@@ -159,7 +159,8 @@ def test_a_cluster_whose_only_user_has_a_password_is_rehearsed(tmp_path: Path, m
     monkeypatch.setenv("ETCD_PASSWORD", "pw")
     with bare_loopback_hosts(releases.ensure_mirror([OLD, NEXT]), OLD, {"ETCD_PASSWORD": "pw"}) as member:
         settings = yaml.safe_load(member.file.read_text())
-        settings["hosts"] = settings["hosts"][:1]
+        ports = {"client_port": 12479, "peer_port": 12480, "metrics_port": 12481}  # `members` has the same addresses
+        settings["hosts"] = [settings["hosts"][0] | ports]
         settings["client_login"] = {"user": "root", "password": "env:ETCD_PASSWORD"}
         member.file.write_text(yaml.safe_dump(settings))
         member.run("bootstrap-cluster")

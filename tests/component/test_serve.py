@@ -409,8 +409,9 @@ def test_serve_schedules_notifies_and_restarts_without_leaking_a_secret(
     site.secrets.add("API's password", site.auth.split(":")[1])
     site.python(SAVE_SECRET, stdin=site.secrets.block)
     with WorkerSampler() as sampler:
+        site.python("import time; time.sleep(1)", site.secrets.planted)  # the sampler has to find that
         exercise_serve(site, etcd_release_dir)
-    assert {leak.secret for leak in sampler.leaks(site.secrets.canaries)} == {"planted"}, "by the test's own trigger"
+    assert {leak.secret for leak in sampler.leaks(site.secrets.canaries)} == {"planted"}
 
 
 def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:

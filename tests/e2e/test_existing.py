@@ -116,6 +116,39 @@ def test_a_key_is_restored(static_pods: ExternalCluster) -> None:
     assert static_pods.value("kept") == ["before"] * 3
 
 
+@pytest.mark.extended  # like the rollback of our own clusters
+def test_a_member_that_has_rejoined_counts_also_after_a_rollback(static_pods: ExternalCluster) -> None:
+    """Two members are emptied. Until an upgrade, the third node's manifest lists all members, so that one rejoins."""
+    product, (first, second, third) = static_pods.product, static_pods.hosts
+    for host in (second, third):
+        host.exec("kill -STOP $(pidof etcd)")
+    first.exec(
+        f"until ! {static_pods.etcdctl_command.format(address=first.address)} endpoint health; do :; done; sleep 3"
+    )
+    second.exec("systemctl stop kubelet")  # a real one would soon wait minutes between two starts
+    for host in (second, third):
+        host.exec(LOSE_DATA)
+    static_pods.wait(third)
+    assert f"replace-member {product.file} {second.name}" in product.run("check-cluster").json["command"]
+
+    # The first hook makes the stop fail. After the second, the host is as if its member had rejoined during the run.
+    content = yaml.safe_load(product.file.read_text())
+    hooks = [
+        {"name": "disturb", "machine": first.name, "command": 'echo "# disturbed" >>/var/lib/etcd-flows/timeline.env'},
+        {"name": "forget", "machine": third.name, "command": "rm -r /var/lib/etcd/2*"},
+    ]
+    product.write(content | {"restore": {"before_stop": hooks}})
+    (error,) = product.run("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a").errors
+    product.write(content)
+    assert error["state"] == "the members run on their previous data", error
+    first.exec("sed -i /disturbed/d /var/lib/etcd-flows/timeline.env")
+    wait_until("the kubelets have started the API servers", lambda: all(control_planes(static_pods.hosts)), 30)
+
+    assert [command.split()[1] for command in product.follow_advice()] == ["replace-member"]
+    static_pods.assert_unchanged()
+    assert third.exec("ls /var/lib/etcd/*/timeline.json"), "without a quorum, only that shows that its data is current"
+
+
 @pytest.mark.extended  # test_kubeadm.py upgrades with the real kubeadm
 def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
     static_pods: ExternalCluster, etcd_binaries: Callable[[str], Path]
@@ -162,39 +195,6 @@ def test_a_member_that_is_started_on_other_data_is_noticed(static_pods: External
     host.exec(f"mv /root/etcd.yaml {manifest}; sleep 3; rm -r /var/lib/etcd/other")
     product.follow_advice()
     static_pods.assert_unchanged()
-
-
-@pytest.mark.extended  # like the rollback of our own clusters
-def test_a_member_that_has_rejoined_counts_also_after_a_rollback(static_pods: ExternalCluster) -> None:
-    """Two members are emptied. The manifest of the third node lists all members, so that one joins again."""
-    product, (first, second, third) = static_pods.product, static_pods.hosts
-    for host in (second, third):
-        host.exec("kill -STOP $(pidof etcd)")
-    first.exec(
-        f"until ! {static_pods.etcdctl_command.format(address=first.address)} endpoint health; do :; done; sleep 3"
-    )
-    second.exec("systemctl stop kubelet")  # a real one would soon wait minutes between two starts
-    for host in (second, third):
-        host.exec(LOSE_DATA)
-    static_pods.wait(third)
-    assert f"replace-member {product.file} {second.name}" in product.run("check-cluster").json["command"]
-
-    # The first hook makes the stop fail. After the second, the host is as if its member had rejoined during the run.
-    content = yaml.safe_load(product.file.read_text())
-    hooks = [
-        {"name": "disturb", "machine": first.name, "command": 'echo "# disturbed" >>/var/lib/etcd-flows/timeline.env'},
-        {"name": "forget", "machine": third.name, "command": "rm -r /var/lib/etcd/2*"},
-    ]
-    product.write(content | {"restore": {"before_stop": hooks}})
-    (error,) = product.run("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a").errors
-    product.write(content)
-    assert error["state"] == "the members run on their previous data", error
-    first.exec("sed -i /disturbed/d /var/lib/etcd-flows/timeline.env")
-    wait_until("the kubelets have started the API servers", lambda: all(control_planes(static_pods.hosts)), 30)
-
-    assert [command.split()[1] for command in product.follow_advice()] == ["replace-member"]
-    static_pods.assert_unchanged()
-    assert third.exec("ls /var/lib/etcd/*/timeline.json"), "without a quorum, only that shows that its data is current"
 
 
 @pytest.mark.extended  # like the replacement of members of our own

@@ -27,7 +27,7 @@ def test_flows_work_with_a_live_a_dead_and_no_prefect_server(
     assert "this run will not be visible" not in recorded_run.stderr
     artifacts = query_api(prefect_server, "/artifacts/filter", {"artifacts": {"key": {"like_": "recorded-7"}}})
     by_key = {artifact["key"]: str(artifact["data"]) for artifact in artifacts}
-    assert set(by_key) == {"recorded-7-bootstrap-cluster-plan", "recorded-7-preflight"}
+    assert set(by_key) == {"recorded-7-bootstrap-cluster", "recorded-7-bootstrap-cluster-plan", "recorded-7-preflight"}
     assert "198.18.0.11" in by_key["recorded-7-bootstrap-cluster-plan"]
 
     url = product.environ.pop("PREFECT_API_URL")

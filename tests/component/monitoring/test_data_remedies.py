@@ -6,6 +6,7 @@ The cluster file and the rules have short times and a small quota, so that these
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import shutil
 import subprocess
@@ -141,17 +142,15 @@ def test_the_remedy_repairs_members_reset_to_an_old_image(scraped: ScrapedCluste
 def test_the_remedy_ends_the_alert_about_a_nearly_full_database(scraped: ScrapedCluster) -> None:
     members, value = scraped.members, scraped.members.root / "value"
     growth_alerts = ("EtcdDatabaseGrowsFast", "EtcdQuotaUsedSoon")
-    value.write_bytes(b"x" * _MIB)
-    for number in range(52):
-        members.etcdctl(NAMES[0], f"put large/{number} <{value}")
-    value.write_bytes(b"x" * (_MIB // 16))
+    value.write_bytes(b"x" * (_MIB // 8))  # a write copies the values next to it: larger ones would exceed the quota
 
-    def nearly_full() -> bool:  # slowly, since Prometheus needs seconds to notice
+    def read_database_bytes() -> int:
+        (endpoint,) = json.loads(members.etcdctl(NAMES[0], "endpoint status -w json"))
+        return int(endpoint["Status"]["dbSize"])
+
+    while read_database_bytes() < 61 * _MIB:
         members.etcdctl(NAMES[0], f"put large/{time.time()} <{value}")
-        time.sleep(0.3)
-        return is_critical(scraped, "EtcdQuotaNearlyUsed")
-
-    scraped.prometheus.wait_until(nearly_full, 120)
+    scraped.prometheus.wait_until(lambda: is_critical(scraped, "EtcdQuotaNearlyUsed"), 60)
     wait_until_firing(scraped, *growth_alerts)
     findings = [
         finding for finding in members.run("check-cluster", code=1)["findings"] if finding["check"] == "database"
