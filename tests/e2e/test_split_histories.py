@@ -336,7 +336,8 @@ def test_no_data_is_missing_after_a_restore_by_hand_of_the_newest_snapshot(
 
 def test_the_last_backup_before_a_mass_deletion_is_pinned(cluster: RunningCluster) -> None:
     product, host = cluster.product, cluster.hosts[0]
-    write_keys(host, "many", 60)
+    key_count = 60 + len(etcdctl(host, "get '' --from-key --keys-only").split())  # more than earlier tests have left
+    write_keys(host, "many", key_count)
     complete_snapshot = product.run_ok("snapshot-backup").json["snapshot"]
     etcdctl(host, "del many/ --prefix")
     (warning,) = product.run_ok("snapshot-backup").json["warnings"]
@@ -346,6 +347,6 @@ def test_the_last_backup_before_a_mass_deletion_is_pinned(cluster: RunningCluste
     assert "many keys were deleted" in str(check(cluster, "none")["findings"])
 
     compare_command = warning.partition("to see what was deleted: ")[2].partition(";")[0]
-    assert product.run_ok("restore-keys", *shlex.split(compare_command)[3:]).json["counts"]["add"]["keys"] == 60
+    assert product.run_ok("restore-keys", *shlex.split(compare_command)[3:]).json["counts"]["add"]["keys"] == key_count
     product.run_ok("unpin", complete_snapshot, program=SNAPSHOTS)
     assert "many keys were deleted" not in str(check(cluster, "none")["findings"])

@@ -141,12 +141,12 @@ def test_continuous_backup_resumes_after_a_kill_and_a_restore(continuously_backe
 ACCELERATED_CLI = """
 import importlib, sys, time, types
 from deployments.cli.main import main
-from tasks.snapshots.capture import continuous
+from tasks.backup import segment_writer
 flow = importlib.import_module("flows.continuous_backup")
 flow.time = importlib.import_module("tasks.backup.continuous").time = types.SimpleNamespace(
     monotonic=lambda: 10 * time.monotonic(), time=time.time, sleep=lambda seconds: time.sleep(seconds / 10)
 )
-continuous.MIN_BYTES_FOR_NEW_BASE = 0
+segment_writer.MIN_BYTES_FOR_NEW_BASE = 0
 main(sys.argv[1:])
 """
 
