@@ -33,6 +33,13 @@ def stored_revision(members: LoopbackCluster) -> int:
         return max((segment.until for segment in catalog.segments), default=0)
 
 
+def newest_snapshot_revision(members: LoopbackCluster) -> int:
+    """The revision of the newest snapshot in the store."""
+    with open_repository(members.cluster) as library:
+        (catalog,) = library.catalogs
+        return max(entry.manifest.revision_min for entry in catalog.entries)
+
+
 def put(members: LoopbackCluster, value: str, key: str = "kept") -> int:
     """Write the key; returns the revision."""
     members.etcdctl(NAMES[0], f"put {key} {value}")
@@ -127,6 +134,8 @@ def test_continuous_backup_resumes_after_a_kill_and_a_restore(continuously_backe
     with members.continuous_backup():
         last = put(members, "last")
         wait_until("it goes on after a gap", lambda: stored_revision(members) >= last, 120)
+        # Changes are already stored while that snapshot is being taken.
+        wait_until("a snapshot follows the gap", lambda: newest_snapshot_revision(members) > missed_revision, 120)
     refusal = members.run("disaster-restore", "--snapshot", f"at revision {missed_revision}", "--plan", code=2)
     assert "had compacted it" in refusal["errors"][0]["message"]
     times = {version["revision"]: version["at"] for version in members.run("history", "kept")["versions"]}
