@@ -222,22 +222,35 @@ report_process() {
   if program=$(readlink "/proc/$1/exe" 2>/dev/null); then blob service_program "$program"; fi
 }
 
+# Arguments: a process, and a number of seconds. Whether it runs, and was started at most about that long ago.
+is_young() {
+  max_age=$2
+  read -r process_stat 2>/dev/null <"/proc/$1/stat" || return 1
+  # shellcheck disable=SC2086 # the fields after the program's name; the 20th is the start, in 1/100 s since boot
+  set -- ${process_stat##*) }
+  read -r uptime _ </proc/uptime
+  [ $((${uptime%.*} - ${20} / 100)) -le "$max_age" ]
+}
+
 # Whether a process ends within about three seconds of its start. Waits for that, or until it is older.
 ends_soon() {
-  process=/proc/$1
-  while read -r process_stat 2>/dev/null <"$process/stat"; do
-    # shellcheck disable=SC2086 # the fields after the program's name; the 20th is the start, in 1/100 s since boot
-    set -- ${process_stat##*) }
-    read -r uptime _ </proc/uptime
-    [ $((${uptime%.*} - ${20} / 100)) -le 3 ] || return 1
-    sleep 0.1
-  done
+  while is_young "$1" 3; do sleep 0.1; done
+  [ ! -d "/proc/$1" ]
 }
 
 # Arguments: files that the next start of etcd reads. Prints those that make it form a cluster of its own.
 report_force_new_cluster() {
   grep -ilsE -e '^[^#]*(-force-new-cluster([^=]|$)|force.new.cluster=.?(t|1))' -- "$@" </dev/null |
     while IFS= read -r path; do blob service_forces "$path"; done
+}
+
+# Arguments: a unit and its process. If systemd has restarted it, waits until it is ready, has ended, or is 20 seconds
+# old: a member that can't follow the others may run until a leader reaches it.
+await_restarted_process() {
+  while is_young "$2" 20; do
+    progress=$(systemctl show -p ActiveState -p NRestarts -- "$1" 2>/dev/null) || return 0
+    case $progress in *NRestarts=0*) return 0 ;; *ActiveState=activating*) sleep 0.5 ;; *) return 0 ;; esac
+  done
 }
 
 # Sets $states to the properties of a unit, and $pid to its process.
@@ -250,9 +263,13 @@ read_unit() {
   # is observed: otherwise a plan would change from one second to the next.
   case $states in
     *NRestarts=[1-9]* | *ActiveState=activating*)
-      if [ "${pid:-0}" != 0 ] && ends_soon "$pid"; then
+      [ "${pid:-0}" != 0 ] || return 0
+      await_restarted_process "$1" "$pid"
+      if ends_soon "$pid"; then
+        ending=1 # it has exited, unless it was killed, such as for lack of memory
+        [ "$(systemctl show -p ExecMainCode -- "$1" 2>/dev/null)" != ExecMainCode=2 ] || ending=2
         pid=0 states=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do
-          case $name in MainPID) value=0 ;; ActiveState) value=activating ;; ExecMainCode) value=1 ;; esac
+          case $name in MainPID) value=0 ;; ActiveState) value=activating ;; ExecMainCode) value=$ending ;; esac
           printf '%s=%s\n' "$name" "$value"
         done)
       fi

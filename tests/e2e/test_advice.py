@@ -243,8 +243,14 @@ def test_members_that_restart_during_a_check_are_not_taken_for_reset(trio: Runni
 
 
 def test_a_majority_in_a_crash_loop_is_restored_from_the_survivor(trio: RunningCluster) -> None:
+    """One member fails at once. The other one runs most of the time, like one that fails when a leader reaches it."""
     etcdctl(trio.hosts[0], "put kept in-the-survivor")
     etcdctl(trio.hosts[2], "get kept")
+    slow_host = trio.hosts[1]
+    slow_host.exec(f"mkdir -p $(dirname {DROP_IN})")
+    slow_start = "/bin/sh -c 'sleep 10; exec /opt/bin/etcd'"
+    slow_host.write(DROP_IN, f"[Service]\nRestartSec=1\nExecStart=\nExecStart={slow_start}\n")
+    slow_host.exec("systemctl daemon-reload")
     for host in trio.hosts[:2]:
         log = f"{data_dir(host)}/member/wal/*.wal"
         host.exec(f"systemctl stop etcd; for f in {log}; do echo damaged >$f; done; systemctl start --no-block etcd")
@@ -252,6 +258,7 @@ def test_a_majority_in_a_crash_loop_is_restored_from_the_survivor(trio: RunningC
         wait_for_crash_loop(host)
     assert follow_advice(trio) == ["disaster-restore"]
     assert etcdctl(trio.hosts[0], "get kept --print-value-only") == "in-the-survivor\n"
+    slow_host.exec(f"rm {DROP_IN}; systemctl daemon-reload")
 
 
 def test_members_that_recover_during_a_restore_keep_their_writes(trio: RunningCluster) -> None:
