@@ -119,7 +119,7 @@ def plan_restore(restore: Restore) -> Plan:
         Stage(phases.verify_kubernetes(restore), on_failure=report_api_failure()),
         Stage(
             phases.store_last_writes(restore),
-            title="the restore is complete",
+            title="after the restore",
             on_failure=warn_and_continue("the last writes stay on the hosts", restore.cluster, "check-cluster"),
         ),
         Stage(

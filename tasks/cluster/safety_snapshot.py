@@ -108,6 +108,6 @@ def plan_final_backup(state: ClusterState, operation: str) -> Stage:
     steps = (step,) if state.cluster.snapshots.stores else ()
     return Stage(
         ClusterPhase("back-up", "back up the data that is in use now", steps, back_up),
-        title=f"{operation} is complete",
+        title=f"after {operation}",
         on_failure=warn_and_continue(f"no backup was taken after {operation}", state.cluster, "snapshot-backup"),
     )

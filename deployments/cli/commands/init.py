@@ -370,7 +370,11 @@ def _trust_host_key(login: SshConfigEntry) -> None:
         "Compare it with what this shows on the host's console:\n  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub",
         stderr=True,
     )
-    click.confirm(f"Is that the key of {login.address}?", abort=True, err=True)
+    try:
+        click.confirm(f"Is that the key of {login.address}?", abort=True, err=True)
+    except click.Abort:  # also without a terminal
+        remedy = "compare the fingerprints, then run this again in a terminal"
+        raise InputError(f"the SSH key of {entry} was not confirmed", remedy=remedy) from None
     known_hosts.parent.mkdir(mode=0o700, exist_ok=True)
     with known_hosts.open("a") as file:
         file.write(key)

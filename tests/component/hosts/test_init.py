@@ -33,8 +33,9 @@ def test_init_writes_a_cluster_file_only_after_the_host_key_is_confirmed(
     def init(answers: str) -> Result:
         return invoke(["init", "prod-a", "node-1"], answers)
 
-    refusal = init(f"{tmp_path}/backups\nn\n")
-    assert refusal.exit_code == 1
+    refusal = init(f"{tmp_path}/backups\n")  # no answer, as without a terminal
+    assert refusal.exit_code == 2
+    assert "was not confirmed" in refusal.output
     assert "SHA256:" in refusal.output
     assert not known_hosts.exists()
     assert not (tmp_path / "prod-a.yaml").exists()
