@@ -249,7 +249,8 @@ report_force_new_cluster() {
 await_restarted_process() {
   while is_young "$2" 20; do
     progress=$(systemctl show -p ActiveState -p NRestarts -- "$1" 2>/dev/null) || return 0
-    case $progress in *NRestarts=0*) return 0 ;; *ActiveState=activating*) sleep 0.5 ;; *) return 0 ;; esac
+    case $progress in *NRestarts=[1-9]*) ;; *) return 0 ;; esac
+    case $progress in *ActiveState=activating*) sleep 0.5 ;; *) return 0 ;; esac
   done
 }
 
