@@ -35,7 +35,7 @@ from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
     MEMBER_DISK_OVERHEAD_BYTES,
-    TemporaryMemberExited,
+    TemporaryMemberFailed,
     inspect_snapshot_file,
     local_scratch_directory,
     serve_snapshot_temporarily,
@@ -225,7 +225,7 @@ class DataDirReader:
         if listing.has_wal:
             try:
                 return _inspect_with_log(host, listing, copy, own_release)
-            except (TemporaryMemberExited, SnapshotDamaged) as error:
+            except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 reason = f"etcd does not start on a copy: {error.message}"
             for release in other_releases:
                 with suppress(ReleaseError, SnapshotError):  # only a further attempt: the database may still be read

@@ -35,7 +35,7 @@ from tasks.restore.model import Restore
 from tasks.run import task
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
-    TemporaryMemberExited,
+    TemporaryMemberFailed,
     serve_snapshot_temporarily,
 )
 from tasks.ssh.errors import is_transient_host_error
@@ -58,7 +58,7 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
             binaries = fetch_worker_tools(cluster)
             with serve_snapshot_temporarily(restore.file, binaries, scratch, skip_hash_check=not data.has_checksum):
                 pass
-    except (TemporaryMemberExited, SnapshotDamaged):
+    except (TemporaryMemberFailed, SnapshotDamaged):
         raise
     except SnapshotError as error:
         emit("warning", f"etcd could not be started on the data here before the restore: {error.message}")

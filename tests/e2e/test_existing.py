@@ -87,38 +87,12 @@ def test_a_restore_of_static_pods_needs_no_override(static_pods: ExternalCluster
         assert len(old_databases) == 2, old_databases
 
 
-@pytest.mark.extended  # like tests/component/test_endpoint_maintenance.py, which has no hosts to lock
-def test_members_are_defragmented_and_accept_writes_again_without_a_restart(static_pods: ExternalCluster) -> None:
-    pids = [host.exec("pidof etcd") for host in static_pods.hosts]
-    static_pods.hosts[0].exec("head -c 1000000 /dev/urandom > /root/large")
-    for command in (*["put large < /root/large"] * 5, "del large"):
-        revision = json.loads(static_pods.etcdctl(static_pods.hosts[0], f"-w json {command}"))["header"]["revision"]
-    static_pods.etcdctl(static_pods.hosts[0], f"compact --physical {revision}")
-    databases = static_pods.product.run_ok("maintain-cluster", "--all").json["databases"]
-    assert [size["bytes_before"] - size["bytes_after"] > 4_000_000 for size in databases] == [True] * 3
-
-    with connect_endpoint(list_member_endpoints(load_cluster(static_pods.product.file).cluster)[0]) as client:
-        raw_client(client).create_alarm(int(client.status().member_id, 16))  # NOSPACE
-    assert "maintain-cluster" in static_pods.product.run("check-cluster").json["command"]
-    static_pods.product.run_ok("maintain-cluster")
-    static_pods.etcdctl(static_pods.hosts[0], "put accepted again")
-    assert [host.exec("pidof etcd") for host in static_pods.hosts] == pids
-    static_pods.assert_unchanged()
-
-
-@pytest.mark.extended  # like that of our own clusters
-def test_a_key_is_restored(static_pods: ExternalCluster) -> None:
-    static_pods.etcdctl(static_pods.hosts[0], "put kept wrong")
-    plan = static_pods.product.run_ok(
-        "restore-keys", "--from", "latest", "--key", "kept", "--on-conflict", "overwrite"
-    ).json
-    static_pods.product.run_ok("restore-keys", "--apply", plan["plan"], "--confirm", "prod-a")
-    assert static_pods.value("kept") == ["before"] * 3
-
-
 @pytest.mark.extended  # like the rollback of our own clusters
 def test_a_member_that_has_rejoined_counts_also_after_a_rollback(static_pods: ExternalCluster) -> None:
-    """Two members are emptied. Until an upgrade, the third node's manifest lists all members, so that one rejoins."""
+    """Two members are emptied. Until an upgrade, the third node's manifest lists all members, so that one rejoins.
+
+    It runs before the large writes of the next test: a replacement after those meets a defect of etcd 3.6 (rule 9).
+    """
     product, (first, second, third) = static_pods.product, static_pods.hosts
     for host in (second, third):
         host.exec("kill -STOP $(pidof etcd)")
@@ -147,6 +121,35 @@ def test_a_member_that_has_rejoined_counts_also_after_a_rollback(static_pods: Ex
     assert [command.split()[1] for command in product.follow_advice()] == ["replace-member"]
     static_pods.assert_unchanged()
     assert third.exec("ls /var/lib/etcd/*/timeline.json"), "without a quorum, only that shows that its data is current"
+
+
+@pytest.mark.extended  # like tests/component/test_endpoint_maintenance.py, which has no hosts to lock
+def test_members_are_defragmented_and_accept_writes_again_without_a_restart(static_pods: ExternalCluster) -> None:
+    pids = [host.exec("pidof etcd") for host in static_pods.hosts]
+    static_pods.hosts[0].exec("head -c 1000000 /dev/urandom > /root/large")
+    for command in (*["put large < /root/large"] * 5, "del large"):
+        revision = json.loads(static_pods.etcdctl(static_pods.hosts[0], f"-w json {command}"))["header"]["revision"]
+    static_pods.etcdctl(static_pods.hosts[0], f"compact --physical {revision}")
+    databases = static_pods.product.run_ok("maintain-cluster", "--all").json["databases"]
+    assert [size["bytes_before"] - size["bytes_after"] > 4_000_000 for size in databases] == [True] * 3
+
+    with connect_endpoint(list_member_endpoints(load_cluster(static_pods.product.file).cluster)[0]) as client:
+        raw_client(client).create_alarm(int(client.status().member_id, 16))  # NOSPACE
+    assert "maintain-cluster" in static_pods.product.run("check-cluster").json["command"]
+    static_pods.product.run_ok("maintain-cluster")
+    static_pods.etcdctl(static_pods.hosts[0], "put accepted again")
+    assert [host.exec("pidof etcd") for host in static_pods.hosts] == pids
+    static_pods.assert_unchanged()
+
+
+@pytest.mark.extended  # like that of our own clusters
+def test_a_key_is_restored(static_pods: ExternalCluster) -> None:
+    static_pods.etcdctl(static_pods.hosts[0], "put kept wrong")
+    plan = static_pods.product.run_ok(
+        "restore-keys", "--from", "latest", "--key", "kept", "--on-conflict", "overwrite"
+    ).json
+    static_pods.product.run_ok("restore-keys", "--apply", plan["plan"], "--confirm", "prod-a")
+    assert static_pods.value("kept") == ["before"] * 3
 
 
 @pytest.mark.extended  # test_kubeadm.py upgrades with the real kubeadm

@@ -126,6 +126,12 @@ _ETCD_FLAGS = (
 )
 
 
+#: Options of etcd for a copy of a member's data directory. While it replays a log, etcd 3.6 may take a raft snapshot
+#: that has the members of the log's end, and would get no leader if it was started from that one (rule 9). So it takes
+#: one after each batch of entries, and the next start finds one from after the last change of members.
+_FORCE_NEW_CLUSTER_FLAGS = ("--force-new-cluster", "--snapshot-count=1")
+
+
 def temporary_member_timeout(db_bytes: int) -> float:
     """Seconds for a member to start, or to hash its data: it reads all data, from the disk if memory is short."""
     return MEMBER_START_BASE_SECONDS + db_bytes / MIN_READ_BYTES_PER_SECOND
@@ -255,7 +261,7 @@ def run_temporary_member(
     from tasks.etcd.client import connect_etcd_socket
 
     db_bytes = (data_dir / MEMBER_DB_PATH).stat().st_size
-    options = [*temporary_member_flags(db_bytes), *(["--force-new-cluster"] if force_new_cluster else [])]
+    options = [*temporary_member_flags(db_bytes), *(_FORCE_NEW_CLUSTER_FLAGS if force_new_cluster else ())]
     log_file = data_dir.with_name(f"{data_dir.name}.log")
     with (
         tempfile.TemporaryDirectory(prefix="etcd-", dir=_socket_parent_dir()) as private_dir,
@@ -318,19 +324,27 @@ def _wait_until_ready(process: subprocess.Popen[bytes], socket: Path, log: Path,
     raise temporary_member_start_error(log.read_text(errors="replace"), process.poll(), seconds)
 
 
-class TemporaryMemberExited(SnapshotError):
-    """etcd exited: it can't use the data that it was started on."""
+class TemporaryMemberFailed(SnapshotError):
+    """etcd can't use the data that it was started on: it has exited, or waits for members that it can't remove."""
+
+
+#: What etcd 3.6 logs if its raft snapshot has other members than its log expects (rule 9).
+_REJECTED_MEMBER_CHANGE = "Validation on configuration change failed"
 
 
 def temporary_member_start_error(log: str, code: int | None, seconds: float) -> SnapshotError:
     """The error for a member that exited with a code, or did not respond within some seconds."""
     reason, what = find_failure_in_log(log) or last_error_line(log), "etcd, started on a copy of the data, "
     if code is None:
-        return _machine_problem_error(f"{what}did not respond within {seconds:.0f} s", code, reason)
-    if not 0 <= code <= 128 or _MACHINE_PROBLEM_MESSAGE.search(reason):
-        return _machine_problem_error(f"{what}exited", code, reason)
-    return TemporaryMemberExited(
-        f"{what}exited: {reason}",
+        what += f"did not respond within {seconds:.0f} s"
+        is_caused_by_data = _REJECTED_MEMBER_CHANGE in log
+    else:
+        what += "exited"
+        is_caused_by_data = 0 <= code <= 128
+    if not is_caused_by_data or _MACHINE_PROBLEM_MESSAGE.search(reason):
+        return _machine_problem_error(what, code, reason)
+    return TemporaryMemberFailed(
+        f"{what}: {reason}",
         state="it ran in a scratch directory",
         remedy="if memory and disk are sufficient, the snapshot is damaged: use another one",
     )

@@ -20,7 +20,7 @@ from tasks.plans.phases import HostPhase
 from tasks.restore import verification
 from tasks.restore.verification import CompareRevision, ExpectedMemberData, RestoredMemberStatus
 from tasks.snapshots.database.bolt_file import BoltEditor
-from tasks.snapshots.verify.temporary_member import TemporaryMemberExited
+from tasks.snapshots.verify.temporary_member import TemporaryMemberFailed
 from tasks.ssh.shell import Shell, close_all_connections
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.restore.restores import make_restore, make_state
@@ -121,7 +121,7 @@ def test_data_that_etcd_cannot_open_stops_the_restore_before_the_outage(cluster:
         editor.append(b"key", [(revision, b"\xff" * 8) for revision, _ in make_changes(1, 2, NOW).records])
         editor.replace(b"meta", [])
         editor.commit()
-    with pytest.raises(TemporaryMemberExited):
+    with pytest.raises(TemporaryMemberFailed):
         run_trial_start(cluster, file, has_checksum=False)
 
 

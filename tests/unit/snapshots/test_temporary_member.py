@@ -9,7 +9,7 @@ import pytest
 from tasks.errors import SnapshotDamaged, SnapshotError
 from tasks.releases.etcd_tools import LocalEtcdBinaries
 from tasks.snapshots.verify.temporary_member import (
-    TemporaryMemberExited,
+    TemporaryMemberFailed,
     check_database_pages,
     etcdutl_restore_error,
     parse_etcdutl_status,
@@ -62,5 +62,5 @@ def test_only_a_fault_in_the_file_is_damage(code: int, log_text: str, damaged: b
 )
 def test_a_slow_or_killed_member_is_not_reported_as_damage(code: int | None, log: str, exited: bool) -> None:
     """Only without good data a survivor's database is used without its log."""
-    assert isinstance(temporary_member_start_error(log, code, 120), TemporaryMemberExited) == exited
+    assert isinstance(temporary_member_start_error(log, code, 120), TemporaryMemberFailed) == exited
     assert temporary_member_timeout(8 << 30) > 3600
