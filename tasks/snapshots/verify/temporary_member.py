@@ -34,7 +34,7 @@ from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, last_error_line
 from tasks.hosts.service_logs import find_failure_in_log
 from tasks.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
-from tasks.polling import poll_for
+from tasks.polling import NO_TIMEOUT, poll_for
 from tasks.releases.etcd_tools import LocalEtcdBinaries
 from tasks.snapshots.catalog.sidecars import VerifiedContents
 from tasks.snapshots.database.contents import check_local_disk_space, disable_auth_and_nospace
@@ -283,7 +283,8 @@ def run_temporary_member(
             **launch.process_options,
         )
         try:
-            _wait_until_ready(process, socket, log_file, temporary_member_timeout(db_bytes))
+            with report_if_slow("starting etcd on a copy of the data", soon=PROGRESS_INTERVAL_SECONDS):
+                _wait_until_ready(process, socket, log_file, temporary_member_timeout(db_bytes))
             with connect_etcd_socket(socket, temporary_member_timeout(db_bytes)) as client:
                 yield client
         finally:
@@ -312,24 +313,36 @@ def serve_snapshot_temporarily(
 
 
 def _wait_until_ready(process: subprocess.Popen[bytes], socket: Path, log: Path, seconds: float) -> None:
+    started, deadline = time.monotonic(), NO_TIMEOUT
+    for _ in poll_for(seconds, interval=0.02):
+        if process.poll() is not None or time.monotonic() > deadline:
+            break
+        if _has_leader(socket):
+            return
+        if deadline == NO_TIMEOUT and _REJECTED_REMOVAL.search(log.read_text(errors="replace")):
+            # It will probably get no leader. It has read its database by now, so the time allowed for that is over.
+            deadline = time.monotonic() + MEMBER_START_BASE_SECONDS
+    raise temporary_member_start_error(log.read_text(errors="replace"), process.poll(), time.monotonic() - started)
+
+
+def _has_leader(socket: Path) -> bool:
     from tasks.etcd.client import connect_etcd_socket
 
-    for _ in poll_for(seconds, interval=0.02):
-        if process.poll() is not None:
-            break
-        if socket.exists():
-            with contextlib.suppress(HostError), connect_etcd_socket(socket, 2.0) as client:
-                if client.status().leader_id != "0":
-                    return
-    raise temporary_member_start_error(log.read_text(errors="replace"), process.poll(), seconds)
+    if not socket.exists():
+        return False
+    try:
+        with connect_etcd_socket(socket, 2.0) as client:
+            return client.status().leader_id != "0"
+    except HostError:
+        return False
 
 
 class TemporaryMemberFailed(SnapshotError):
     """etcd can't use the data that it was started on: it has exited, or waits for members that it can't remove."""
 
 
-#: What etcd 3.6 logs if its raft snapshot has other members than its log expects (rule 9).
-_REJECTED_MEMBER_CHANGE = "Validation on configuration change failed"
+#: What etcd 3.6 logs if raft keeps a member that was removed (rule 9). It also rejects other changes, but starts then.
+_REJECTED_REMOVAL = re.compile("Validation on configuration change failed.*membership: ID removed")
 
 
 def temporary_member_start_error(log: str, code: int | None, seconds: float) -> SnapshotError:
@@ -337,7 +350,7 @@ def temporary_member_start_error(log: str, code: int | None, seconds: float) -> 
     reason, what = find_failure_in_log(log) or last_error_line(log), "etcd, started on a copy of the data, "
     if code is None:
         what += f"did not respond within {seconds:.0f} s"
-        is_caused_by_data = _REJECTED_MEMBER_CHANGE in log
+        is_caused_by_data = bool(_REJECTED_REMOVAL.search(log))
     else:
         what += "exited"
         is_caused_by_data = 0 <= code <= 128

@@ -65,6 +65,7 @@ def test_a_young_cluster_that_has_lost_a_member_can_be_read(
 ) -> None:
     """etcd 3.6 takes a raft snapshot with the wrong members when it replays such a log (rule 9)."""
     monkeypatch.setattr(temporary_member, "MEMBER_START_BASE_SECONDS", 5)
+    monkeypatch.setattr(temporary_member, "MIN_READ_BYTES_PER_SECOND", 1)  # as if it was huge: no reason to wait longer
     first, second, absent = make_members(NEWEST_ETCD_VERSIONS["3.6"], members=3)
     first.start(ready=False)
     second.start()
