@@ -34,6 +34,8 @@ _DAMAGE = (ValueError, LookupError, TypeError, struct.error, RecursionError)
 
 def read_snapshot(name: str, database: bytes) -> Copy:
     """Return what a snapshot's database contains."""
+    if b"key" not in _read_buckets(database):  # that of a member which was refused when it tried to join
+        return Copy(name, 0, {}, {})
     return _parse_database(name, database)[0]
 
 
@@ -67,10 +69,14 @@ def _parse_newest_meta(data: bytes) -> tuple[int, int]:
     return root, page_count
 
 
+def _read_buckets(data: bytes) -> dict[bytes, bytes]:
+    root, _page_count = _parse_newest_meta(data)
+    return dict(_walk_tree(data, root * _PAGE_BYTES))
+
+
 def _parse_database(name: str, data: bytes) -> tuple[Copy, int]:
     """Return the keys that are not deleted, and the index of the last log entry that was applied."""
-    root, _page_count = _parse_newest_meta(data)
-    buckets = dict(_walk_tree(data, root * _PAGE_BYTES))
+    buckets = _read_buckets(data)
     revision, records = 0, dict[str, dict[int, Any]]()
     for revision_key, value in _walk_bucket(data, buckets[b"key"]):
         revision = int.from_bytes(revision_key[:8], "big")
