@@ -11,8 +11,8 @@ from __future__ import annotations
 import math
 
 from tasks.errors import Refused
+from tasks.timelines.record import MIN_REVISION_BUMP
 
-MIN_REVISION_BUMP = 1_000_000_000
 WEEK_SECONDS = 7 * 24 * 3600.0
 #: Revisions are signed 64-bit numbers; half of them are reserved for new writes.
 MAX_BUMPED_REVISION = 1 << 62

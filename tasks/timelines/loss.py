@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from tasks.timelines.inventory import EMPTY_REVISION, DataCopy
+from tasks.timelines.record import MIN_REVISION_BUMP
 
 UnreadReason = Literal["unreachable", "no-data", "outdated", "damaged", "no-log", "not-read", "store"]
 _EXPLANATIONS: dict[UnreadReason, str] = {
@@ -304,6 +305,8 @@ def _describe_lost_writes(
         subject = f"the writes of {owners} that the restored data lacks, up to revision {newest.revision},"
     else:
         subject = f"{describe_revisions(first_revision, newest.revision)} of {owners}"
+        if newest.revision - first_revision >= MIN_REVISION_BUMP:
+            subject += ", except those that an earlier restore has replaced or skipped,"
     is_single = first_revision == newest.revision
     past = "was" if is_single else "were"
     statement = f"{subject} {'will be' if is_plan else past} lost"

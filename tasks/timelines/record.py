@@ -31,6 +31,9 @@ from tasks.untrusted_input import (
     unreadable_record_error,
 )
 
+#: A restore adds at least this to revisions (``--bump-revision``, etcd docs, "Disaster recovery"). Revisions of two
+#: timelines that are closer can't be distinguished by number.
+MIN_REVISION_BUMP = 1_000_000_000
 #: The record of a data directory that etcd has used, and of one that a restore has only prepared.
 TIMELINE_RECORD_FILE, PREPARED_RECORD_FILE = "timeline.json", "prepared.json"
 #: Permits one start without data, for members that join and for new clusters.

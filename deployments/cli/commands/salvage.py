@@ -23,11 +23,11 @@ from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, To
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import plural
-from tasks.snapshots.catalog.recovery_target import RESTORE_REVISION_BUMP
 from tasks.snapshots.database.contents import SalvageVerdict
 from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.snapshots.salvage.index import Doubt
 from tasks.snapshots.salvage.snapshot import Risk, salvage_database
+from tasks.timelines.record import MIN_REVISION_BUMP
 
 _MAX_SHOWN_GAPS = 10
 _VERDICT_TEXTS: Mapping[SalvageVerdict, tuple[str, Tone]] = {
@@ -140,7 +140,7 @@ class SalvageReport(Report):
 
     def _render_manual_restore(self) -> Iterator[Block]:
         words = ["etcdutl", "snapshot", "restore", self.snapshot, "--data-dir", f"{self.snapshot}.etcd"]
-        words += ["--bump-revision", str(RESTORE_REVISION_BUMP), "--mark-compacted"]
+        words += ["--bump-revision", str(MIN_REVISION_BUMP), "--mark-compacted"]
         yield Command(shlex.join(words), "to restore it into a new directory")
         yield Text("To replace a member's data, add its --name, --initial-advertise-peer-urls and --initial-cluster.")
 

@@ -22,13 +22,11 @@ from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget, SegmentChain, SegmentIndex
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.format.manifest import Manifest
+from tasks.timelines.record import MIN_REVISION_BUMP
 
 #: Prefixes of a recovery target, in options that select a snapshot: ``at 2026-12-17 14:32:10``, ``at revision 123456``.
 #: For a revision, ``at`` is optional.
 RECOVERY_TARGET_PREFIXES = ("at ", "revision ")
-#: ``etcdutl snapshot restore`` adds at least this to revisions (``--bump-revision``, etcd docs, "Disaster
-#: recovery"). Revisions of two timelines that are closer can't be distinguished by number.
-RESTORE_REVISION_BUMP = 1_000_000_000
 #: The most seconds of changes that one segment counts for; a longer one includes time without continuous-backup.
 MAX_SEGMENT_SECONDS = 3600.0
 
@@ -341,7 +339,7 @@ def _check_revision_unambiguous(entries: Sequence[CatalogEntry], target: Recover
     close = [
         entry
         for entry in nearest.values()
-        if abs(entry.manifest.revision_min - target.revision) < RESTORE_REVISION_BUMP // 2
+        if abs(entry.manifest.revision_min - target.revision) < MIN_REVISION_BUMP // 2
     ]
     if len(close) > 1:
         names = " or ".join(f"{entry.id}@{target.revision}" for entry in close)

@@ -117,6 +117,8 @@ def test_continuous_backup_resumes_after_a_kill_and_a_restore(continuously_backe
         first = put(members, "first")
         wait_until("the new timeline is stored", lambda: stored_revision(members) >= first, 120)
     second = put(members, "second")
+    time.sleep(2)
+    unwatched_time = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}"
     third = put(members, "third")
     with members.continuous_backup():
         wait_until("it has caught up", lambda: stored_revision(members) >= third, 120)
@@ -140,6 +142,10 @@ def test_continuous_backup_resumes_after_a_kill_and_a_restore(continuously_backe
     assert "had compacted it" in refusal["errors"][0]["message"]
     times = {version["revision"]: version["at"] for version in members.run("history", "kept")["versions"]}
     assert times[second] is times[third] is None, "nobody was there to see when they were written"
+    notes = members.run("disaster-restore", "--snapshot", f"at {unwatched_time}", "--plan")["plan"]["notes"]
+    (data_note,) = (note for note in notes if note.endswith("is restored"))
+    assert f"at revision {second - 1}," in data_note
+    assert data_note.partition("as of ")[2] < unwatched_time, "it lacks a write from before that time"
     plan_report = members.run("disaster-restore", "--snapshot", f"at revision {second}", "--plan")
     assert any(f"revision {second}" in note for note in plan_report["plan"]["notes"]), plan_report
     members.run("disaster-restore", "--snapshot", f"at revision {second}", "--confirm", "demo")

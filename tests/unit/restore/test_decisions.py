@@ -14,7 +14,7 @@ from tasks.errors import Refused
 from tasks.etcd.members import MemberStatus
 from tasks.overrides import Override
 from tasks.restore.checks import restore_source_errors
-from tasks.restore.revision_bump import MAX_BUMPED_REVISION, MIN_REVISION_BUMP, WEEK_SECONDS, compute_revision_bump
+from tasks.restore.revision_bump import MAX_BUMPED_REVISION, WEEK_SECONDS, compute_revision_bump
 from tasks.restore.source import RestoreSource
 from tasks.restore.verification import (
     ExpectedMemberData,
@@ -24,6 +24,7 @@ from tasks.restore.verification import (
 )
 from tasks.snapshots.database.contents import DatabaseContents
 from tasks.ssh.shell import ScriptOutput, Shell
+from tasks.timelines.record import MIN_REVISION_BUMP
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import make_cluster, make_restored_data
 

@@ -52,6 +52,13 @@ REPORTS = {
         compare(*(member(host, 30, snapshot="s1", is_assumed=True) for host in HOSTS)),
         ["revisions 21 to 30 of a, b, c were lost (earlier ones could not be compared); they are in snapshot s1"],
     ),
+    "rolled back past an earlier restore": (
+        compare(member("a", 1_000_000_030, snapshot="s1")),
+        [
+            "revisions 21 to 1000000030 of a, except those that an earlier restore has replaced or skipped, were lost; "
+            "they are in snapshot s1"
+        ],
+    ),
     "two histories": (
         compare(
             member("a", 30, snapshot="s1"),
