@@ -11,7 +11,8 @@ import pytest
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.lab import Lab
-from tests.support.cli.cluster_cli import RunningCluster, assert_healthy, bootstrap_with_store, lose_data
+from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import RunningCluster, assert_healthy, bootstrap_with_store, etcdctl, lose_data
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters.adoption import VERSION, AdoptableCluster, Binaries
 from tests.support.interruptions.injection import (
@@ -57,6 +58,15 @@ def planned_steps(running_cluster: RunningCluster, flow: str, *words: str) -> li
     return list(dict.fromkeys((step["host"], step["name"]) for step in host_steps if step["host"]))
 
 
+def wait_until_no_downgrade_is_enabled(running_cluster: RunningCluster) -> None:
+    """etcd ends one some seconds after its last restart. An upgrade that has planned to cancel it is then refused."""
+
+    def has_ended() -> bool:
+        return '"enabled":true' not in etcdctl(running_cluster.hosts[0], "endpoint status --cluster -w json")
+
+    wait_until("etcd has ended the downgrade", has_ended, 30)
+
+
 @pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)
 def test_an_operation_interrupted_at_any_step_ends_healthy_on_the_next_run(
     running_cluster: RunningCluster, record_property: RecordProperty, rounds: list[tuple[str, ...]]
@@ -73,6 +83,7 @@ def test_an_operation_interrupted_at_any_step_ends_healthy_on_the_next_run(
             if flow == "replace-member":
                 lose_data(running_cluster.hosts[1])
             if flow == "upgrade-cluster":
+                wait_until_no_downgrade_is_enabled(running_cluster)
                 running_cluster.update_etcd_settings(
                     version=NEWEST_ETCD_VERSIONS["3.6" if "--downgrade" in words else "3.7"]
                 )
