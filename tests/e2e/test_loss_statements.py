@@ -113,10 +113,14 @@ def test_writes_after_the_newest_backup_are_unknown_if_most_members_were_reset(
 
 
 def start_writing(host: LabHost) -> None:
-    """Count up the key ``last``, until a write fails, or is the first one on restored data."""
+    """Count up the key ``last``, until a write fails, or is the first one on restored data.
+
+    It starts above all earlier counts: one of them is in the restored data, and must not seem to be the last write.
+    """
     host.exec(
-        "rm -f /root/stopped; (n=0; while n=$((n + 1)); old=$(etcdctl put last $n --prev-kv) &&"
-        ' [ $n = 1 -o "${old##*[!0-9]}" = $((n - 1)) ];'
+        "rm -f /root/stopped; (start=$(date +%s)000; n=$start;"
+        " while n=$((n + 1)); old=$(etcdctl put last $n --prev-kv) &&"
+        ' [ $n = $((start + 1)) -o "${old##*[!0-9]}" = $((n - 1)) ];'
         " do echo $n >/root/acknowledged; sleep 0.1; done; touch /root/stopped)"
         " </dev/null >/dev/null 2>&1 &"
     )
