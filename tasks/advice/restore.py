@@ -163,7 +163,8 @@ def with_salvage(state: ClusterState, advice: Advice, backup: NewestBackup | Non
     if any(_has_usable_data(state, host) for host in state.observed.hosts):
         return advice
     has_backup = backup and backup.name and backup.head_name not in state.damaged_sources
-    backup_time = backup.as_of if backup and has_backup else 0.0
+    # Hosts report whole seconds: a write in the backup's own second may be later than the backup.
+    backup_time = int(backup.as_of) if backup and has_backup else 0
     need = " and you need the writes after the backup" if has_backup else ""
     steps = [
         run_step(
@@ -171,7 +172,7 @@ def with_salvage(state: ClusterState, advice: Advice, backup: NewestBackup | Non
             format_salvage_command(state, name),
         )
         for name, facts in state.facts.items()
-        if name in state.damaged and facts.data_dir.database_bytes and facts.data_dir.database_written > backup_time
+        if name in state.damaged and facts.data_dir.database_bytes and facts.data_dir.database_written >= backup_time
     ]
     return advice.with_alternatives(*steps)
 

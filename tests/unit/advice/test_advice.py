@@ -306,6 +306,7 @@ def test_a_snapshot_that_was_found_damaged_is_not_offered_again(
         ("damaged emptied emptied", None, "", True),
         ("damaged emptied emptied", NONE, "", True),
         ("damaged emptied emptied", replace(BACKUP, as_of=999), "", True),
+        ("damaged emptied emptied", replace(BACKUP, as_of=1000.5), "", True),
         ("damaged emptied emptied", replace(BACKUP, as_of=1001), "", False),
         ("damaged emptied emptied", replace(BACKUP, as_of=1001, head_name="c"), "c", True),
         ("damaged emptied stopped", None, "", False),
