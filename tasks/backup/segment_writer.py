@@ -20,7 +20,7 @@ from tasks.etcd.watch import KeyChange
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change, find_restorable_chains
 from tasks.snapshots.catalog.retention import is_future_dated
-from tasks.snapshots.catalog.segment_chains import SegmentIndex
+from tasks.snapshots.catalog.segment_chains import SEGMENT_TIME_SLACK_SECONDS, SegmentIndex
 from tasks.snapshots.catalog.segments import (
     ChangeSegment,
     SegmentContents,
@@ -129,7 +129,7 @@ class ChangeWatcher:
                 for timestamp, revision in marks
                 if revision >= self._revision_at_watch_start and not self.is_behind
             ),
-            ended,
+            ended + SEGMENT_TIME_SLACK_SECONDS,  # not within this segment: at its end, changes are still missing
         )
         segment = SegmentContents(
             lineage=self._lineage,

@@ -46,6 +46,7 @@ def source_from_catalog_entry(
         timeline: Number of its timeline.
     """
     manifest = entry.manifest
+    rebuilt_time = fetched.rebuilt.time if fetched.rebuilt else 0.0
     return RestoreSource(
         name=fetched.name,
         path=fetched.path,
@@ -54,7 +55,7 @@ def source_from_catalog_entry(
         has_checksum=fetched.has_trailer,
         revision=revision,
         keys=contents.keys,
-        taken_at=_find_data_time(entry, fetched),
+        taken_at=rebuilt_time or entry.as_of,
         version=manifest.etcd_version,
         cluster=manifest.cluster,
         uuid=manifest.cluster_uuid,
@@ -62,13 +63,3 @@ def source_from_catalog_entry(
         contents=contents,
         kubernetes_versions=manifest.kubernetes_versions,
     )
-
-
-def _find_data_time(entry: CatalogEntry, fetched: FetchedSnapshot) -> float:
-    """Unix time up to which the data has all writes. It is before the requested time if nobody watched the changes."""
-    rebuilt = fetched.rebuilt
-    if rebuilt is None:
-        return entry.as_of
-    if rebuilt.uncertainty_seconds:
-        return max(entry.manifest.started, entry.as_of - rebuilt.uncertainty_seconds)
-    return rebuilt.time or entry.as_of

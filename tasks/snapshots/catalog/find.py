@@ -11,7 +11,7 @@ from tasks.config.commands import format_command
 from tasks.config.current_cluster import get_current_cluster
 from tasks.errors import InputError, Refused
 from tasks.output.blocks import Table
-from tasks.output.units import format_age, format_duration, format_size, format_time, plural, replace_unprintable
+from tasks.output.units import format_age, format_size, format_time, plural, replace_unprintable
 from tasks.snapshots.catalog.inventory import find_latest_entry
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import (
@@ -161,19 +161,19 @@ def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState | None) ->
     origin = (
         f"snapshot {entry.id} and the changes after it" if entry.segments else f"the history in snapshot {entry.id}"
     )
-    notes = [f"revision {rebuilt.revision}, the state at {entry.recovery_target}, from {origin}"]
-    if entry.recovery_target.is_latest:
+    known_until = RecoveryTarget(time=rebuilt.time)
+    state = f"the state at {entry.recovery_target}" if rebuilt.is_time_exact else f"the state at {known_until} or later"
+    notes = [f"revision {rebuilt.revision}, {state}, from {origin}"]
+    if not rebuilt.is_time_exact:
+        consequence = "may be missing" if entry.recovery_target.time else "may be included"
+        notes.append(f"the time is approximate: changes after {known_until} have no recorded time, and {consequence}")
+    elif entry.recovery_target.is_latest:
         notes.append(
             "it has all key changes up to then, including deletions; to restore an earlier state, give its time: "
             "'at 2026-12-01 14:30'"
         )
     if not (entry.recovery_target.time or rebuilt.time):
         notes.append(f"its time was not recorded; it is from before {RecoveryTarget(time=entry.manifest.started)}")
-    if rebuilt.uncertainty_seconds:
-        notes.append(
-            f"the time is approximate: changes in the {format_duration(rebuilt.uncertainty_seconds)} before "
-            "then may be missing"
-        )
     if rebuilt.later_changes_by_prefix:
         prefix_counts = [item for item in rebuilt.later_changes_by_prefix.items() if item[0]]
         most_changed = sorted(prefix_counts, key=lambda item: (-item[1], item[0]))[:3]

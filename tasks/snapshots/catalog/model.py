@@ -45,16 +45,20 @@ class CatalogEntry:
         return self.manifest.started_at
 
     @property
+    def snapshot_time(self) -> float:
+        """Unix time of the snapshot's own data: for that of a stopped member, its last write."""
+        return self.manifest.written or self.manifest.started
+
+    @property
     def as_of(self) -> float:
         """Unix time of the requested state; if only its revision is known, the earliest possible time."""
-        snapshot_time = self.manifest.written or self.manifest.started
         if self.recovery_target is None:
-            return snapshot_time
+            return self.snapshot_time
         if self.recovery_target.time:
             return self.recovery_target.time
         if self.last_segment:
             return self.last_segment.began
-        return self.previous_state_time or snapshot_time
+        return self.previous_state_time or self.snapshot_time
 
     @cached_property
     def last_segment(self) -> ChangeSegment | None:

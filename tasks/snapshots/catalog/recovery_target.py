@@ -354,9 +354,8 @@ class RebuiltState:
     """The state that a database was rebuilt to."""
 
     revision: int  # the newest in the database
-    time: float = 0.0  # when that revision was written, Unix time; 0 if that is unknown, or the state was given by time
-    # Seconds by which the time of that revision may be wrong; 0 if it is exact, or not needed
-    uncertainty_seconds: float = 0.0
+    time: float = 0.0  # Unix time up to which it has all changes; 0 if unknown
+    is_time_exact: bool = True  # False if no watch was running then: it may have later changes too
     # Number of keys that the snapshot shows as changed later, by the first two parts of their paths (b"" for keys
     # without a path)
     later_changes_by_prefix: Mapping[bytes, int] = field(default_factory=dict)

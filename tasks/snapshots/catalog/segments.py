@@ -110,10 +110,9 @@ class SegmentContents:
         """Return the newest revision at a Unix time."""
         return max((revision for timestamp, revision in self.marks if timestamp <= time), default=self.after)
 
-    def time_of_revision(self, revision: int) -> float:
-        """Return the Unix time at which a revision was written; the earliest possible one if no watch was running."""
-        first_seen = next((timestamp for timestamp, newest in self.marks if newest >= revision), self.ended)
-        return next((start for start, end in self.unwatched if start < first_seen <= end), first_seen)
+    def arrival_of_revision(self, revision: int) -> float:
+        """Return the Unix time at which a revision was received; in an unwatched period, it was written earlier."""
+        return next((timestamp for timestamp, newest in self.marks if newest >= revision), self.ended)
 
 
 def segment_sort_key(segment: ChangeSegment | SegmentContents) -> tuple[int, int, float]:

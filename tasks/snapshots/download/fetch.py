@@ -137,7 +137,8 @@ def _rebuild_at_target(
         except ChangesUnreadable:
             deque(_read_segments(entry, segments, store, keys), 0)  # raises if an earlier one is unreadable too
             raise
-        rebuilt = replay_changes_to_target(path, target, _read_segments(entry, segments, store, keys), last_contents)
+        earlier_contents = _read_segments(entry, segments, store, keys)
+        rebuilt = replay_changes_to_target(path, target, earlier_contents, last_contents, entry.snapshot_time)
     else:
         rebuilt = truncate_to_revision(path, target.revision, entry.missing_state_remedy)
     digest = append_checksum(path)

@@ -40,7 +40,11 @@ REPLAY_BATCH_BYTES = 16 << 20
 
 
 def replay_changes_to_target(
-    path: Path, target: RecoveryTarget, segments: Iterable[SegmentContents], last: SegmentContents
+    path: Path,
+    target: RecoveryTarget,
+    segments: Iterable[SegmentContents],
+    last: SegmentContents,
+    snapshot_time: float = 0.0,
 ) -> RebuiltState:
     """Replay the changes after a snapshot, up to a recovery target. The largest segment must fit into memory.
 
@@ -48,6 +52,7 @@ def replay_changes_to_target(
         path: The database, changed in place; a checksum at its end is removed.
         segments: All segments but the last, in order, without gaps.
         last: The segment that contains the target.
+        snapshot_time: Unix time up to which the snapshot has all changes; 0 if unknown.
 
     Raises:
         Refused: The snapshot is later than the target, and no longer contains that state.
@@ -60,10 +65,21 @@ def replay_changes_to_target(
     newest = _read_newest_revision(path)
     if ttls:  # includes all leases of the changed keys
         _add_missing_leases(path, ttls, snapshot_revision)
-    uncertainty_seconds = max(
-        (target.time - begin for begin, end in last.unwatched if begin < target.time < end), default=0.0
-    )
-    return RebuiltState(newest, 0.0 if target.time else last.time_of_revision(newest), uncertainty_seconds)
+    return _date_state(newest, target, last, snapshot_time)
+
+
+def _date_state(revision: int, target: RecoveryTarget, last: SegmentContents, snapshot_time: float) -> RebuiltState:
+    """Find the time up to which a replayed state has all changes (design rule 50)."""
+    # At the end of an unwatched period nothing is missing any more, but a revision that arrives just then is older.
+    if target.time:
+        time = target.time
+        unwatched_starts = [begin for begin, end in last.unwatched if begin < time < end]
+    else:
+        time = last.arrival_of_revision(revision)
+        unwatched_starts = [begin for begin, end in last.unwatched if begin < time <= end]
+    if not unwatched_starts or snapshot_time >= time:
+        return RebuiltState(revision, time)
+    return RebuiltState(revision, max(snapshot_time, min(unwatched_starts)), is_time_exact=False)
 
 
 def _records_in_range(

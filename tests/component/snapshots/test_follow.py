@@ -134,7 +134,9 @@ def test_after_a_long_time_changes_come_in_parts(make_members: Make, monkeypatch
             while after < newest:
                 segment = require_complete(watcher.next_segment(), after)
                 assert len(segment.records) <= 1000, "a message has up to 1000 revisions"
-                assert segment.unwatched == [(since, segment.ended)], "any of them may be as old as the outage"
+                ((unwatched_since, unwatched_until),) = segment.unwatched
+                assert unwatched_since == since, "any of them may be as old as the outage"
+                assert (unwatched_until > segment.ended) == (segment.until < newest), "it lasts while any is missing"
                 assert watcher.is_behind == (segment.until < newest)
                 after = segment.until
         assert len(client.read_history((b"/x/", b"/x0"), lambda key: key != b"/x/7")[1]) == 2499

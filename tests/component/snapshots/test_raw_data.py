@@ -55,6 +55,7 @@ def test_a_copy_with_authentication_enabled_can_be_read(
     [False, pytest.param(True, marks=pytest.mark.extended)],  # it waits for a timeout
     ids=["log is used", "database is used"],
 )
+@pytest.mark.timeout(300)  # a wait that depends on the size would take weeks
 def test_a_young_cluster_that_has_lost_a_member_can_be_read(
     make_members: Callable[..., list[Member]],
     etcd_release_dir: Path,

@@ -235,13 +235,15 @@ def test_fetch_reports_snapshots_that_latest_skipped(cli: SnapshotsCli, tmp_path
 
 
 def test_fetch_reports_how_exact_a_point_in_time_is(cli: SnapshotsCli, tmp_path: Path) -> None:
-    """Continuous-backup did not run for two hours: the times of these changes are unknown."""
-    stopped, resumed = TODAY - 3 * HOUR, TODAY - HOUR
+    """Continuous-backup did not run for three hours: only the snapshot in between has a known time."""
+    stopped, resumed = TODAY - 4 * HOUR, TODAY - HOUR
     add_openable_snapshot(tmp_path, stopped, 10, cli.local)
+    add_openable_snapshot(tmp_path, stopped + HOUR, 15, cli.local)
     times = stopped.timestamp(), resumed.timestamp()
     add_segments(cli.local, make_changes(10, 20, stopped, ended=times[1], marks=((times[1], 20),), unwatched=(times,)))
-    result = cli.run("fetch", f"at {stopped + HOUR:%Y-%m-%d %H:%M:%S}", str(tmp_path / "x.db"))
-    assert "the time is approximate: changes in the 1 h before then may be missing" in result.stderr
+    result = cli.run("fetch", f"at {stopped + 2 * HOUR:%Y-%m-%d %H:%M:%S}", str(tmp_path / "x.db"))
+    assert f"revision 15, the state at {stopped + HOUR:%Y-%m-%d %H:%M:%S} UTC or later" in result.stderr
+    assert "have no recorded time, and may be missing" in result.stderr
 
 
 def test_pin_and_unpin_apply_to_all_stores_unless_one_is_named(cli: SnapshotsCli) -> None:

@@ -65,7 +65,9 @@ def test_changes_after_a_full_buffer_have_no_exact_time(monkeypatch: pytest.Monk
     first, second, third = segments
     assert (first.until, second.until, third.until) == (110, 250, 400)
     assert first.unwatched == []
-    assert second.unwatched == [(first.ended, second.ended)]
+    ((unwatched_since, unwatched_until),) = second.unwatched
+    assert unwatched_since == first.ended
+    assert unwatched_until > second.ended, "changes are still missing at its end"
     assert third.unwatched == [(second.ended, third.marks[-1][0])]
     empty_segment = watcher.next_segment(quiet=-1.0)
     assert empty_segment

@@ -423,20 +423,39 @@ def test_names_without_a_path_are_not_shown(store: DirectoryStore, tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("revision", "unwatched", "second"), [(130, [], 17), (130, [(-5.0, 50.0)], -5), (190, [(-5.0, 50.0)], 53)]
+    ("revision", "requested", "unwatched_until", "snapshot_time", "expected", "is_exact"),
+    [
+        pytest.param(130, None, None, -9, 17, True, id="a revision has its own time, not that of its segment"),
+        pytest.param(190, None, 50, -9, 53, True, id="a revision after a gap"),
+        pytest.param(130, None, 50, -9, -5, False, id="a revision in a gap"),
+        pytest.param(130, None, 50, -2, -2, False, id="a revision is not older than the snapshot before it"),
+        pytest.param(0, 55, 50, -9, 55, True, id="a time after a gap"),
+        pytest.param(0, 30, 50, -9, -5, False, id="a time in a gap"),
+        pytest.param(0, 30, 50, -2, -2, False, id="a time after a snapshot in a gap"),
+        pytest.param(200, 60, 60, -9, 60, True, id="latest, just caught up"),
+        pytest.param(200, 60, 61, -9, -5, False, id="latest, still catching up"),
+    ],
 )
-def test_a_rebuilt_state_has_the_time_of_its_revision(
-    tmp_path: Path, revision: int, unwatched: list[tuple[float, float]], second: float
+def test_a_rebuilt_state_has_the_time_up_to_which_it_is_complete(
+    tmp_path: Path,
+    *,
+    revision: int,
+    requested: int | None,
+    unwatched_until: int | None,
+    snapshot_time: int,
+    expected: int,
+    is_exact: bool,
 ) -> None:
-    """Its own time counts, not the end of the stored changes, which may be an hour later."""
+    """Times are seconds after the start of the stored changes; a gap starts 5 s before it."""
     begin, path = NOW.timestamp(), create_empty_database(tmp_path / "db")
     with BoltEditor(path) as editor:
         editor.replace(b"key", make_changes(1, 100, NOW).records)
         editor.commit()
-    last = make_changes(100, 200, NOW, unwatched=[(begin + start, begin + end) for start, end in unwatched])
-    assert replay_changes_to_target(path, RecoveryTarget(revision), [], last).time == pytest.approx(
-        begin + second, abs=1
-    )
+    last = make_changes(100, 200, NOW, unwatched=[(begin - 5, begin + unwatched_until)] if unwatched_until else [])
+    target = RecoveryTarget(revision, begin + requested if requested else 0.0)
+    rebuilt = replay_changes_to_target(path, target, [], last, begin + snapshot_time)
+    assert rebuilt.time == pytest.approx(begin + expected, abs=1)
+    assert rebuilt.is_time_exact == is_exact
 
 
 def test_a_revision_without_a_time_is_newer_than_the_last_state_before_it(store: DirectoryStore) -> None:
