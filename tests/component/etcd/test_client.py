@@ -80,7 +80,8 @@ def test_a_full_database_is_reported_with_its_remedy(make_members: Make) -> None
     with member.client() as client:
 
         def fill() -> None:
-            for number in range(40):
+            # Far more than the quota: etcd learns the size of its database only when it commits, every 100 ms.
+            for number in range(1000):
                 client.put(b"k%d" % number, bytes(200_000))
 
         with pytest.raises(HostError, match="space exceeded") as excinfo:

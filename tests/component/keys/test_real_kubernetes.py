@@ -23,7 +23,7 @@ from tests.support.keys.seeded_cluster import SeededCluster, back_up_with_change
 from tests.support.kubernetes.apiserver import ApiServer, controller_manager, run_api_server
 from tests.support.kubernetes.cluster import list_etcd_options
 from tests.support.kubernetes.services import SERVICE_SPECS, create_service, list_available_values
-from tests.support.kubernetes.workloads import WIDGETS, create_random_workload, make_controller, make_manifest
+from tests.support.kubernetes.workloads import WIDGETS, Manifest, create_random_workload, make_controller, make_manifest
 
 pytestmark = [pytest.mark.component, pytest.mark.timeout(900)]
 #: In `make test`, tests/unit/keys has the rules, and the first test here has a real API server.
@@ -159,12 +159,17 @@ def delete_released_volumes(api: ApiServer, namespace: str) -> None:
             api.kubectl("delete", "pv", name)
 
 
+def identify_version(item: Manifest) -> tuple[str, str | None, str]:
+    """The resourceVersion alone is ambiguous: objects that an earlier test has restored share their transaction."""
+    return item["apiVersion"], item["metadata"].get("uid"), item["metadata"]["resourceVersion"]
+
+
 @extended
 @pytest.mark.usefixtures("controllers")
 def test_every_stored_object_is_decoded_as_the_api_server_returns_it(etcd: SeededCluster, api: ApiServer) -> None:
     create_random_workload(api, "decoded", random.Random(0))
     wait_until_settled(api, "decoded")
-    api_objects = {(item["apiVersion"], item["metadata"]["resourceVersion"]): item for item in api.list_objects()}
+    api_objects = {identify_version(item): item for item in api.list_objects()}
     with etcd.client() as client:
         stored_objects = {
             item.key: decode_kubernetes_object(item.value, item.mod_revision) for item in client.get_prefix(b"/")
@@ -172,7 +177,7 @@ def test_every_stored_object_is_decoded_as_the_api_server_returns_it(etcd: Seede
     assert [key for key, document in stored_objects.items() if document is None] == []
     kinds = []
     for document in filter(None, stored_objects.values()):
-        if expected := api_objects.get((document["apiVersion"], document["metadata"]["resourceVersion"])):
+        if expected := api_objects.get(identify_version(document)):
             if document["kind"] == "StatefulSet":  # not stored: the API server adds them when it converts the object
                 for template in document["spec"]["volumeClaimTemplates"]:
                     template |= {"apiVersion": "v1", "kind": "PersistentVolumeClaim"}

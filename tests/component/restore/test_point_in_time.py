@@ -56,7 +56,7 @@ def wait_until_changes_are_watched(members: LoopbackCluster) -> None:
 
 def read_snapshot_page(server: PrefectServer) -> str:
     """The page with the cluster's snapshots; empty if there is none yet."""
-    pages = query_api(server, "/artifacts/latest/filter", {"artifacts": {"key": {"like_": "%-snapshots"}}})
+    pages = query_api(server, "/artifacts/latest/filter", {"artifacts": {"key": {"any_": ["demo-snapshots"]}}})
     return str(pages[0]["data"]) if pages else ""
 
 

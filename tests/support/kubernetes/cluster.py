@@ -20,6 +20,7 @@ from tests.support.snapshots.backup_runner import client_tls_files
 
 #: What the API server logs if Services and the records of its allocators differ (its repair controllers).
 _ALLOCATOR_COMPLAINT = re.compile(r"assigned to (?:multiple|other)|is not allocated|leaked|wrong reference|not within")
+_MISSING_IP_ADDRESS = re.compile(r"ClusterIP \[IPv.\]: (?P<address>\S+) for Service (?P<service>\S+) is not allocated")
 
 
 @dataclass
@@ -62,7 +63,24 @@ class KubernetesCluster:
             check = "/readyz/poststarthook/start-service-ip-repair-controllers"
             wait_until("the allocations are compared", lambda: second.client.get(check).is_success, 60)
         logs = [(path / "apiserver.log").read_text() for path in (self.api.directory, directory)]
-        return [line for log in logs for line in log.splitlines() if _ALLOCATOR_COMPLAINT.search(line)]
+        complaints = [line for log in logs for line in log.splitlines() if _ALLOCATOR_COMPLAINT.search(line)]
+        return [line for line in complaints if not self._is_refuted(line)]
+
+    def _is_refuted(self, complaint: str) -> bool:
+        """Whether an IPAddress is reported as missing although etcd had it before its Service.
+
+        The API server compares two caches, and that of Services may be ahead. An IPAddress that it has repaired is
+        younger than its Service.
+        """
+        match = _MISSING_IP_ADDRESS.search(complaint)
+        if match is None:
+            return False
+        keys = [f"/registry/ipaddresses/{match['address']}", f"/registry/services/specs/{match['service']}"]
+        with self.etcd.client() as client:
+            ip_address, service = client.read([key.encode() for key in keys])
+        if ip_address is None or service is None:
+            return False
+        return ip_address.create_revision < service.create_revision
 
 
 def list_etcd_options(etcd: SeededCluster) -> list[str]:
