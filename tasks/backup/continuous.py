@@ -299,7 +299,9 @@ class ChangeRecorder:
         can_compare = point.fingerprint and point.signer in ("", short_signer_id(format_public_key(signing_key)))
         interval = _segment_interval(self.cluster)
         is_last = is_last_stored if can_compare else None
-        with ChangeWatcher(client, point.lineage, point.after, point.since, is_last) as watcher:
+        with ChangeWatcher(
+            client, point.lineage, point.after, point.since, is_last, behind_since=point.behind_since
+        ) as watcher:
             while time.monotonic() < self._deadline and _modification_time(self.cluster) == file_version:
                 self._store_next_segment(watcher, writer)
                 remaining_seconds = max(0.0, self._deadline - time.monotonic())
@@ -316,7 +318,7 @@ class ChangeRecorder:
                 emit("warning", f"{name}: {error.message}")
         status.incomplete_stores = {name: _describe_with_remedy(error) for name, error in errors.items()}
         if len(errors) < len(self.cluster.snapshots.stores):
-            status.stored_until, status.revision = segment.ended, segment.until
+            status.stored_until, status.revision = segment.complete_until, segment.until
             self._base_snapshot_id, self.lineage = "", segment.lineage
         else:
             reason = f"no store has all changes: {next(iter(status.incomplete_stores.values()))}"
@@ -344,7 +346,7 @@ class ChangeRecorder:
             self._base_snapshot_id = ""
             for segment, is_stored in written:
                 if is_stored:
-                    self.status.stored_until, self.status.revision = segment.ended, segment.until
+                    self.status.stored_until, self.status.revision = segment.complete_until, segment.until
 
     @contextmanager
     def _record_in_background(self) -> Iterator[list[_WrittenSegment]]:

@@ -56,22 +56,32 @@ class ChangeWatcher:
 
     Args:
         after: The last revision that is already stored.
-        since: Unix time until which that was the newest revision.
+        since: Unix time until which that was the newest revision, or at which it arrived during a catch-up.
         is_last: Returns whether a record is the last stored one; None if that one is unknown.
+        behind_since: If that catch-up was interrupted: Unix time since which changes may be missing; otherwise 0.
     """
 
     def __init__(
-        self, client: EtcdClient, lineage: str, after: int, since: float, is_last: Callable[[bytes], bool] | None = None
+        self,
+        client: EtcdClient,
+        lineage: str,
+        after: int,
+        since: float,
+        is_last: Callable[[bytes], bool] | None = None,
+        *,
+        behind_since: float = 0.0,
     ) -> None:
         self._client, self._lineage, self._after = client, lineage, after
         self._ttls: dict[int, int] = {}
         self._is_last = is_last
         #: Whether the member has more changes than fitted into the last segment: take the next one immediately.
         self.is_behind = False
+        self._watch_started = time.time()
         self._revision_at_watch_start = client.newest_revision()
         self._stream = client.changes(after if is_last else after + 1)
         # The last segment has a later time if the clock was ahead when it was stored.
-        self._since = self._unwatched_since = min(since, self._stream.now())
+        self._since = min(since, self._stream.now())
+        self._unwatched_since = min(behind_since or since, self._since)
 
     def __enter__(self) -> ChangeWatcher:
         return self
@@ -100,7 +110,8 @@ class ChangeWatcher:
             TransientHostError: The member does not have them yet, or is unreachable.
             HistoryReplaced: The cluster lacks stored changes, or has a different one at the last stored revision.
         """
-        ended, member_failed = self._stream.now(), False
+        asked_at = ended = self._stream.now()
+        member_failed = False
         try:
             newest = self._client.newest_revision()
             # If the last stored change was compacted, the member sends nothing until there is a new change.
@@ -131,6 +142,13 @@ class ChangeWatcher:
             ),
             ended + SEGMENT_TIME_SLACK_SECONDS,  # not within this segment: at its end, changes are still missing
         )
+        # Changes from before the watch all arrive immediately, so their times are unknown.
+        is_catch_up = self._revision_at_watch_start > self._after
+        behind_since = 0.0
+        if is_catch_up and caught_up_at > ended:
+            behind_since = self._unwatched_since
+            if until >= self._revision_at_watch_start:  # only changes that were made since then are missing
+                behind_since = max(behind_since, self._watch_started)
         segment = SegmentContents(
             lineage=self._lineage,
             after=self._after,
@@ -140,16 +158,14 @@ class ChangeWatcher:
             marks=marks,
             leases={lease: self._ttls.get(lease, FALLBACK_LEASE_TTL_SECONDS) for lease in leases},
             records=list(_to_database_records(changes)),
-            # Changes from before the watch all arrive immediately, so their times are unknown.
-            unwatched=[(self._unwatched_since, caught_up_at)] if self._revision_at_watch_start > self._after else [],
+            unwatched=[(self._unwatched_since, caught_up_at)] if is_catch_up else [],
+            behind_since=behind_since,
         )
         if gap := describe_revision_gap(segment.after, segment.until, segment.records):
             raise HistoryReplaced(f"the cluster {gap}", host=self._client.host, remedy=_new_snapshot_remedy())
-        if self.is_behind and until >= self._revision_at_watch_start:
-            self._revision_at_watch_start, self._unwatched_since = (
-                newest,
-                ended,
-            )  # the buffer was full, which interrupted the watch
+        if self.is_behind and until >= self._revision_at_watch_start:  # a full buffer has interrupted the watch
+            self._revision_at_watch_start, self._watch_started = newest, asked_at
+            self._unwatched_since = segment.complete_until
         self.is_behind |= member_failed
         self._after, self._since = until, segment.ended
         return segment
@@ -199,9 +215,10 @@ class ResumePoint:
 
     lineage: str
     after: int
-    since: float  # Unix time until which that was the newest revision
+    since: float  # Unix time until which that was the newest revision, or at which it arrived during a catch-up
     fingerprint: str = ""  # of the last stored record; empty if a snapshot ends there
     signer: str = ""  # short name of the key that made the fingerprint
+    behind_since: float = 0.0  # see ChangeSegment
 
 
 def find_resume_point(
@@ -257,7 +274,9 @@ def _resume_point_after(last: ChangeSegment, segments: Iterable[ChangeSegment]) 
         segment for segment in segments if (segment.lineage, segment.until) == (last.lineage, last.until)
     )
     fingerprinted = next((segment for segment in equivalent_segments if segment.fingerprint), last)
-    return ResumePoint(last.lineage, last.until, last.ended, fingerprinted.fingerprint, fingerprinted.signer)
+    return ResumePoint(
+        last.lineage, last.until, last.ended, fingerprinted.fingerprint, fingerprinted.signer, last.behind_since
+    )
 
 
 def _resume_point_sort_key(point: ResumePoint) -> tuple[str, int, float]:
@@ -330,6 +349,8 @@ def _group_by_hour(segments: Iterable[ChangeSegment], current_hour: float) -> It
 
 
 def _fits_into_group(group: Sequence[ChangeSegment], segment: ChangeSegment) -> bool:
+    if group[-1].behind_since:  # only its name shows that it follows the snapshots from the time of the outage
+        return False
     return (
         segment.after <= max(part.until for part in group)
         and sum(part.bytes for part in group) + segment.bytes <= MAX_MERGED_SEGMENT_BYTES

@@ -96,6 +96,8 @@ def _describe_entry(entry: CatalogEntry, sidecars: Iterable[StoredSidecar], *, i
     manifest, timeline = entry.manifest, entry.manifest.timeline
     has_changes = entry.segment_chain is not None
     was_up_to_date = manifest.keys is not None and not manifest.written and not has_changes
+    # Not as_of: within a catch-up, the last write may be later than that.
+    last_write = entry.recovery_target.time + SEGMENT_TIME_SLACK_SECONDS if entry.recovery_target else entry.as_of
     known_since = manifest.started
     if manifest.superseded_by:
         known_since = min(known_since, timeline_start_time(manifest.superseded_by).timestamp())
@@ -105,7 +107,7 @@ def _describe_entry(entry: CatalogEntry, sidecars: Iterable[StoredSidecar], *, i
         cluster_id=manifest.etcd_cluster_id or manifest.origin_cluster_id or (timeline.etcd_id if timeline else ""),
         timeline=timeline.number if timeline else 0,
         revision=entry.revision,
-        time=entry.as_of + (SEGMENT_TIME_SLACK_SECONDS if has_changes else 0.0),
+        time=last_write,
         cluster_revision=manifest.revision_max if was_up_to_date else None,
         hash=to_data_hash(manifest.hashkv),
         keys=None if has_changes else manifest.keys,

@@ -51,9 +51,14 @@ class CatalogEntry:
 
     @property
     def as_of(self) -> float:
-        """Unix time of the requested state; if only its revision is known, the earliest possible time."""
+        """Unix time of the requested state; if only its revision is known, the earliest possible time.
+
+        If the stored changes end within a catch-up, it is the time up to which none is missing.
+        """
         if self.recovery_target is None:
             return self.snapshot_time
+        if self.recovery_target.is_latest and self.last_segment and self.last_segment.behind_since:
+            return max(self.snapshot_time, self.last_segment.behind_since)
         if self.recovery_target.time:
             return self.recovery_target.time
         if self.last_segment:

@@ -198,11 +198,12 @@ def _segment_lineage(segment: ChangeSegment) -> str:
 
 def find_recovery_windows(catalog: Catalog) -> list[tuple[float, float]]:
     """Return start and end (Unix time) of each range that allows point-in-time recovery, earliest first."""
-    windows = [
-        (min(entry.manifest.finished for entry in entries), last.ended)
-        for last, entries in find_restorable_chains(catalog)
-    ]
-    return sorted((start, end) for start, end in windows if start <= end)
+    windows = list[tuple[float, float]]()
+    for last, entries in find_restorable_chains(catalog):
+        start = min(entry.manifest.finished for entry in entries)
+        if start <= last.ended:
+            windows.append((start, max(start, last.complete_until)))
+    return sorted(windows)
 
 
 def find_base_snapshot_ids(catalog: Catalog) -> set[str]:

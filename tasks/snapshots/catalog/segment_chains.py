@@ -120,6 +120,7 @@ def _covers_snapshot(manifest: Manifest, segment: ChangeSegment) -> bool:
     """Whether a segment of a snapshot's cluster covers its revision at its time."""
     if not segment.after <= manifest.revision_min <= segment.until:
         return False
-    if segment.began - SEGMENT_TIME_SLACK_SECONDS > manifest.finished:  # only if nothing had changed in between
+    earliest_change = min(segment.began, segment.behind_since or segment.began)
+    if earliest_change - SEGMENT_TIME_SLACK_SECONDS > manifest.finished:  # only if nothing had changed in between
         return segment.after == manifest.revision_min and segment.lineage_id < manifest.id
     return manifest.started <= segment.ended + SEGMENT_TIME_SLACK_SECONDS

@@ -1,8 +1,9 @@
 """Stored changes of a cluster: the events of a watch on all keys, in segments that each cover a range of revisions.
 
 The name of a segment's object contains what a catalog needs:
-``changes/LINEAGE/AFTER-UNTIL-BEGAN-ENDED[-FINGERPRINT].SIGNER.zst[.age]``, with revisions, and times in ms. The stored
-bytes are signed together with this name, and must have every revision of the range: a lost change is always detected.
+``changes/LINEAGE/AFTER-UNTIL-BEGAN-ENDED[-behindSINCE][-FINGERPRINT].SIGNER.zst[.age]``, with revisions, and times in
+ms. The stored bytes are signed together with this name, and must have every revision of the range: a lost change is
+always detected.
 
 A lineage is named after etcd's cluster id and the id of the snapshot with which it starts, or a new id if it started
 while a snapshot was taken. The cluster id alone does not identify a history: it may stay the same if a cluster is
@@ -53,7 +54,7 @@ MAX_SEGMENT_BYTES = 256 << 20
 
 _SEGMENT_KEY_PATTERN = re.compile(
     r"changes/([0-9a-f]{1,16}\.\d{8}T\d{6}Z-[0-9a-f]{8})/(\d{1,19})-(\d{1,19})-(\d{1,14})-(\d{1,14})"
-    r"(?:-([0-9a-f]{16}))?\.([0-9a-f]{8})\.zst(?:\.age)?"
+    r"(?:-behind(\d{1,14}))?(?:-([0-9a-f]{16}))?\.([0-9a-f]{8})\.zst(?:\.age)?"
 )
 _RECORD_LENGTHS = struct.Struct(">BI")
 
@@ -74,6 +75,13 @@ class ChangeSegment:
     trusted: str | None = field(default=None, repr=False)
     fingerprint: str = ""  # of its last record, see fingerprint_record; empty if it has none
     signer: str = ""  # short name of the key that signed it, see short_signer_id
+    # If it is a part of a catch-up, but not the last: Unix time since which changes may still be missing; otherwise 0
+    behind_since: float = 0.0
+
+    @property
+    def complete_until(self) -> float:
+        """Unix time up to which this segment and those before it have all changes."""
+        return self.behind_since or self.ended
 
     @property
     def is_untrusted(self) -> bool:
@@ -105,6 +113,12 @@ class SegmentContents:
     records: Sequence[BoltItem] = field(repr=False)  # keys and values for etcd's bucket `key`, in order
     # Start and end of periods without a watch: the exact times of changes in them are unknown
     unwatched: Sequence[tuple[float, float]] = ()
+    behind_since: float = 0.0  # see ChangeSegment
+
+    @property
+    def complete_until(self) -> float:
+        """Unix time up to which this segment and those before it have all changes."""
+        return self.behind_since or self.ended
 
     def revision_at(self, time: float) -> int:
         """Return the newest revision at a Unix time."""
@@ -141,9 +155,11 @@ def parse_segment_key(store: str, key: str, size: int = 0, trusted: str | None =
     match = _SEGMENT_KEY_PATTERN.fullmatch(key)
     if match is None:
         return None
-    after, until, began, ended = (int(part) for part in match.groups()[1:5])
+    after, until = int(match[2]), int(match[3])
+    began, ended, behind_since = (int(milliseconds or 0) / 1000 for milliseconds in match.group(4, 5, 6))
+    fingerprint, signer = match[7] or "", match[8]
     return ChangeSegment(
-        store, key, match[1], after, until, began / 1000, ended / 1000, size, trusted, match[6] or "", match[7]
+        store, key, match[1], after, until, began, ended, size, trusted, fingerprint, signer, behind_since
     )
 
 
@@ -361,6 +377,8 @@ def encode_segment(
 ) -> tuple[str, bytes]:
     """Compress, encrypt and sign changes; return the object's key and content."""
     times = f"{round(changes.began * 1000)}-{round(changes.ended * 1000)}"
+    if changes.behind_since:
+        times += f"-behind{round(changes.behind_since * 1000)}"
     fingerprint = f"-{fingerprint_record(changes.records[-1][1], key)}" if changes.records else ""
     signer = short_signer_id(format_public_key(key))
     revisions = f"{changes.after:016d}-{changes.until:016d}"
@@ -415,6 +433,7 @@ def read_segment(segment: ChangeSegment, store: SnapshotStore, keys: DecryptionK
             leases={int(lease, 16): ttl for lease, ttl in header["leases"].items()},
             records=tuple(_parse_records(body)),
             unwatched=tuple((begin, end) for begin, end in header["unwatched"]),
+            behind_since=segment.behind_since,
         )
     except (ValueError, KeyError, TypeError, struct.error) as error:
         raise _segment_damaged_error(segment, f"can't be read: {error}") from None
@@ -467,14 +486,16 @@ def merge_segments(parts: Sequence[SegmentContents]) -> SegmentContents:
             )
         records += [record for record in part.records if parse_record_revision(record[0]) > reached]
         reached = max(reached, part.until)
+    last = max(parts, key=segment_sort_key)
     return SegmentContents(
         lineage=first.lineage,
         after=first.after,
         until=reached,
         began=min(part.began for part in parts),
-        ended=max(parts, key=segment_sort_key).ended,
+        ended=last.ended,
         marks=tuple(sorted({mark for part in parts for mark in part.marks})),
         leases={lease: ttl for part in parts for lease, ttl in part.leases.items()},
         records=tuple(records),
         unwatched=tuple(times for part in parts for times in part.unwatched),
+        behind_since=last.behind_since,
     )

@@ -10,6 +10,8 @@ from datetime import UTC, datetime
 
 import pytest
 
+from tasks.etcd.connect import connect_to_members
+from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.repository import open_repository
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster
@@ -150,6 +152,69 @@ def test_continuous_backup_resumes_after_a_kill_and_a_restore(continuously_backe
     assert any(f"revision {second}" in note for note in plan_report["plan"]["notes"]), plan_report
     members.run("disaster-restore", "--snapshot", f"at revision {second}", "--confirm", "demo")
     assert kept_values(members) == {"second"}
+
+
+#: The command line, with a run that dies after its first segment, which has only one message of the member.
+DYING_CLI = """
+import os, sys
+from deployments.cli.main import main
+from tasks.etcd import watch
+from tasks.snapshots.catalog.segments import SegmentWriter
+watch.MAX_WATCH_BUFFER_BYTES = 1
+write = SegmentWriter.write
+def write_and_die(writer, segment):
+    write(writer, segment)
+    os._exit(1)
+SegmentWriter.write = write_and_die
+main(sys.argv[1:])
+"""
+
+
+def put_many(members: LoopbackCluster, count: int) -> int:
+    """Write one key so many times; returns the last revision."""
+    with connect_to_members(members.cluster) as clients:
+        return clients.call_with_failover(lambda client: max(client.put(b"often", b"x") for _ in range(count)))
+
+
+def plan_data_time(members: LoopbackCluster, source: str) -> str:
+    """Return the time that the plan of a restore gives for its data."""
+    notes = members.run("disaster-restore", "--snapshot", source, "--plan")["plan"]["notes"]
+    (data_note,) = (note for note in notes if note.endswith("is restored"))
+    return str(data_note.partition("as of ")[2][: len("2026-12-01 14:30:00")])
+
+
+@pytest.mark.extended  # it needs thousands of revisions: a message of the member has up to 1000
+def test_an_interrupted_catch_up_does_not_make_the_backup_look_newer(continuously_backed_up: LoopbackCluster) -> None:
+    """The snapshot is from the outage, and has more than the first part: only the second one is replayed."""
+    members = continuously_backed_up
+    members.run("snapshot-backup")
+    with members.continuous_backup():
+        before_outage = put(members, "before")
+        wait_until("it is stored", lambda: stored_revision(members) >= before_outage, 120)
+    put_many(members, 1500)
+    time.sleep(1.1)
+    before_snapshot = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}"
+    members.run("snapshot-backup")
+    time.sleep(1.1)
+    after_snapshot = datetime.now(UTC)
+    newest = put_many(members, 1000)
+    time.sleep(1.1)
+    snapshot_time_limit, in_outage = f"{after_snapshot:%Y-%m-%d %H:%M:%S}", f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}"
+    for _ in range(2):
+        members.run("continuous-backup", program=(sys.executable, "-c", DYING_CLI), code=1)
+    assert newest_snapshot_revision(members) < stored_revision(members) < newest
+
+    assert before_snapshot <= plan_data_time(members, "latest") < snapshot_time_limit
+    assert before_snapshot <= plan_data_time(members, f"at {in_outage}") < snapshot_time_limit
+    seconds_since_snapshot = time.time() - after_snapshot.timestamp()
+    (overview,) = members.run("status")["clusters"]
+    assert overview["lost_seconds"] > seconds_since_snapshot
+    with open_repository(members.cluster) as repository:
+        assert all(end < after_snapshot.timestamp() for _, end in find_recovery_windows(repository.catalogs[0]))
+
+    with members.continuous_backup():
+        wait_until("it has caught up", lambda: stored_revision(members) >= newest, 120)
+    assert plan_data_time(members, "latest") >= in_outage
 
 
 #: The command line, with a run whose clock is ten times as fast, and for which a few changes are many.

@@ -9,7 +9,7 @@ import pytest
 
 from tasks.backup.segment_writer import ChangeWatcher, HistoryReplaced
 from tasks.etcd.client import EtcdClient
-from tasks.snapshots.catalog.segments import SegmentContents
+from tasks.snapshots.catalog.segments import SegmentContents, merge_segments
 from tests.support.snapshots.scripted_member import ScriptedMember
 
 
@@ -68,7 +68,10 @@ def test_changes_after_a_full_buffer_have_no_exact_time(monkeypatch: pytest.Monk
     ((unwatched_since, unwatched_until),) = second.unwatched
     assert unwatched_since == first.ended
     assert unwatched_until > second.ended, "changes are still missing at its end"
-    assert third.unwatched == [(second.ended, third.marks[-1][0])]
+    assert first.ended < second.complete_until < second.ended, "it has all that existed when the first one was taken"
+    assert merge_segments([first, second]).complete_until == second.complete_until
+    assert third.unwatched == [(second.complete_until, third.marks[-1][0])]
+    assert third.complete_until == third.ended
     empty_segment = watcher.next_segment(quiet=-1.0)
     assert empty_segment
     assert empty_segment.unwatched == []

@@ -350,6 +350,20 @@ def test_past_hours_are_merged(store: DirectoryStore) -> None:
     assert run() == 0
 
 
+def test_the_parts_of_a_catch_up_follow_a_snapshot_from_the_outage_also_after_a_merge(store: DirectoryStore) -> None:
+    outage, resumed = NOW - 600 * MINUTE, NOW.replace(minute=0) - 50 * MINUTE
+    add_base_snapshot(store, outage, 10)
+    snapshot_in_outage = add_base_snapshot(store, outage + 60 * MINUTE, 25)
+    add_segments(
+        store,
+        make_changes(10, 20, outage, ended=resumed.timestamp(), behind_since=outage.timestamp()),
+        make_changes(20, 30, resumed, behind_since=outage.timestamp()),
+        make_changes(30, 40, resumed + MINUTE),
+    )
+    merge_and_verify_segments(store, read_store_catalog(store), NOW, (None, KEY), None)
+    assert select(store, "at revision 35").id == snapshot_in_outage
+
+
 def test_an_unreadable_segment_stops_only_its_own_hour(store: DirectoryStore) -> None:
     """Thousands of small ones would be left otherwise."""
     add_base_snapshot(store, NOW - 180 * MINUTE, 1)
