@@ -130,10 +130,11 @@ class Lab:
             host.boot()
 
         # Surplus hosts would respond at addresses that a test expects to be unreachable.
+        # A power cut would mount their shared directories again, which ended with the test that shared them.
         idle = self.hosts[count:]
         with ThreadPoolExecutor(max(1, len(self.hosts))) as pool:
             list(pool.map(prepare, hosts))
-            list(pool.map(LabHost.power_cut, [host for host in idle if host.running]))
+            list(pool.map(LabHost.reset, [host for host in idle if host.running]))
         for host in hosts:
             host.used = True
         for host in idle:
