@@ -171,7 +171,7 @@ main(sys.argv[1:])
 
 
 def put_many(members: LoopbackCluster, count: int) -> int:
-    """Write one key so many times; returns the last revision."""
+    """Write one key ``count`` times, and return the last revision."""
     with connect_to_members(members.cluster) as clients:
         return clients.call_with_failover(lambda client: max(client.put(b"often", b"x") for _ in range(count)))
 
