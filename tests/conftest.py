@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import tempfile
@@ -81,6 +82,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Move this process into its lab's network before the first test: later, threads and servers would stay outside."""
+    gc.freeze()  # all modules and tests stay until the end, and each full collection would visit them again
     if session.config.option.collectonly:
         return
     if lab_unavailable_reason() or not any(item.get_closest_marker("lab") for item in session.items):

@@ -20,6 +20,7 @@ from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
+from tests.support.ci.wheel import install_from_readme
 from tests.support.cli.cluster_cli import KILLED_CLI
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.etcd.members import raw_client
@@ -38,6 +39,7 @@ VERSION = "3.5.36"
 @pytest.fixture(scope="module")
 def static_pods(lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]) -> ExternalCluster:
     """kubeadm's stacked control plane."""
+    install_from_readme()  # first: a control plane that waits for pip uses more CPU time than pip
     product, hosts = make_product(), lab.boot_fresh_hosts(3)
     kubeadm.create_control_plane(hosts, etcd_binaries(VERSION), VERSION)
     return ExternalCluster.discover(product, hosts, kubeadm.ETCDCTL, "/etc/kubernetes")

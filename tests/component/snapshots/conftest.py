@@ -8,7 +8,7 @@ import pytest
 
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.etcd.members import make_members
-from tests.support.s3.fixtures import make_s3_store, proxied_store, running_s3, s3_proxy, s3_server, s3_store
+from tests.support.s3.fixtures import make_s3_store, proxied_store, s3_proxy, s3_server, s3_store, shared_s3
 from tests.support.stores.fixtures import azurite, get_s3_server, make_store
 
 __all__ = [
@@ -18,10 +18,10 @@ __all__ = [
     "make_s3_store",
     "make_store",
     "proxied_store",
-    "running_s3",
     "s3_proxy",
     "s3_server",
     "s3_store",
+    "shared_s3",
 ]
 
 

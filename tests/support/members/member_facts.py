@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any, Literal, get_args
 
 from tasks.cluster.state import ClusterState, build_cluster_state
@@ -62,6 +63,7 @@ _VARIANTS = ("restarting", "stalled", "alone", "read-only", "full", "never start
 BASIC_CONDITIONS: tuple[Condition, ...] = tuple(name for name in get_args(Condition) if name not in _VARIANTS)
 
 
+@cache  # the tests of all combinations of conditions ask for the same facts thousands of times
 def make_member_facts(
     host: Host, *, running: bool = True, timeline: Timeline = CURRENT_TIMELINE, **changes: Any
 ) -> HostFacts:

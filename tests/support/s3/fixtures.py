@@ -15,9 +15,7 @@ from tests.support.s3.server import S3Server
 from tests.support.skips import NOT_RUN
 
 
-@pytest.fixture(scope="package")
-def running_s3() -> Iterator[S3Server]:
-    """The S3 server, in the network namespace of the test session."""
+def _run_s3_server() -> Iterator[S3Server]:
     try:
         run_outside_lab(ensure_ceph)
         server = S3Server()
@@ -28,11 +26,23 @@ def running_s3() -> Iterator[S3Server]:
     server.stop()
 
 
+@pytest.fixture(scope="module")
+def running_s3() -> Iterator[S3Server]:
+    """An S3 server for the tests of a module, in the network namespace of the test session."""
+    yield from _run_s3_server()
+
+
+@pytest.fixture(scope="package")
+def shared_s3() -> Iterator[S3Server]:
+    """The same for a package. Only for a conftest: imported by a test module, it would run until the session ends."""
+    yield from _run_s3_server()
+
+
 @pytest.fixture
-def s3_server(running_s3: S3Server) -> S3Server:
+def s3_server(shared_s3: S3Server) -> S3Server:
     """A real S3 server (radosgw) with TLS: its endpoints, CA and credentials, ``make_bucket()``, ``store()``."""
-    running_s3.limit_memory()
-    return running_s3
+    shared_s3.limit_memory()
+    return shared_s3
 
 
 @pytest.fixture
