@@ -186,8 +186,8 @@ class EtcdSettings(ConfigSection):
     version: Annotated[str, AfterValidator(validate_etcd_version)] | None = config_field(
         None,
         "etcd version: 3.5.x, 3.6.x or 3.7.x. Default: the version that the cluster runs; for a new cluster the newest "
-        "3.6, which is stable and needs half the memory of 3.5.",
-        "3.6.16",
+        "3.7.",
+        "3.7.4",
     )
     release: ReleaseSource = config_section("Where the release comes from.", {"source": "/srv/etcd-releases"})
     user: SystemUser = config_field(
@@ -235,7 +235,7 @@ class EtcdSettings(ConfigSection):
     )
     snapshot_count: int | None = config_field(
         None,
-        "Raft entries between internal snapshots. Default: etcd's own for that version (10000 in 3.6).",
+        "Raft entries between internal snapshots. Default: etcd's own for that version (10000 since 3.6).",
         10000,
         ge=100,
         le=10_000_000,

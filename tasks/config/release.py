@@ -24,8 +24,8 @@ from tasks.config.values import (
 #: clusters, messages and the releases that tests run follow from it.
 NEWEST_ETCD_VERSIONS = {"3.5": "3.5.36", "3.6": "3.6.17", "3.7": "3.7.4"}
 
-#: For a new cluster whose file sets no version: 3.6 is stable and needs half the memory of 3.5.
-DEFAULT_ETCD_VERSION = NEWEST_ETCD_VERSIONS["3.6"]
+#: For a new cluster whose file sets no version. Not 3.6, whose raft can keep a removed member as a voter (rule 9).
+DEFAULT_ETCD_VERSION = NEWEST_ETCD_VERSIONS["3.7"]
 
 #: Environment variable with the default source of all releases, for sites without internet access.
 RELEASES_VARIABLE = "ETCD_FLOWS_RELEASES"
@@ -69,7 +69,7 @@ Sha256 = Annotated[
 
 
 PinnedVersion = Annotated[
-    str, pattern_validator(r"\d+\.\d+\.\d+[\w.+-]*(/[a-z0-9]+)?", "this is not a version", "3.6.17 or 3.6.17/arm64")
+    str, pattern_validator(r"\d+\.\d+\.\d+[\w.+-]*(/[a-z0-9]+)?", "this is not a version", "3.7.4 or 3.7.4/arm64")
 ]
 
 
@@ -87,7 +87,7 @@ class ReleaseSource(ConfigSection):
         "Pinned SHA-256 checksums of the tarballs, by VERSION, or by VERSION/ARCH for several architectures. With any "
         "pin, a version without one is refused. Default: the checksum file next to each tarball (SHA256SUMS, "
         "sha256sums.txt or TARBALL.sha256); pin them if you do not run the mirror yourself.",
-        {"3.6.17": "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9"},
+        {"3.7.4": "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9"},
     )
     cache: WorkerPath = config_field(
         "~/.cache/etcd-flows",

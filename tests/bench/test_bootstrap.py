@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tasks.config.release import DEFAULT_ETCD_VERSION
 from tasks.timelines.record import START_EMPTY_MARKER
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
@@ -90,7 +91,7 @@ def test_bootstrap_time_is_compared_with_plain_ssh_and_ansible(
 ) -> None:
     product = make_product()
     CliResult.from_process(product.start(*CLI, "--version"))  # the first run of all also starts the tests' fork server
-    release = next(product.mirror.glob("v3.6.*/*.tar.gz"))
+    release = next(product.mirror.glob(f"v{DEFAULT_ETCD_VERSION}/*.tar.gz"))
     bootstrap_timings, rerun_timings, floor_timings, ansible_timings, theirs_again = [], [], [], [], []
     for run in range(RUNS):
         hosts = lab.boot_fresh_hosts(members, IMAGES)

@@ -32,7 +32,7 @@ from flows.runtime.prefect.overview import build_line_artifact
 from flows.snapshot_backup import snapshot_backup
 from tasks.output.overview_line import LinePart, LineSubject
 from tasks.pki.client import get_operator_client_files
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
 from tests.support.bench.fleet import Fleet, run_fleet
 from tests.support.etcd.loopback import run_loopback_cluster
@@ -196,7 +196,7 @@ def test_deploy_changes_only_the_edited_cluster_of_a_fleet(site: Fleet) -> None:
 
 
 def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
-    etcd = site.stack.enter_context(run_loopback_cluster(etcd_release_dir, NEWEST_ETCD_VERSIONS["3.6"], {})).cluster
+    etcd = site.stack.enter_context(run_loopback_cluster(etcd_release_dir, DEFAULT_ETCD_VERSION, {})).cluster
     login = get_operator_client_files(etcd)
     for name in NAMES:
         file = write_cluster_file(

@@ -11,8 +11,13 @@ import pytest
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.lab import Lab
-from tests.lab.system import wait_until
-from tests.support.cli.cluster_cli import RunningCluster, assert_healthy, bootstrap_with_store, etcdctl, lose_data
+from tests.support.cli.cluster_cli import (
+    RunningCluster,
+    assert_healthy,
+    bootstrap_with_store,
+    lose_data,
+    wait_until_no_downgrade_is_enabled,
+)
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters.adoption import VERSION, AdoptableCluster, Binaries
 from tests.support.interruptions.injection import (
@@ -37,7 +42,7 @@ ROUNDS = {
     "maintenance": [("maintain-cluster", "--all")],
     "certificates": [("renew-certificates", "--all")],
     "ca": [("rotate-ca", "--stage", stage, *CONFIRM) for stage in ("trust", "issue", "retire")],
-    "upgrade": [("upgrade-cluster", "--accept", "no-rehearsal"), ("upgrade-cluster", "--downgrade")],
+    "upgrade": [("upgrade-cluster", "--downgrade"), ("upgrade-cluster", "--accept", "no-rehearsal")],
 }
 
 
@@ -56,15 +61,6 @@ def planned_steps(running_cluster: RunningCluster, flow: str, *words: str) -> li
     plan = running_cluster.product.run_ok(flow, *words, "--plan").json["plan"]
     host_steps = (step for phase in plan["phases"] for step in phase["steps"] if step["name"] not in LEFT_OUT)
     return list(dict.fromkeys((step["host"], step["name"]) for step in host_steps if step["host"]))
-
-
-def wait_until_no_downgrade_is_enabled(running_cluster: RunningCluster) -> None:
-    """etcd ends one some seconds after its last restart. An upgrade that has planned to cancel it is then refused."""
-
-    def has_ended() -> bool:
-        return '"enabled":true' not in etcdctl(running_cluster.hosts[0], "endpoint status --cluster -w json")
-
-    wait_until("etcd has ended the downgrade", has_ended, 30)
 
 
 @pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)

@@ -13,7 +13,13 @@ import pytest
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.lab import Lab
-from tests.support.cli.cluster_cli import CliResult, ClusterCli, RunningCluster, etcdctl
+from tests.support.cli.cluster_cli import (
+    CliResult,
+    ClusterCli,
+    RunningCluster,
+    etcdctl,
+    wait_until_no_downgrade_is_enabled,
+)
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters import kubeadm
 from tests.support.existing_clusters.adoption import CONFIRM, VERSION, AdoptableCluster, Binaries
@@ -84,7 +90,10 @@ def test_a_replacement_is_synced(cluster: RunningCluster) -> None:
     run_and_assert_synced(cluster.product, "replace-member", "etcd-02", *CONFIRM)
 
 
-def test_an_upgrade_is_synced(cluster: RunningCluster) -> None:
+def test_a_downgrade_and_an_upgrade_are_synced(cluster: RunningCluster) -> None:
+    cluster.update_etcd_settings(version=NEWEST_ETCD_VERSIONS["3.6"])
+    run_and_assert_synced(cluster.product, "upgrade-cluster", "--downgrade")
+    wait_until_no_downgrade_is_enabled(cluster)
     cluster.update_etcd_settings(version=NEWEST_ETCD_VERSIONS["3.7"])
     run_and_assert_synced(cluster.product, "upgrade-cluster", "--accept", "no-rehearsal")
 

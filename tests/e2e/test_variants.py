@@ -36,7 +36,7 @@ def test_a_cluster_with_ipv6_odd_names_and_a_sudo_password_is_built(
     lab: Lab, visible_product: ClusterCli, prefect_server: PrefectServer
 ) -> None:
     product = visible_product
-    hosts, version = lab.boot_fresh_hosts(3), NEWEST_ETCD_VERSIONS["3.7"]
+    hosts, version = lab.boot_fresh_hosts(3), NEWEST_ETCD_VERSIONS["3.6"]
     for host in hosts:
         host.exec("for nic in eth0 eth1; do ip -4 addr flush dev $nic; done")
     first = hosts[0]

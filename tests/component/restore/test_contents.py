@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -97,11 +98,19 @@ def foreign_snapshot(directory: Path, version: str, *, auth: bool = False) -> Pa
     return file
 
 
+@pytest.fixture
+def older_members(etcd_release_dir: Path) -> Iterator[LoopbackCluster]:
+    """Three members of a version that is not the newest."""
+    with run_loopback_cluster(etcd_release_dir, NEWEST_ETCD_VERSIONS["3.6"], {}) as loopback_cluster:
+        yield loopback_cluster
+
+
 @pytest.mark.extended  # tests/unit/restore/test_contents.py has the refusals
 def test_a_snapshot_that_would_not_serve_is_refused_before_members_stop(
-    members: LoopbackCluster, tmp_path: Path
+    older_members: LoopbackCluster, tmp_path: Path
 ) -> None:
     """This etcd can't read the snapshot's storage version. Users without a matching certificate are no obstacle."""
+    members = older_members
     before = members.pids()
     file = foreign_snapshot(tmp_path, NEWEST_ETCD_VERSIONS["3.6"], auth=True)
     (error,) = members.run("disaster-restore", "--file", str(file), "--plan", code=3)["errors"]

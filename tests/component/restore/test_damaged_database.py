@@ -45,7 +45,7 @@ def test_a_member_that_crashes_on_its_database_is_restored_and_not_started_again
 
 
 def test_writes_after_the_backup_are_salvaged_as_offered_and_restored_only_by_name(etcd_release_dir: Path) -> None:
-    with bare_loopback_hosts(etcd_release_dir, VERSIONS[-1], {}) as members:
+    with bare_loopback_hosts(etcd_release_dir, VERSIONS[0], {}) as members:
         content = yaml.safe_load(members.file.read_text())
         members.file.write_text(yaml.safe_dump(content | {"hosts": content["hosts"][:1]}))
         members.run("bootstrap-cluster")

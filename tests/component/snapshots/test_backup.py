@@ -73,7 +73,7 @@ def list_objects(store: SnapshotStore) -> list[ObjectInfo]:
 
 @contextmanager
 def start_three_members(make_members: Make, mib: int = 0) -> Iterator[list[Member]]:
-    """Start three members of etcd 3.6 with ``mib`` MiB of data."""
+    """Start three members with ``mib`` MiB of data."""
     members = make_members(DEFAULT_ETCD_VERSION, members=3)
     for member in members:
         member.start(ready=False)

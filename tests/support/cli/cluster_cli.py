@@ -372,3 +372,12 @@ def find_leftovers(host: LabHost) -> list[str]:
         # The fixed command line of every remote script carries this mark.
         "grep -asl 'etcd-flows.[e]tcd-flows-' /proc/[0-9]*/cmdline | sed 's,/cmdline,,'"
     ).split()
+
+
+def wait_until_no_downgrade_is_enabled(running_cluster: RunningCluster) -> None:
+    """etcd ends one some seconds after its last restart. An upgrade that has planned to cancel it is then refused."""
+
+    def has_ended() -> bool:
+        return '"enabled":true' not in etcdctl(running_cluster.hosts[0], "endpoint status --cluster -w json")
+
+    wait_until("etcd has ended the downgrade", has_ended, 30)

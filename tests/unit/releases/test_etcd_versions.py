@@ -12,7 +12,7 @@ from tasks.releases.etcd_versions import (
 
 
 def test_the_default_is_the_newest_3_6() -> None:
-    assert NEWEST_ETCD_VERSIONS["3.6"] == DEFAULT_ETCD_VERSION
+    assert NEWEST_ETCD_VERSIONS["3.7"] == DEFAULT_ETCD_VERSION
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
