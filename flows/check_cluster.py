@@ -32,9 +32,11 @@ from tasks.config.cluster import Cluster
 def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     with publish_check_failure(cluster):
         inspection = inspect_health(cluster)
-        data = check_data(inspection, deep=options.deep)  # all members have the same data
+        is_deep = options.deep and inspection.advice.action != "wait"  # no member is stalled during another run
+        data = check_data(inspection, deep=is_deep)  # all members have the same data
         inspection = replace(inspection, advice=data.advice)
-        backups = check_backups(inspection)  # not overdue; no copy has writes that the cluster lacks
+        # Not overdue; no copy has writes that the cluster lacks.
+        backups = check_backups(inspection, deep=is_deep and data.do_members_agree)
         inspection = replace(inspection, advice=backups.advice)
         kubernetes = check_api_servers(inspection)  # with kubeadm: /readyz, and one Secret
         inspection = replace(inspection, advice=kubernetes.advice)

@@ -4,13 +4,13 @@ Manual equivalent: install etcd, stop the broken member, `etcdctl member remove`
 etcd with an empty data directory, wait until it has caught up, `etcdctl member promote`, and compare the hashes.
 
 A broken member is removed before the new one is added: otherwise, a failure in between could cost the quorum (etcd's
-FAQ). Its data stays on the host.
+FAQ). Its data is stored as a snapshot, and stays on the host.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from flows.declarations.clusters import AddMember, ReplaceMember
@@ -23,6 +23,7 @@ from tasks.cluster.locking import cluster_lock
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.findings import Finding
+from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import with_installed_version
 from tasks.membership import join_phases as phases
 from tasks.membership.checks import check_host_reachable, find_host
@@ -52,14 +53,21 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived:
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
     identity = ClusterIdentity.generate()  # for a cluster of another tool, which has no timeline yet
 
-    def plan_from(state: ClusterState) -> Plan:
-        if join := prepare_join(flow, state, host, load_ca_without_key(reachable), identity):
+    def prepare_from(state: ClusterState) -> MemberJoin | None:
+        return prepare_join(flow, state, host, load_ca_without_key(reachable), identity)
+
+    def plan_from(join: MemberJoin | None) -> Plan:
+        if join:
             return plan_join(join, options.accept)
         phases.check_api_server_works(state, host)
         note = f"{host.name} is a healthy member with the same data as the others: there is nothing to do"
         return make_plan(flow, cluster.name, [], [note])
 
-    plan = plan_from(state)
+    def replan(facts: Mapping[str, HostFacts]) -> Plan:
+        return plan_from(prepare_from(refresh_state(state, facts)))
+
+    join = prepare_from(state)
+    plan = plan_from(join)
     findings: tuple[Finding, ...] = ()
     if not plan.empty and isinstance(options, AddMember):
         findings = run_join_preflight(reachable, state.facts, waived)
@@ -67,24 +75,26 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived:
         check_member_network(reachable, host, state.facts, options.accept)
     plan = add_waiver_notes(plan, findings)
     publish_plan(plan)
-    if options.plan_only or plan.empty:
+    if options.plan_only or join is None:
         return JoinReport.not_applied(plan, host)
     check_preflight_passed(findings)
 
     started, lock = time.monotonic(), cluster_lock(reachable, flow)
-    outcome = apply_plan(reachable, plan, lock, lambda facts: plan_from(refresh_state(state, facts)), exact=True)
+    outcome = apply_plan(reachable, plan, lock, replan, exact=True)
     members = update_targets_and_read_members(state.cluster, reachable)
-    return JoinReport.from_outcome(plan, host, outcome, members, seconds=time.monotonic() - started)
+    return JoinReport.from_outcome(plan, join, outcome, members, seconds=time.monotonic() - started)
 
 
 def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
     """Return the phases that are left until the host has a voting member."""
-    start_as_learner = [
+    remove_previous_member = [
         phases.prepare_host(join),
         phases.compare_other_members(join),
         phases.stop_previous_member(join),
         phases.store_previous_data(join, accept),
         *phases.with_quorum_check(join, phases.remove_previous_member(join)),
+    ]
+    start_as_learner = [
         *phases.update_addresses_of_peers(join),
         phases.create_empty_data_dir(join),
         *phases.with_quorum_check(join, phases.add_learner(join)),
@@ -92,15 +102,18 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
     ]
     stage = Stage(
         *join.first_timeline_phases,
+        *([phases.compare_other_members(join)] if join.is_learner_running else remove_previous_member),
+        phases.clear_corrupt_alarm(join),  # before the copy, which takes minutes: until now, no client can write
+        phases.move_leadership_from_diverged_members(join),
         *([] if join.is_learner_running else start_as_learner),
-        phases.move_leadership_from_corrupt_members(join),
         phases.wait_until_caught_up(join),
         phases.restart_kubernetes(join),
         *phases.with_quorum_check(join, phases.promote_learner(join)),
         phases.compare_all_members(join),
-        phases.clear_corrupt_alarm(join),
         phases.verify_member_serves(join),
-        title="the other members keep serving",
+        title="the other members keep running"
+        if join.quorum.has_any_corrupt_alarm
+        else "the other members keep serving",
         on_failure=phases.stop_with_resume_command(join),
     )
     parts: list[Stage | Phase] = [stage, phases.verify_kubernetes(join)]

@@ -8,7 +8,7 @@ from typing import Literal
 
 from tasks.errors import to_single_line
 
-FindingLevel = Literal["ok", "waived", "warning", "error"]
+FindingLevel = Literal["ok", "skipped", "waived", "warning", "error"]
 
 
 @dataclass(frozen=True)
@@ -16,8 +16,8 @@ class Finding:
     """The result of one check."""
 
     level: FindingLevel
-    """`ok`, `warning` (works, but needs attention), `error` (does not work, or will soon fail), or `waived` (an error
-    that the operator accepted)."""
+    """`ok`, `warning` (works, but needs attention), `error` (does not work, or will soon fail), `waived` (an error
+    that the operator accepted), or `skipped` (what a check has left out; this does not change the verdict)."""
     check: str
     """Short stable name, to accept or filter findings: `clock`, `certificates`."""
     text: str

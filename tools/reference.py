@@ -215,6 +215,8 @@ def _usage(declaration: type[FlowOptions]) -> Iterator[str]:
     )
     if cron := declaration.flow.schedule(_example()):
         sentences.append(f"It can also run on a schedule; in `deployments/clusters/full.yaml`, at `{cron}` (UTC).")
+    if daily_parameters := declaration.flow.daily_parameters:
+        sentences.append(f"A second schedule runs it once a day with `{'`, `'.join(daily_parameters)}`.")
     if name in UNLOCKED:
         sentences.append("Several runs can be active at the same time.")
     elif name == "verify-snapshots":  # it locks only the state directory

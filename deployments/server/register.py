@@ -120,7 +120,7 @@ class RegistrationPlan:
         """A cluster's own deployment has its schedule in the same line, a shared one has a line for each cluster."""
         line, schedules = f"{self.changes[name]:<7} {name}", self.schedule_changes.get(name, ())
         if schedules and self.desired[name].cluster_name:
-            yield Text(f"{line}  ({schedules[0].describe()})", indent=2)
+            yield Text(f"{line}  ({'; '.join(schedule.describe() for schedule in schedules)})", indent=2)
             return
         yield Text(line, indent=2)
         for schedule in schedules:
@@ -216,8 +216,11 @@ def _diff_schedules(
     is_paused = existing is not None and existing.fields["paused"]
     should_run = desired.flow.always_running and not is_paused
     changes = (
-        ScheduleChange(name, registered.get(name), desired.schedules.get(name), should_run and name not in registered)
-        for name in sorted({*registered, *desired.schedules} & clusters)
+        ScheduleChange(
+            key.cluster_name, registered.get(key), desired.schedules.get(key), should_run and key not in registered
+        )
+        for key in sorted({*registered, *desired.schedules})
+        if key.cluster_name in clusters
     )
     return [change for change in changes if _get_settings(change.registered) != _get_settings(change.desired)]
 
@@ -232,12 +235,12 @@ def _get_settings(schedule: Mapping[str, Any] | None) -> object:
 def _find_lost_schedules(clusters: Mapping[str, Cluster], registered: Iterable[RegisteredDeployment]) -> dict[str, str]:
     """Describe the schedules that registering these clusters would remove, by cluster."""
     desired = build_deployment_specs(clusters, Placement(DEFAULT_WORK_POOL))
-    kept = {(deployment.flow.name, name) for deployment in desired for name in deployment.schedules}
+    kept = {(deployment.flow.name, key) for deployment in desired for key in deployment.schedules}
     lost = defaultdict[str, list[str]](list)
     for existing in registered:
-        for name, schedule in existing.schedules.items():
-            if name in clusters and (existing.flow, name) not in kept:
-                lost[name].append(f"{existing.flow} (now {schedule['schedule'].get('cron')} UTC)")
+        for key, schedule in existing.schedules.items():
+            if key.cluster_name in clusters and (existing.flow, key) not in kept:
+                lost[key.cluster_name].append(f"{existing.flow} (now {schedule['schedule'].get('cron')} UTC)")
     return {name: ", ".join(sorted(descriptions)) for name, descriptions in lost.items()}
 
 
@@ -283,9 +286,8 @@ def register_deployments(
         else:
             deployment_id = _create_deployment(client, deployment, fields, flows[deployment.flow.entrypoint])
         for change in registration.schedule_changes[name]:
-            if change.starts_run:
-                parameters = deployment.schedules[change.cluster_name]["parameters"]
-                client.create_flow_run_from_deployment(UUID(deployment_id), parameters=parameters)
+            if change.starts_run and change.desired:
+                client.create_flow_run_from_deployment(UUID(deployment_id), parameters=change.desired["parameters"])
 
     # Schedules first: backups matter most if this is interrupted.
     scheduled = {name for name, deployment in registration.desired.items() if deployment.schedules}

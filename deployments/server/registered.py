@@ -14,7 +14,14 @@ from uuid import UUID
 from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.filters import DeploymentFilter, DeploymentFilterTags, FlowFilter, FlowFilterId
 
-from deployments.server.specs import CLUSTERS_KEY, SCHEDULE_SLUG, ClusterEntry, Placement
+from deployments.server.specs import (
+    CLUSTERS_KEY,
+    DAILY_SCHEDULE_SLUG,
+    SCHEDULE_SLUG,
+    ClusterEntry,
+    Placement,
+    ScheduleKey,
+)
 from flows.declarations.options import DEPLOYMENT_TAG
 
 #: Maximum items per request.
@@ -68,13 +75,13 @@ class RegisteredDeployment:
         return CLUSTERS_KEY not in self.schema or cluster_name in self.schema[CLUSTERS_KEY]
 
     @cached_property
-    def schedules(self) -> dict[str, Mapping[str, Any]]:
-        """The schedules from cluster files, by the cluster's name. They can be edited and deleted in the UI."""
+    def schedules(self) -> dict[ScheduleKey, Mapping[str, Any]]:
+        """The schedules from cluster files. They can be edited and deleted in the UI."""
         schedules = {}
         for schedule in self.fields["schedules"]:
             prefix, _, cluster_name = (schedule["slug"] or "").partition(":")
-            if prefix == SCHEDULE_SLUG:
-                schedules[cluster_name or self.cluster_name] = schedule
+            if prefix in (SCHEDULE_SLUG, DAILY_SCHEDULE_SLUG):
+                schedules[ScheduleKey(cluster_name or self.cluster_name, prefix)] = schedule
         return schedules
 
 

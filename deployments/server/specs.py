@@ -6,12 +6,13 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from flows.declarations import FLOWS_BY_NAME
 from flows.declarations.deployments import deployment_name
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG, FlowInfo
 from tasks.config.cluster import Cluster
+from tasks.config.schedule import derive_daily_cron
 from tasks.errors import InputError
 from tasks.plans.model import fingerprint
 
@@ -28,6 +29,15 @@ QUEUE_CONCURRENCY_LIMITS = {SCHEDULED_QUEUE: 10, SNAPSHOTS_QUEUE: 2}
 #: Slug of the schedule from the cluster file; in a shared deployment, a colon and the cluster's name follow. Other
 #: schedules are the operator's own and are kept.
 SCHEDULE_SLUG = "cluster-file"
+#: Slug of the schedule for a flow's ``daily_parameters``.
+DAILY_SCHEDULE_SLUG = "cluster-file-daily"
+
+
+class ScheduleKey(NamedTuple):
+    """One of our schedules in a deployment: whose it is, and its slug without the cluster's name."""
+
+    cluster_name: str
+    slug: str = SCHEDULE_SLUG
 
 
 @dataclass(frozen=True)
@@ -89,16 +99,24 @@ class DeploymentSpec:
         return [DEPLOYMENT_TAG, self.cluster_name or SHARED_DEPLOYMENT_TAG]
 
     @cached_property
-    def schedules(self) -> dict[str, dict[str, Any]]:
-        """Its schedules as Prefect's API takes them, by the cluster's name."""
+    def schedules(self) -> dict[ScheduleKey, dict[str, Any]]:
+        """Its schedules as Prefect's API takes them."""
+        schedules = {}
+        for name, entry in sorted(self.clusters.items()):
+            if entry.cron is None:
+                continue
+            key, daily_key = ScheduleKey(name), ScheduleKey(name, DAILY_SCHEDULE_SLUG)
+            schedules[key] = self._build_schedule(key, entry.cron, self.flow.scheduled_parameters)
+            if self.flow.daily_parameters:
+                daily_cron = derive_daily_cron(entry.cron, name, self.flow.name)
+                schedules[daily_key] = self._build_schedule(daily_key, daily_cron, self.flow.daily_parameters)
+        return schedules
+
+    def _build_schedule(self, key: ScheduleKey, cron: str, parameters: Mapping[str, Any]) -> dict[str, Any]:
         return {
-            name: {
-                "slug": SCHEDULE_SLUG if self.cluster_name else f"{SCHEDULE_SLUG}:{name}",
-                "schedule": {"cron": entry.cron, "timezone": "UTC"},
-                "parameters": {"cluster": name, **self.flow.scheduled_parameters},
-            }
-            for name, entry in sorted(self.clusters.items())
-            if entry.cron
+            "slug": key.slug if self.cluster_name else f"{key.slug}:{key.cluster_name}",
+            "schedule": {"cron": cron, "timezone": "UTC"},
+            "parameters": {"cluster": key.cluster_name, **parameters},
         }
 
     @property

@@ -311,8 +311,13 @@ class CheckCluster(FlowOptions):
         needs="members",
         examples=("prod-a", "prod-a --json"),
         schedule=lambda cluster: expand_hashed_cron("H * * * *", cluster.name, "check"),
+        daily_parameters={"deep": True},
     )
-    deep: bool = option("Compare the data of all members even if the database is larger than 256 MiB.", False)
+    deep: bool = option(
+        "Compare all data of the members with each other and with the newest snapshots, at any size. One member after "
+        "the other stalls its clients for about two seconds per GiB. The schedule does this once a day.",
+        False,
+    )
 
 
 class EnableMonitoring(FlowOptions):

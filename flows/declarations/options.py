@@ -29,6 +29,7 @@ class FlowInfo:
             and listed last. A shared deployment has one schedule for each cluster that wants one.
         schedule: Cron expression (UTC) for a cluster; None to run on demand only.
         scheduled_parameters: Parameters of scheduled runs.
+        daily_parameters: For a flow with an hourly schedule: the parameters of one more run a day.
         needs: What it can't do without: ``members`` that respond, also with `endpoints`; ``hosts`` with SSH access; or
             a ``setup`` by etcd-flows.
         applies_to: Whether the flow can be used with a cluster.
@@ -45,6 +46,7 @@ class FlowInfo:
     deployment: Literal["per cluster", "shared", "rare"] = "rare"
     schedule: Callable[[Cluster], str | None] = lambda cluster: None
     scheduled_parameters: Mapping[str, Any] = field(default_factory=dict)
+    daily_parameters: Mapping[str, Any] = field(default_factory=dict)
     needs: ClusterCapability = "hosts"
     applies_to: Callable[[Cluster], bool] = lambda cluster: True
     skip_if_late: bool = False

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pydantic import computed_field
 
 from tasks.advice.model import Advice, AdvisedAction
+from tasks.checks.data import DATA_NOT_COMPARED, has_uncompared_data
 from tasks.errors import to_single_line
 from tasks.findings import Finding, FindingLevel, worst_finding_level
 from tasks.next_steps import NextStep
@@ -63,8 +64,10 @@ class FindingsReport(Report):
             if count := sum(finding.level == level for finding in problems):
                 verdict_parts.append(plural(count, level))
         verdict = ", ".join(verdict_parts) or f"not {success_word}"
-        passed = plural(len(self.findings) - len(problems), "check")
-        yield Headline(f"{self.cluster}: {verdict}; {passed} passed", "error" if self.exit_code else "ok")
+        counts = f"{plural(len(self.findings) - len(problems), 'check')} passed"
+        if skipped_count := sum(finding.level == "skipped" for finding in problems):
+            counts += f", {skipped_count} skipped"
+        yield Headline(f"{self.cluster}: {verdict}; {counts}", "error" if self.exit_code else "ok")
 
 
 class PreflightReport(FindingsReport):
@@ -136,7 +139,8 @@ class CheckReport(FindingsReport):
             yield Notes([f"  - {to_single_line(line)}" for line in self.details])
             yield from render_steps(self.steps, self.alternatives, indent=2)
             yield Text("")
-        yield from self.render_problems("healthy")
+        is_verified = self.exit_code or not has_uncompared_data(self.findings)
+        yield from self.render_problems("healthy" if is_verified else DATA_NOT_COMPARED)
         yield Notes(format_remedies(self.cluster, map(self._drop_competing_remedy, self.findings)))
 
     def _drop_competing_remedy(self, finding: Finding) -> Finding:

@@ -9,10 +9,12 @@ from tasks.cluster.safety_snapshot import SAFETY_SNAPSHOT_TASK
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command
 from tasks.maintenance.old_data_dirs import REMOVE_DATA_TASK, DataDirPruning, OldDataDir, describe_old_data_dir
+from tasks.membership.join import MemberJoin
 from tasks.monitoring.targets import PublishedMembers
 from tasks.output.blocks import Block, Command, Headline, Notes, Text
 from tasks.output.report import RenderOnly, ReportPart
-from tasks.plans.model import Outcome, Plan
+from tasks.plans.model import Outcome, Plan, StoredDataDir
+from tasks.timelines.inventory import HashVerdict
 
 
 class JoinReport(PlannedReport):
@@ -24,6 +26,11 @@ class JoinReport(PlannedReport):
     phases: list[PhaseTiming]
     previous_data: str = ""
     """Id of the snapshot of the member's previous data; empty if it had none that can be read."""
+    previous_data_dir: str = ""
+    """The directory on the member's host that still has its previous data; empty if it had none."""
+    previous_data_verdict: HashVerdict = "not-compared"
+    """`equal`: the other members have all its writes. `different`: it has writes that they lack. `not-compared`: that
+    is unknown."""
     seconds: RenderOnly[float] = 0.0
 
     @classmethod
@@ -33,16 +40,23 @@ class JoinReport(PlannedReport):
 
     @classmethod
     def from_outcome(
-        cls, plan: Plan, host: Host, outcome: Outcome | None, members: PublishedMembers, seconds: float
+        cls, plan: Plan, join: MemberJoin, outcome: Outcome | None, members: PublishedMembers, seconds: float
     ) -> JoinReport:
         """Report a plan that was applied; ``seconds`` includes the time to acquire the lock."""
+        name = join.host.name
+        stored = outcome.stored_data_dirs.get(name, StoredDataDir()) if outcome else StoredDataDir()
+        verdict = stored.verdict
+        if verdict == "not-compared" and name in join.diverged_members:  # there is no store, or it could not be read
+            verdict = "different"
         return cls(
             plan=PlanModel.from_plan(plan),
             applied=True,
-            member=host.name,
+            member=name,
             members=MemberModel.from_statuses(members.cluster, members.statuses, members.facts),
             phases=PhaseTiming.from_outcome(outcome) if outcome else [],
-            previous_data=outcome.other_snapshots.get(host.name, "") if outcome else "",
+            previous_data=stored.snapshot,
+            previous_data_dir=join.previous_data_dir,
+            previous_data_verdict=verdict,
             seconds=seconds,
         )
 
@@ -54,9 +68,24 @@ class JoinReport(PlannedReport):
         yield Headline(f"{self.plan.cluster}: {self.member} is a full member now, after {self.seconds:.1f} s", "ok")
         yield render_members(self.members)
         yield render_timings(self.phases)
+        if self.previous_data_dir:
+            yield from self._render_previous_data()
+
+    def _render_previous_data(self) -> Iterator[Block]:
+        place = f"{self.member}:{self.previous_data_dir}"
         if self.previous_data:
-            yield Text(f"its previous data is stored as snapshot {self.previous_data}")
-            yield Command(format_command("check-cluster"), "this says whether the cluster lacks any of it")
+            place = f"snapshot {self.previous_data}, and in {place}"
+        if self.previous_data_verdict == "equal":
+            yield Text(f"the other members have all writes of its previous data, which is in {place}")
+            return
+        if self.previous_data_verdict == "different":
+            warning = f"{self.member} had writes that the other members lack; they are in {place}"
+        else:
+            warning = f"UNKNOWN whether {self.member} had writes that the other members lack; its data is in {place}"
+        yield Notes([warning], label="warning", tone="warning")
+        if self.previous_data:
+            comparison = format_command("restore-keys", "--from", self.previous_data, "--prefix", "")
+            yield Command(comparison, "to see which keys differ, without changing any")
 
 
 class RemovalReport(PlannedReport):

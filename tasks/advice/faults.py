@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from tasks.advice.model import Advice
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.commands import format_command
+from tasks.etcd.members import ClusterView, parse_alarms
 from tasks.next_steps import NextStep, run_step
 
 CHOOSE_DATA_STEP = NextStep("choose", "Choose the data to keep")
@@ -19,6 +21,14 @@ def with_quorum_prefix(state: ClusterState, headline: str) -> str:
     if state.views or not state.current_timeline_number:
         return headline
     return f"QUORUM LOST: {headline}"
+
+
+def with_corrupt_alarm(views: Mapping[str, ClusterView], advice: Advice) -> Advice:
+    """Return the advice; during a CORRUPT alarm, with a headline that starts with what clients see."""
+    alarms = parse_alarms(line for view in views.values() for line in view.alarms)
+    if advice.action == "none" or not any(alarm.kind == "CORRUPT" for alarm in alarms):
+        return advice
+    return replace(advice, headline=f"The cluster refuses writes (alarm CORRUPT): {advice.headline}")
 
 
 def describe_reasons(reasons: Mapping[str, str]) -> tuple[str, ...]:

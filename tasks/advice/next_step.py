@@ -16,6 +16,7 @@ from tasks.advice.faults import (
     describe_reasons,
     member_restore_step,
     review_step,
+    with_corrupt_alarm,
     with_hosts_to_bring_back,
     with_quorum_prefix,
 )
@@ -48,7 +49,7 @@ def advise_next_step(state: ClusterState, backup: NewestBackup | None = None) ->
         backup: The newest backup; None if no store is configured, or if it was not read.
     """
     advice = advise_manual_fix(state) or advise_on_faults(state) or _advise_by_rules(state, backup)
-    advice = with_causes(state, advice)
+    advice = with_causes(state, with_corrupt_alarm(state.views, advice))
     advice = with_restore_options(state, advice, backup.unreadable_reason if backup else "")
     advice = with_required_disk_space(state, advice, advice.flows, backup.db_bytes if backup else 0)
     return with_last_failure(state, advice)
@@ -67,7 +68,7 @@ def _advise_by_rules(state: ClusterState, backup: NewestBackup | None) -> Advice
     if stalled and rules.has_timeline_quorum(state.observed, state.current_timeline_number):
         return advise_on_stalled_members(state, stalled)
     if state.quorum and action == "replace":
-        return _advise_replacement(state)
+        return _advise_on_corrupt_members(state) or _advise_replacement(state)
     if state.quorum and action in ("healthy", "bring hosts back"):
         return _advise_on_alarms(state) or _advise_on_unreachable_hosts(state)
     if state.unreachable_hosts:
@@ -165,9 +166,11 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
     if quorum is None or not quorum.alarms:
         return None
     names = quorum.healthy
+    if quorum.corrupt_members and set(quorum.corrupt_members) <= set(state.unreachable_hosts):
+        return None
     if quorum.has_any_corrupt_alarm:
         source_member = next((name for name in names if name not in state.damaged), names[0])
-        headline = "The cluster refuses writes (alarm CORRUPT), and no majority of its members agrees."
+        headline = "no majority of its members agrees."
         steps = (
             NextStep("fix", "On each member, read keys whose correct values you know (with `etcdctl get`)", "", names),
             member_restore_step(state, source_member, "--accept", Override.CORRUPT),
@@ -244,6 +247,8 @@ def _advise_on_unreachable_minority(state: ClusterState) -> Advice:
         (first,),
     )
     headline = f"{names} unreachable; the other members still serve clients."
+    if state.quorum and state.quorum.has_any_corrupt_alarm:
+        headline = f"{names} unreachable."
     return Advice("respond", headline, (_bring_back_step(unreachable),), unreachable, (replacement,))
 
 
@@ -279,6 +284,20 @@ def _advise_on_split_cluster(state: ClusterState, action: AdvisedAction, members
     headline = f"TWO CLUSTERS: {serving} serves alone, as after --force-new-cluster."
     warning = f"{_join(with_data)}, which it does not list, may have accepted writes of their own"
     return Advice(action, headline, members=members, details=(warning,))
+
+
+def _advise_on_corrupt_members(state: ClusterState) -> Advice | None:
+    """Advise to rebuild a member that a CORRUPT alarm is about; None if there is none, or if a learner comes first."""
+    quorum = state.quorum
+    if quorum is None or any(entry.learner for entry in quorum.members):
+        return None
+    names = [name for name in quorum.corrupt_members if name in state.facts]
+    if not names:
+        return None
+    result = "which clears the alarm" if len(quorum.corrupt_members) == 1 else "and check again"
+    command = state.cluster.member_change_command("replace-member", names[0])
+    rebuild = run_step(f"Rebuild {names[0]}, {result}; its data is kept", command)
+    return Advice("replace", f"the data on {_join(names)} differs from the majority.", (rebuild,), (names[0],))
 
 
 def _advise_replacement(state: ClusterState) -> Advice:
@@ -336,6 +355,9 @@ def _advise_addition(state: ClusterState, name: str) -> Advice:
         addition = run_step(f"To keep the data that is served, add {name}; its data stays on its host", add_command)
         restore = member_restore_step(state, _select_unlisted_source(state) or name)
         return with_hosts_to_bring_back(state, advice.with_steps(addition).with_alternatives(restore))
+    if state.quorum and state.quorum.has_any_corrupt_alarm:
+        addition = run_step(f"Add {name}, which clears the alarm if the others have the same data", add_command)
+        return Advice("replace", f"{name} is not a member.", (addition,), (name,))
     headline = f"{name} is not a member; the others serve clients."
     deletion = NextStep("fix", "If that is intended, delete it from the cluster file")
     return Advice("replace", headline, (run_step(f"Add {name}", add_command),), (name,), (deletion,))

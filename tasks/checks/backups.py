@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -14,6 +15,7 @@ from tasks.advice.model import Advice
 from tasks.advice.prerequisites import with_required_disk_space, with_required_store, without_damaged_sources
 from tasks.advice.restore import NewestBackup
 from tasks.checks.inspection import HealthInspection
+from tasks.cluster.hashes import format_deep_check_command
 from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
@@ -23,13 +25,19 @@ from tasks.findings import Finding
 from tasks.install.identity import find_cluster_uuid
 from tasks.next_steps import run_step
 from tasks.run import task
-from tasks.snapshots.capture.comparison import describe_missing_heads, format_confirmation_command
-from tasks.snapshots.catalog.inventory import describe_copies, list_stored_copies
+from tasks.snapshots.capture.comparison import describe_missing_heads, format_confirmation_command, mark_split_snapshots
+from tasks.snapshots.catalog.inventory import (
+    StoredCopies,
+    describe_copies,
+    list_stored_copies,
+    select_snapshots_to_compare,
+)
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.catalog.repository import open_cluster_stores, open_repository
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
-from tasks.snapshots.verify.continuation import find_continued_heads
+from tasks.snapshots.verify.continuation import compare_with_snapshot, find_continued_heads, may_continue
+from tasks.timelines.history import HashReader
 from tasks.timelines.inventory import DataCopy
 
 
@@ -41,15 +49,20 @@ class BackupCheck(NamedTuple):
 
 
 @task("check-backups")
-def check_backups(inspection: HealthInspection) -> BackupCheck:
-    """Compare the newest backup with the schedule, and the cluster with all heads of its inventory."""
+def check_backups(inspection: HealthInspection, *, deep: bool = False) -> BackupCheck:
+    """Compare the newest backup with the schedule, and the cluster with all heads of its inventory.
+
+    Args:
+        deep: Compare the newest snapshots by hash at any size, even if they have to be fetched for that.
+    """
     cluster = inspection.cluster
     backup, catalogs = _read_backups(inspection)
     findings = [newest_backup_finding(cluster, backup)]
     for lost_keys in list_reported_lost_keys(catalogs):
         findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
     advice = inspection.advice
-    heads, continued_heads, serving = _compare_with_heads(inspection, catalogs)
+    heads, continued_heads, serving, hash_findings = _compare_with_heads(inspection, catalogs, deep=deep)
+    findings += hash_findings
     if continued_heads:
         text = f"the cluster was restored without etcd-flows, and has all data of {describe_copies(continued_heads)}"
         remedy = f"take a backup, which records that: {format_command('snapshot-backup', cluster=cluster)}"
@@ -83,27 +96,83 @@ def _read_backups(inspection: HealthInspection) -> tuple[NewestBackup | None, Se
 
 
 class _HeadComparison(NamedTuple):
-    """The heads that the serving cluster lacks, those that it was restored from by hand, and its own data."""
+    """The heads that the serving cluster lacks, those that it was restored from by hand, and its own data.
+
+    Args:
+        findings: What could not be compared by hash, or recorded.
+    """
 
     missing: Sequence[DataCopy] = ()
     continued: Sequence[DataCopy] = ()
     serving: DataCopy | None = None
+    findings: Sequence[Finding] = ()
 
 
-def _compare_with_heads(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> _HeadComparison:
+def _compare_with_heads(inspection: HealthInspection, catalogs: Sequence[Catalog], *, deep: bool) -> _HeadComparison:
     """Nothing is compared if no cluster serves, or if a run is changing it."""
     if not inspection.views or inspection.advice.action == "wait":
         return _HeadComparison()
-    members = read_running_members(inspection.cluster, inspection.state, inspection.views)
+    cluster = inspection.cluster
+    members = read_running_members(cluster, inspection.state, inspection.views)
     serving = members.serving
     if serving is None:
         return _HeadComparison()
-    heads = take_inventory(catalogs, members, inspection.state).heads_missing_from(serving.name)
-    if not heads:
-        return _HeadComparison()
-    read_hash = partial(members.read_hash, serving.host)
-    continued = find_continued_heads(inspection.cluster, list_stored_copies(catalogs), heads, serving, read_hash)
-    return _HeadComparison([head for head in heads if head not in continued], continued, serving)
+    routine_members = replace(members, are_hashes_required=deep)
+    inventory = take_inventory(catalogs, routine_members, inspection.state)
+    stored, snapshots = list_stored_copies(catalogs), select_snapshots_to_compare(inventory, serving.name)
+    read_hash = partial(routine_members.read_hash, serving.host)
+    if deep:
+        split_ids, findings = _compare_with_snapshots(cluster, stored, snapshots, read_hash)
+    else:
+        split_ids, findings = [], _name_uncompared_snapshot(cluster, snapshots, read_hash)
+    if split_ids:
+        findings += _record_split_snapshots(cluster, catalogs, split_ids)
+        inventory = take_inventory(catalogs, members, inspection.state, split_names=split_ids)
+    heads = inventory.heads_missing_from(serving.name)
+    # The advice would be to replace the cluster's data, so a hash is required at any size.
+    continued = find_continued_heads(cluster, stored, heads, serving, partial(members.read_hash, serving.host))
+    return _HeadComparison([head for head in heads if head not in continued], continued, serving, findings)
+
+
+def _name_uncompared_snapshot(cluster: Cluster, snapshots: Sequence[DataCopy], read_hash: HashReader) -> list[Finding]:
+    """Say so if only revisions show that the cluster has the writes of the newest snapshot."""
+    if not snapshots:
+        return []
+    newest = snapshots[0]
+    if newest.hash and newest.hash == read_hash(newest.hash.revision):
+        return []
+    text = f"the cluster was compared with snapshot {newest.name} only by revision, not by hash"
+    return [Finding("skipped", "backups", text, None, format_deep_check_command(cluster))]
+
+
+def _compare_with_snapshots(
+    cluster: Cluster, stored: StoredCopies, snapshots: Sequence[DataCopy], read_hash: HashReader
+) -> tuple[list[str], list[Finding]]:
+    """Return the ids of the snapshots whose writes the cluster lacks, and a finding if the newest was not compared."""
+    split_ids, findings = list[str](), list[Finding]()
+    for snapshot in snapshots:
+        reason = "its revision is compacted"
+        try:
+            verdict = compare_with_snapshot(cluster, stored.entries[snapshot.name], snapshot, read_hash)
+        except EtcdFlowsError as error:
+            verdict, reason = "not-compared", error.message
+        if verdict == "different":
+            split_ids.append(snapshot.name)
+        elif verdict == "not-compared" and snapshot == snapshots[0]:
+            text = f"the cluster was compared with snapshot {snapshot.name} only by revision: {reason}"
+            findings.append(Finding("skipped", "backups", text))
+    return split_ids, findings
+
+
+def _record_split_snapshots(cluster: Cluster, catalogs: Sequence[Catalog], split_ids: Sequence[str]) -> list[Finding]:
+    """Mark them in the stores: hourly checks and backups don't see the difference, and a compaction hides it."""
+    try:
+        with open_cluster_stores(cluster) as stores:
+            mark_split_snapshots(cluster, stores, catalogs, split_ids)
+    except EtcdFlowsError as error:
+        text = f"later checks may not notice that the cluster lacks writes of {', '.join(split_ids)}: {error.message}"
+        return [Finding("warning", "backups", text, None, error.remedy or "")]
+    return []
 
 
 def advise_on_missing_heads(
@@ -135,7 +204,8 @@ def advise_on_missing_heads(
     if advice.action != "none" or not restores:
         return advice
     confirmation = run_step("If the cluster's data is right, confirm that", format_confirmation_command(cluster))
-    headline = f"DATA MISSING: {describe_missing_heads(heads, serving)}."
+    is_certain = serving is None or not all(may_continue(serving, head) for head in heads)
+    headline = f"{'DATA MISSING' if is_certain else 'DATA NOT VERIFIED'}: {describe_missing_heads(heads, serving)}."
     comparisons = tuple(
         f"to see which keys of {head.name} the cluster lacks, without changing any: "
         + format_command("restore-keys", "--from", head.name, "--prefix", "", cluster=cluster)

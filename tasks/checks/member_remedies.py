@@ -5,6 +5,7 @@ Each function returns the text of a remedy, and names only commands that this cl
 
 from __future__ import annotations
 
+from tasks.cluster.hashes import format_deep_check_command
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
 from tasks.etcd.errors import auth_remedy_or
@@ -61,7 +62,7 @@ def repair_corrupt_data(cluster: Cluster) -> str:
     """For a CORRUPT alarm."""
     warning = "do not clear the alarm while members have different data"
     if cluster.is_externally_managed:
-        return f"{warning}; this shows what to do: {format_command('check-cluster', '--deep', cluster=cluster)}"
+        return f"{warning}; this shows what to do: {format_deep_check_command(cluster)}"
     return f"{warning}: first restore the right data on all of them, as the steps at the top of this report say"
 
 

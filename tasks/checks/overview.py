@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
+from tasks.checks.data import has_uncompared_data
 from tasks.checks.inspection import HealthInspection, inspect_health
 from tasks.checks.member_health import select_health_errors
 from tasks.checks.members import member_findings
@@ -43,6 +44,8 @@ def publish_inspection(inspection: HealthInspection, findings: Sequence[Finding]
     if not statuses and advice.action == "restore":  # members without a quorum report no view
         overview.state = "no quorum"
     overview.attention = format_errors(cluster, findings) if advice.action == "none" else [advice.text]
+    if overview.state == "healthy" and has_uncompared_data(findings):
+        overview.attention.append(advice.text)
     publish_member_overview(overview, observed)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
+from tasks.checks.data import has_uncompared_data
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.overview import format_errors, publish_inspection, publish_unknown_state
 from tasks.checks.summary import publish_backup_overview
@@ -79,11 +80,14 @@ def _prometheus_cert_finding(cluster: Cluster, host_name: str, expiry: datetime,
 
 @task("publish-health")
 def publish_health(cluster: Cluster, inspection: HealthInspection, findings: Sequence[Finding]) -> None:
-    """Send the event ``cluster.healthy`` or ``cluster.unhealthy``, and update the overview page."""
+    """Send the event ``cluster.healthy`` or ``cluster.unhealthy``, if that is known, and update the overview page."""
     advice = inspection.advice
     errors = format_errors(cluster, findings)
     payload = {"errors": errors, "advice": advice.text}
     is_healthy = not errors and advice.action == "none"
-    publish_event("cluster.healthy" if is_healthy else "cluster.unhealthy", cluster.name, payload)
+    if not is_healthy:
+        publish_event("cluster.unhealthy", cluster.name, payload)
+    elif not has_uncompared_data(findings):
+        publish_event("cluster.healthy", cluster.name, payload)
     publish_inspection(inspection, findings, current_run().started)
     publish_backup_overview(cluster)

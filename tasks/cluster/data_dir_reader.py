@@ -25,12 +25,17 @@ from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.snapshots.capture import data_dir_copy
-from tasks.snapshots.capture.data_dir_copy import DataDirListing, DataDirSnapshotCapture
+from tasks.snapshots.capture.data_dir_copy import DataDirListing, DataDirSnapshotCapture, OriginalData
 from tasks.snapshots.capture.importing import ImportableDatabase, import_database
 from tasks.snapshots.capture.progress import BackupProgressReporter
 from tasks.snapshots.capture.upload import UploadTarget, build_backup_request, store_snapshot
 from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.database.contents import check_local_disk_space, is_database_auth_enabled, read_database_contents
+from tasks.snapshots.database.contents import (
+    check_local_disk_space,
+    is_database_auth_enabled,
+    read_consistent_index,
+    read_database_contents,
+)
 from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
@@ -57,6 +62,7 @@ class DataDirCopy:
         keys: Number of live keys.
         hashkv: Of its newest revision; None if etcd does not even start on the database alone.
         timeline: Of the data; None if unknown.
+        consistent_index: Of the last raft entry in its database, before etcd added any on the copy.
     """
 
     host: Host
@@ -68,6 +74,7 @@ class DataDirCopy:
     keys: int
     hashkv: HashKV | None = None
     timeline: Timeline | None = None
+    consistent_index: int = 0
 
     @property
     def database(self) -> Path:
@@ -102,7 +109,10 @@ class DataDirReader:
             SnapshotError: It is damaged, or there is not enough disk space here.
         """
         listing, copy = self.copy(host, directory, is_local=is_local)
-        return replace(self._inspect_copy(host, listing, copy), timeline=timeline)
+        consistent_index = 0
+        with suppress(SnapshotError):  # the inspection reports the damage
+            consistent_index = read_consistent_index(copy / "member" / listing.database_path)
+        return replace(self._inspect_copy(host, listing, copy), timeline=timeline, consistent_index=consistent_index)
 
     def copy(self, host: Host, directory: str | Path, *, is_local: bool = False) -> tuple[DataDirListing, Path]:
         """The first half of :meth:`copy_and_inspect`; returns the list of files, and the copy."""
@@ -165,8 +175,9 @@ class DataDirReader:
         auth_database = self.scratch / "locked.db" if is_database_auth_enabled(copy.copy / MEMBER_DB_PATH) else None
         try:
             with self.serve(copy) as client:
+                original = OriginalData(copy.status.revision, copy.consistent_index, copy.hashkv)
                 yield DataDirSnapshotCapture(
-                    client, self.cluster, copy.host, copy.data, auth_database, is_given_up=is_given_up
+                    client, self.cluster, copy.host, copy.data, auth_database, original, is_given_up=is_given_up
                 )
         finally:
             if auth_database:  # the next capture creates it again

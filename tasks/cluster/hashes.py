@@ -1,56 +1,172 @@
-"""Comparing the data of members by their hashes at one revision."""
+"""Comparing the data of running members by their hashes (rule 73).
+
+There are two kinds. A member has the hash of its last compaction in memory, so that costs nothing at any size. For a
+full hash, it reads all of its data and serves no client meanwhile, so the members are asked one after the other.
+"""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from tasks.cluster.quorum import HashesByMember, can_compare_hashes, check_hashes_equal, has_equal_hashes
-from tasks.config.cluster import Host, MemberEndpoint
-from tasks.etcd.members import MemberStatus, hashkv_timeout
-from tasks.etcd.tasks import get_member_hash, get_member_status
+from tasks.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.config.commands import format_command
+from tasks.errors import HealthCheckFailed
+from tasks.etcd.members import HashKV, MemberStatus, hashkv_timeout
+from tasks.etcd.tasks import get_member_hash, get_member_metrics, get_member_status
 from tasks.parallel import run_on_hosts
 from tasks.polling import NO_TIMEOUT, poll_for
 
-_MAX_ATTEMPTS = 10  # to get comparable hashes
-_RETRY_SECONDS = 1.0
-#: Number of first attempts in which the members are queried one after the other, so that the others keep serving
-#: clients. If keys are compacted in between, the hashes can't be compared.
-_SEQUENTIAL_ATTEMPTS = 2
+#: Hashes that can be compared, by the member's name: members have the same data if, and only if, theirs are equal.
+HashesByMember = Mapping[str, HashKV]
+
+_MAX_ATTEMPTS = 10  # to get hashes between two compactions
+_RETRY_SECONDS = 0.5
+_COMPACTION_SECONDS = 60.0  # to wait for one that is running
 
 
-def get_member_hashes(
-    hosts: Sequence[Host | MemberEndpoint], statuses: Mapping[str, MemberStatus] | None = None
-) -> HashesByMember:
-    """Hashes of the data at the newest revision that all members have; repeated until they can be compared.
+def get_compaction_hashes(members: Sequence[Host | MemberEndpoint]) -> HashesByMember:
+    """Return the hashes that members have in memory of the cluster's last compaction; no member reads its data.
+
+    Left out are those that have started since, that take too long to compact, or that serve no metrics: asked for
+    that hash, they would compute a full one (source: hashStorage.HashByRev).
+    """
+    for attempt in poll_for(_COMPACTION_SECONDS, interval=_RETRY_SECONDS):
+        metrics, _ = run_on_hosts(members, get_member_metrics.submit)
+        revisions = {member_metrics.hashed_compaction for member_metrics in metrics.values()}
+        may_have_just_started = len(revisions) > 1 and attempt == 0
+        if not may_have_just_started and not any(member_metrics.is_compacting for member_metrics in metrics.values()):
+            break
+    revision = max(revisions, default=0)
+    if not revision:
+        return {}
+    names = {name for name, member_metrics in metrics.items() if member_metrics.hashed_compaction == revision}
+    hashes = get_hashes_at_revision([member for member in members if member.name in names], revision, db_bytes=0)
+    # Such a hash has the revision of the compaction before it, which a member that has joined since may not share.
+    previous_compaction = min((member_hash.compact_revision for member_hash in hashes.values()), default=0)
+    return {
+        name: member_hash for name, member_hash in hashes.items() if member_hash.compact_revision == previous_compaction
+    }
+
+
+def get_hashes_at_revision(members: Sequence[Host | MemberEndpoint], revision: int, db_bytes: int) -> dict[str, HashKV]:
+    """Ask one member after the other for its hash at a revision; those that lack the revision are left out.
 
     Args:
-        statuses: The members' status, if it was just read.
+        revision: 0 for the newest one of each.
+        db_bytes: Size of the largest database, for the timeout.
+
+    Raises:
+        EtcdFlowsError: A member does not respond.
     """
-    hashes: HashesByMember = {}
-    previous_revision = 0
-    for attempt in poll_for(NO_TIMEOUT, interval=_RETRY_SECONDS):  # with a large database, one attempt takes minutes
-        if attempt or statuses is None:
-            statuses = run_on_hosts(hosts, get_member_status.submit).require_all("querying the members")
-        revision = min(status.revision for status in statuses.values())
-        # For a revision that it has compacted, a member answers with the hash from before that, unless it has started
-        # since (source: hashStorage.HashByRev). An idle cluster stays at that revision; 0 asks for a new hash of it.
-        is_idle = all(status.revision == previous_revision for status in statuses.values())
-        previous_revision, revision = revision, 0 if is_idle else revision
-        timeout = hashkv_timeout(max(status.db_bytes for status in statuses.values()))
-        groups = [[host] for host in hosts] if attempt < _SEQUENTIAL_ATTEMPTS else [hosts]
-        hashes = {
-            name: member_hash
-            for group in groups
-            for name, member_hash in _get_hashes_at_revision(group, revision, timeout).items()
-        }
-        if can_compare_hashes(hashes) or attempt + 1 == _MAX_ATTEMPTS:
-            break
+    timeout, hashes = hashkv_timeout(db_bytes), dict[str, HashKV]()
+    for member in members:
+        responses = run_on_hosts([member], lambda address: get_member_hash.submit(address, revision, timeout))
+        if member_hash := responses.require_all("comparing the members")[member.name]:
+            hashes[member.name] = member_hash
     return hashes
 
 
-def _get_hashes_at_revision(hosts: Sequence[Host | MemberEndpoint], revision: int, timeout: float) -> HashesByMember:
-    hashes = run_on_hosts(hosts, lambda host: get_member_hash.submit(host, revision, timeout))
-    return hashes.require_all("comparing the members")
+def get_full_hashes(
+    members: Sequence[Host | MemberEndpoint], statuses: Mapping[str, MemberStatus] | None = None
+) -> HashesByMember | None:
+    """Let each member hash all of its data; None if a compaction came in between in each of several attempts.
+
+    Args:
+        statuses: Of the members, by name, if they were just read.
+
+    Raises:
+        EtcdFlowsError: A member does not respond.
+    """
+    for attempt in poll_for(NO_TIMEOUT, interval=_RETRY_SECONDS):  # with a large database, one attempt takes minutes
+        if attempt == _MAX_ATTEMPTS:
+            break
+        if attempt or statuses is None:
+            statuses = _get_statuses(members)
+        hashes = _hash_newest_common_revision(members, statuses)
+        covered_revisions = {(member_hash.compact_revision, member_hash.revision) for member_hash in hashes.values()}
+        if len(hashes) == len(members) and len(covered_revisions) == 1:
+            return hashes
+        # Such members may have no revision in common with the others, so each side is compared on its own.
+        if names := _find_members_with_fewer_revisions(members):
+            lower_hashes = get_full_hashes([member for member in members if member.name in names])
+            higher_hashes = get_full_hashes([member for member in members if member.name not in names])
+            return {**lower_hashes, **higher_hashes} if lower_hashes and higher_hashes else None
+    return None
+
+
+def _get_statuses(members: Sequence[Host | MemberEndpoint]) -> dict[str, MemberStatus]:
+    return run_on_hosts(members, get_member_status.submit).require_all("querying the members")
+
+
+def _hash_newest_common_revision(
+    members: Sequence[Host | MemberEndpoint], statuses: Mapping[str, MemberStatus]
+) -> dict[str, HashKV]:
+    db_bytes = max(status.db_bytes for status in statuses.values())
+    slowest, *others = sorted(members, key=lambda member: statuses[member.name].revision)
+    hashes = get_hashes_at_revision([slowest], 0, db_bytes)
+    first_hash = hashes[slowest.name]
+    # For the revision of a compaction, a member answers from memory; only 0 makes it read what is on its disk now.
+    revision = 0 if first_hash.revision == first_hash.compact_revision else first_hash.revision
+    return hashes | get_hashes_at_revision(others, revision, db_bytes)
+
+
+def _find_members_with_fewer_revisions(members: Sequence[Host | MemberEndpoint]) -> set[str]:
+    """The members that have applied the same log as another one, and still have a lower revision: their data differs.
+
+    A status has the revision from a moment before its indexes, so each fact is taken from a later round of requests.
+    """
+    newest = max(_get_statuses(members).values(), key=lambda status: status.revision)
+    caught_up = {name for name, status in _get_statuses(members).items() if status.raft_applied >= newest.raft_index}
+    return {name for name, status in _get_statuses(members).items() if status.revision < newest.revision} & caught_up
+
+
+def has_equal_hashes(hashes: HashesByMember) -> bool:
+    """Whether these members have the same data."""
+    return len(set(hashes.values())) == 1
+
+
+def describe_hashes(hashes: HashesByMember) -> str:
+    """List the hashes with their members and revisions, for a message."""
+    return ", ".join(f"{name} {hashes[name].hash} at revision {hashes[name].revision}" for name in sorted(hashes))
+
+
+def find_diverged_members(hashes: HashesByMember, voters: int) -> tuple[str, ...]:
+    """Return the members whose data differs from that of a majority of all voters; none if there is no majority."""
+    majority_hash, count = Counter(hashes.values()).most_common(1)[0]
+    if 2 * count <= voters:
+        return ()
+    return tuple(sorted(name for name, member_hash in hashes.items() if member_hash != majority_hash))
+
+
+def format_deep_check_command(cluster: Cluster | None = None) -> str:
+    """Return the command that compares all data at any size; by default, for the cluster of this run."""
+    return format_command("check-cluster", "--deep", cluster=cluster)
+
+
+def require_full_hashes(hosts: Sequence[Host]) -> HashesByMember:
+    """Like :func:`get_full_hashes`, for a flow that must not continue without them.
+
+    Raises:
+        HealthCheckFailed: Keys are compacted too often to compare the members.
+    """
+    hashes = get_full_hashes(hosts)
+    if hashes is None:
+        raise HealthCheckFailed(
+            "the members' data could not be compared: a compaction came in between in each attempt",
+            state="this check changed nothing",
+            remedy=f"stop the client that compacts so often, then run: {format_deep_check_command()}",
+        )
+    return hashes
+
+
+def different_data_error(hashes: HashesByMember) -> HealthCheckFailed:
+    """Return the error for members whose hashes are not equal."""
+    return HealthCheckFailed(
+        f"the members have different data; hashes: {describe_hashes(hashes)}",
+        state="this check changed nothing",
+        remedy=f"`{format_deep_check_command()}` shows which data to use, and how",
+    )
 
 
 def check_members_have_same_data(hosts: Sequence[Host]) -> None:
@@ -59,12 +175,8 @@ def check_members_have_same_data(hosts: Sequence[Host]) -> None:
     Raises:
         HealthCheckFailed: They have different data, or keys are compacted too often to compare it.
     """
-    if len(hosts) > 1:
-        check_hashes_equal(get_member_hashes(hosts))
-
-
-def has_member_diverged(member: Host, others: Sequence[Host]) -> bool:
-    """Whether a member that responds has different data than the others, which have the same."""
-    hashes = get_member_hashes([*others, member])
-    others_agree = has_equal_hashes({name: member_hash for name, member_hash in hashes.items() if name != member.name})
-    return can_compare_hashes(hashes) and not has_equal_hashes(hashes) and others_agree
+    if len(hosts) < 2:
+        return
+    hashes = require_full_hashes(hosts)
+    if not has_equal_hashes(hashes):
+        raise different_data_error(hashes)

@@ -9,18 +9,19 @@ import math
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import partial
 
 from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.cluster.member_status import hosts_with_running_member
 from tasks.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.errors import EtcdFlowsError
-from tasks.etcd.members import MAX_HASHED_BYTES, ClusterView, MemberStatus, hashkv_timeout
+from tasks.etcd.members import ClusterView, MemberStatus, hashkv_timeout, may_hash_all_data
 from tasks.etcd.ranking import select_largest_cluster
 from tasks.etcd.tasks import get_member_hash, get_member_status
+from tasks.overrides import Override
 from tasks.parallel import run_on_hosts
 from tasks.snapshots.catalog.inventory import list_stored_copies, select_hashes_to_compare, to_data_hash
 from tasks.snapshots.catalog.model import Catalog
@@ -37,11 +38,15 @@ class RunningMembers:
     Args:
         addresses: How each is reached.
         copies: The data of each.
+        are_hashes_required: See :func:`~tasks.etcd.members.may_hash_all_data`.
     """
 
     addresses: Mapping[str, Host | MemberEndpoint]
     statuses: Mapping[str, MemberStatus]
     copies: Mapping[str, DataCopy]
+    are_hashes_required: bool = True
+    # By name and revision, since each request makes the member read all of its data.
+    _known_hashes: dict[tuple[str, int], DataHash | None] = field(default_factory=dict, compare=False)
 
     @property
     def serving(self) -> DataCopy | None:
@@ -49,16 +54,20 @@ class RunningMembers:
         return next((copy for copy in self.copies.values() if copy.cluster_revision is not None), None)
 
     def read_hash(self, name: str, revision: int) -> DataHash | None:
-        """Read the hash of a member's data at a revision; None if it has none, or would not serve for too long."""
+        """Read the hash of a member's data at a revision; None if it has none, or if its clients are spared."""
         db_bytes = self.statuses[name].db_bytes
-        if db_bytes <= MAX_HASHED_BYTES:
+        if not may_hash_all_data(db_bytes, is_required=self.are_hashes_required):
+            return None
+        if (name, revision) not in self._known_hashes:
+            member_hash = None
             with suppress(EtcdFlowsError):
-                return to_data_hash(get_member_hash(self.addresses[name], revision, hashkv_timeout(db_bytes)))
-        return None
+                member_hash = get_member_hash(self.addresses[name], revision, hashkv_timeout(db_bytes))
+            self._known_hashes[name, revision] = to_data_hash(member_hash)
+        return self._known_hashes[name, revision]
 
     def create_hash_readers(self) -> dict[str, HashReader]:
-        """Return :meth:`read_hash` for each copy, by the copy's name; each hash is read only once."""
-        return {copy.name: cache(partial(self.read_hash, copy.host)) for copy in self.copies.values()}
+        """Return :meth:`read_hash` for each copy, by the copy's name."""
+        return {copy.name: partial(self.read_hash, copy.host) for copy in self.copies.values()}
 
     def without(self, name: str) -> RunningMembers:
         """Return the others, so that this member's data directory counts instead of it."""
@@ -95,6 +104,7 @@ def describe_members(
             revision=status.revision,
             time=now,
             host=name,
+            raft_index=status.raft_applied,
         )
         for name, status in statuses.items()
     }
@@ -167,6 +177,7 @@ def describe_read_data_dir(unread: DataCopy, read: DataDirCopy) -> DataCopy:
         time=read.data.last_write_time,
         hash=to_data_hash(read.hashkv),
         keys=read.keys,
+        raft_index=read.consistent_index,
         lacks_log=not read.etcd_starts,
     )
 
@@ -204,12 +215,11 @@ def take_inventory(
     inventory = stored.take_inventory(now, copies, decisions)
 
     lowest_first = sorted(members.copies.values(), key=lambda copy: (copy.cluster_revision is not None, copy.revision))
-    read_hash = cache(members.read_hash)  # snapshots may have the same revision, and each request reads all data
     split_ids = {
         snapshot_id
         for copy in {copy.cluster_id: copy for copy in lowest_first}.values()  # one member of each cluster
         for snapshot_id, expected in select_hashes_to_compare(inventory, copy.name).items()
-        if expected.contradicts(read_hash(copy.host, expected.revision))
+        if expected.contradicts(members.read_hash(copy.host, expected.revision))
     }
     if not split_ids:
         return inventory
@@ -228,4 +238,5 @@ def find_prepared_heads(state: ClusterState, host_name: str) -> set[str]:
 
 def format_restore_command(state: ClusterState, copy: DataCopy) -> str:
     """Return the command that shows how a copy would be restored."""
-    return state.restore_command("--snapshot" if copy.is_stored else "--from-data-dir", copy.name)
+    overrides = ("--accept", Override.CORRUPT) if copy.has_corrupt_alarm else ()
+    return state.restore_command("--snapshot" if copy.is_stored else "--from-data-dir", copy.name, *overrides)

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from tasks.cluster.hashes import get_member_hashes
+from tasks.cluster.hashes import find_diverged_members, get_full_hashes
 from tasks.cluster.quorum import (
     add_corrupt_alarms,
-    can_compare_hashes,
     corruption_suspects,
-    diverged_members,
 )
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command
@@ -117,12 +115,12 @@ def attribute_corrupt_alarms(cluster: Cluster, views: Mapping[str, ClusterView])
     if not (names := corruption_suspects(views)):
         return dict(views)
     try:
-        hashes = get_member_hashes([cluster.host(name) for name in names])
+        hashes = get_full_hashes([cluster.host(name) for name in names])
     except EtcdFlowsError as error:
         emit("warning", f"can't find out which member the CORRUPT alarm is about: {error.message}")
         return dict(views)
     voters = count_voters(views[names[0]].members)
-    return add_corrupt_alarms(views, diverged_members(hashes, voters) if can_compare_hashes(hashes) else ())
+    return add_corrupt_alarms(views, find_diverged_members(hashes, voters) if hashes else ())
 
 
 def get_member_list(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[MemberListEntry, ...]:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
-from tasks.errors import HealthCheckFailed
-from tasks.etcd.members import ClusterView, HashKV, MemberListEntry, match_hosts_to_members, parse_alarms
-from tasks.plans.model import PlainAction
+from tasks.etcd.members import ClusterView, MemberListEntry, match_hosts_to_members, parse_alarms
 
 #: A CORRUPT alarm that does not name a member: 3.5 never names one.
 _UNATTRIBUTED_CORRUPT_ALARM = ("CORRUPT", "0")
@@ -63,8 +59,7 @@ class Quorum:
 
     def other_healthy_members(self, host: Host) -> tuple[str, ...]:
         """The other healthy members, without those whose data is corrupt."""
-        corrupt = {name for name, entry in self.membership_by_host.items() if self.has_corrupt_alarm(entry.member_id)}
-        return tuple(name for name in self.healthy if name not in {host.name, *corrupt})
+        return tuple(name for name in self.healthy if name not in {host.name, *self.corrupt_members})
 
     def has_nospace_alarm(self, member_id: str) -> bool:
         """Whether a NOSPACE alarm is about this member; any such alarm blocks all writes.
@@ -80,6 +75,11 @@ class Quorum:
     def has_corrupt_alarm(self, member_id: str) -> bool:
         """Whether a CORRUPT alarm is about this member."""
         return ("CORRUPT", member_id) in self.alarms
+
+    @property
+    def corrupt_members(self) -> tuple[str, ...]:
+        """Names of the members that a CORRUPT alarm is about."""
+        return tuple(name for name, entry in self.membership_by_host.items() if self.has_corrupt_alarm(entry.member_id))
 
     @property
     def has_any_corrupt_alarm(self) -> bool:
@@ -131,45 +131,6 @@ def _build_group(cluster: Cluster, view: ClusterView, views: Mapping[str, Cluste
     )
 
 
-# Whether members have the same data: the hash over all keys and their history, at one revision.
-#
-# etcd reports this hash even while a CORRUPT alarm blocks clients. Hashes with different compact revisions can't be
-# compared (a compaction is running). That is no sign of corruption: the members are queried again.
-
-
-@dataclass(frozen=True)
-class CompareMemberHashes(PlainAction):
-    """Read the hash of all the member's data at one revision; the hashes of all members are compared."""
-
-
-#: Hash of each member's data at one revision, by name; None if that revision has been compacted since.
-HashesByMember = Mapping[str, HashKV | None]
-
-
-def can_compare_hashes(member_hashes: HashesByMember) -> bool:
-    """Whether the hashes can be compared."""
-    ranges = {
-        member_hash and (member_hash.compact_revision, member_hash.revision) for member_hash in member_hashes.values()
-    }
-    return None not in ranges and len(ranges) == 1
-
-
-def has_equal_hashes(member_hashes: HashesByMember) -> bool:
-    """Whether comparable members have the same data."""
-    return len({member_hash and member_hash.hash for member_hash in member_hashes.values()}) == 1
-
-
-def diverged_members(member_hashes: HashesByMember, members: int) -> tuple[str, ...]:
-    """Members whose data differs from that of a majority of all members; empty if there is no majority."""
-    checksums = {name: member_hash and member_hash.hash for name, member_hash in member_hashes.items()}
-    majority_checksum, count = Counter(checksums.values()).most_common(1)[0]
-    return (
-        tuple(name for name, member_hash in checksums.items() if member_hash != majority_checksum)
-        if 2 * count > members
-        else ()
-    )
-
-
 def corruption_suspects(views: Mapping[str, ClusterView]) -> tuple[str, ...]:
     """Voters of a cluster with a CORRUPT alarm that does not name a member; empty if there is no such alarm."""
     return tuple(
@@ -183,28 +144,3 @@ def add_corrupt_alarms(views: Mapping[str, ClusterView], names: Sequence[str]) -
     """The same views, with a CORRUPT alarm added for each of these members."""
     alarms = tuple(f"memberID:{int(views[name].status.member_id, 16)} alarm:CORRUPT" for name in names)
     return {name: replace(view, alarms=(*view.alarms, *alarms)) for name, view in views.items()}
-
-
-def check_hashes_equal(member_hashes: HashesByMember) -> None:
-    """Verify that the members have the same data.
-
-    Raises:
-        HealthCheckFailed: Their data differs or can't be compared.
-    """
-    if not can_compare_hashes(member_hashes):
-        raise HealthCheckFailed(
-            "the members' data can't be compared: revisions are compacted too often",
-            state="this check changed nothing",
-            remedy="run it again when there are fewer compactions",
-        )
-    if not has_equal_hashes(member_hashes):
-        details = ", ".join(
-            f"{name} {member_hash.hash} at revision {member_hash.revision}"
-            for name, member_hash in member_hashes.items()
-            if member_hash
-        )
-        raise HealthCheckFailed(
-            f"the members have different data; hashes: {details}",
-            state="this check changed nothing",
-            remedy=f"`{format_command('check-cluster')}` shows which data to use, and how",
-        )

@@ -188,8 +188,7 @@ def _find_corrupt_members(quorum: Quorum | None) -> dict[str, str]:
     """The members that a CORRUPT alarm is about, each with that as a reason."""
     if quorum is None:
         return {}
-    names = [name for name, entry in quorum.membership_by_host.items() if quorum.has_corrupt_alarm(entry.member_id)]
-    return dict.fromkeys(names, "it differs from that of the others (alarm CORRUPT)")
+    return dict.fromkeys(quorum.corrupt_members, "it differs from that of the others (alarm CORRUPT)")
 
 
 def from_data_dir_args(host: str, path: str) -> tuple[str, str]:

@@ -28,3 +28,9 @@ def expand_hashed_cron(schedule: str | None, cluster_name: str, purpose: str) ->
             ]
             fields[index] = f"{start}-{values[-1]}/{step}" if step else str(start)
     return " ".join(fields)
+
+
+def derive_daily_cron(hourly_cron: str, cluster_name: str, purpose: str) -> str:
+    """Return a daily schedule halfway between two runs of an hourly one, so that they don't disturb each other."""
+    minute = (int(hourly_cron.split()[0]) + 30) % 60
+    return str(expand_hashed_cron(f"{minute} H * * *", cluster_name, purpose))

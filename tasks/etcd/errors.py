@@ -21,6 +21,10 @@ class HistoryCompacted(HostError):
     """The requested revision no longer exists: the cluster was compacted."""
 
 
+class FutureRevision(HostError):
+    """The member has not reached the requested revision."""
+
+
 class DatabaseFull(HostError):
     """etcd refuses a write, since a database has reached its quota."""
 
@@ -52,6 +56,8 @@ def error_from_refusal(message: str, response: str, host: str | None) -> HostErr
         return _access_error(message, response, host)
     if "required revision has been compacted" in response:
         return HistoryCompacted(message, host=host, remedy="run it again")
+    if "required revision is a future revision" in response:
+        return FutureRevision(message, host=host, remedy="run it again")
     if "database space exceeded" in response:
         remedy = (
             f"`{format_command('check-cluster')}` shows how to free up space; do not compact by hand: that deletes the "

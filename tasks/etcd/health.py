@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import re
 import shlex
 import ssl
 import time
@@ -73,10 +72,11 @@ def _load_peer_key_pair(context: ssl.SSLContext, host: Host) -> None:
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 
 
-_SAMPLE = re.compile(r'^(etcd_\w+?)(?:_bucket\{([^}\n]*,)?le="([^"\n]+)"\}|(?:\{[^}\n]*\})?) (\S+)$', re.MULTILINE)
 _FSYNC_METRIC = "etcd_disk_wal_fsync_duration_seconds"
 _ROUND_TRIP_METRIC = "etcd_network_peer_round_trip_time_seconds"
 _SLOW_WATCHERS_METRIC = "etcd_debugging_mvcc_slow_watcher_total"
+_APPLIED_REQUESTS_METRIC = "etcd_server_apply_duration_seconds_count"
+_COMPACTION_LABELS = {"op": "Compaction", "success": "true"}
 #: Minimum number of values in a histogram: a busy minute must not decide. Peers measure about 900 round trips an hour.
 MIN_HISTOGRAM_SAMPLES = 1000
 
@@ -93,6 +93,8 @@ class MemberMetrics:
     slow_watchers: int  # watchers that have not received all events, even after a second
     leases: int
     quota: int | None = None  # bytes; members report it in their status only from etcd 3.6 on
+    hashed_compaction: int = 0  # revision of its last compaction, if it has the hash of that in memory; otherwise 0
+    is_compacting: bool = False
 
 
 def scrape_host_metrics(host: Host) -> MemberMetrics:
@@ -134,19 +136,29 @@ def parse_member_metrics(name: str, text: str) -> MemberMetrics:
 
 
 def _parse_samples(text: str) -> MemberMetrics:
+    from prometheus_client.parser import text_string_to_metric_families
+
     histograms = defaultdict[str, dict[str, dict[float, float]]](lambda: defaultdict(dict))
-    values: dict[str, float] = {}
-    for sample in _SAMPLE.finditer(text):
-        name, peer, bucket_limit, value = sample.groups("")
-        if bucket_limit:
-            histograms[name][peer][float(bucket_limit)] = float(value)
+    values = defaultdict[str, float](float)
+    applied_compactions = 0.0
+    samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
+    for sample in samples:
+        if "le" in sample.labels:
+            peer = sample.labels.get("To", "")
+            histograms[sample.name.removesuffix("_bucket")][peer][float(sample.labels["le"])] = sample.value
         else:
-            values[name] = values.get(name, 0) + float(value)
+            values[sample.name] += sample.value
+        if sample.name == _APPLIED_REQUESTS_METRIC and sample.labels.items() >= _COMPACTION_LABELS.items():
+            applied_compactions += sample.value
 
     def count(name: str) -> int:
         return int(values.get(f"etcd_debugging_{name}_total", 0))
 
     leases = count("lease_granted") - count("lease_revoked")
+    started_compactions = values["etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds_count"]
+    finished_compactions = values["etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count"]
+    # etcd keeps no hash of a compaction that it only resumes at its start, as after a restore (source: store.compact).
+    has_compaction_hash = applied_compactions > 0 and 0 < started_compactions <= finished_compactions
     return MemberMetrics(
         _highest_quantile(histograms[_FSYNC_METRIC], 0.99),
         _highest_quantile(histograms[_ROUND_TRIP_METRIC], 0.5),
@@ -154,6 +166,8 @@ def _parse_samples(text: str) -> MemberMetrics:
         int(values.get(_SLOW_WATCHERS_METRIC, 0)),
         max(0, leases),
         int(values.get("etcd_server_quota_backend_bytes", 0)) or None,
+        hashed_compaction=int(values["etcd_debugging_mvcc_compact_revision"]) if has_compaction_hash else 0,
+        is_compacting=started_compactions > finished_compactions,
     )
 
 

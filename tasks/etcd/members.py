@@ -223,10 +223,20 @@ def parse_member_list(name: str, text: str) -> tuple[MemberListEntry, ...]:
         )
 
 
-#: Largest database, in bytes, for hash requests that are not strictly needed: while a member reads all of its data,
-#: which takes seconds for a gigabyte, no client can write or read there (source: hashByRev has the lock that the next
-#: write needs).
+#: Largest database, in bytes, that a member hashes in about half a second.
 MAX_HASHED_BYTES = 256 << 20
+
+
+def may_hash_all_data(db_bytes: int, *, is_required: bool = False) -> bool:
+    """Whether a member that serves clients may be asked for a full hash. No other code decides by a database's size.
+
+    While it reads all of its data, which takes seconds for a gigabyte, no client can write or read there (source:
+    hashByRev has the lock that the next write needs). So hourly checks and backups spare large databases (rule 73).
+
+    Args:
+        is_required: Whether data is about to be replaced, or ``--deep`` asks for it, as the daily check does.
+    """
+    return is_required or db_bytes <= MAX_HASHED_BYTES
 
 
 def hashkv_timeout(db_bytes: int) -> float:

@@ -15,7 +15,7 @@ from tasks.etcd.endpoints import (
     read_endpoint_cert_expiries,
     scrape_endpoint_metrics,
 )
-from tasks.etcd.errors import HistoryCompacted
+from tasks.etcd.errors import FutureRevision, HistoryCompacted
 from tasks.etcd.health import MemberMetrics, scrape_host_metrics
 from tasks.etcd.members import (
     ClusterView,
@@ -52,11 +52,11 @@ def get_cluster_view(member: MemberAddress) -> ClusterView:
 
 @task("get-hash", "hash {member.name}", is_transient_host_error)
 def get_member_hash(member: MemberAddress, revision: int, seconds: float) -> HashKV | None:
-    """Read the hash of a member's data at a revision, with a timeout in seconds; None if it was compacted."""
+    """Read the hash of a member's data at a revision, with a timeout in seconds; None if it lacks that revision."""
     with _connect_with_outage_tracking(member) as connection:
         try:
             return connection.hash_kv(revision, seconds)
-        except HistoryCompacted:
+        except (HistoryCompacted, FutureRevision):
             return None
 
 

@@ -20,10 +20,10 @@ from tasks.etcd.etcdctl import (
     read_member_facts,
 )
 from tasks.etcd.members import (
-    MAX_HASHED_BYTES,
     MemberStatus,
     hashkv_timeout,
     last_error_line,
+    may_hash_all_data,
     with_running_settings,
 )
 from tasks.hosts.service_logs import explain_service_failure, service_report_script
@@ -174,7 +174,7 @@ def wait_for_hashing_peers(shell: Shell, host: Host, cluster: Cluster, seconds: 
     """
     with suppress(EtcdFlowsError):
         db_bytes = read_member_facts(shell).data_dir.database_bytes
-        if db_bytes <= MAX_HASHED_BYTES:
+        if may_hash_all_data(db_bytes):  # their clients hardly notice it
             return
         responds = '[ "$1" = active ] && run_etcdctl endpoint status >/dev/null 2>&1'
         script = etcdctl_function(host, timeout=3) + member_wait_script(host, seconds, responds)

@@ -66,7 +66,8 @@ def membership_change_errors(
             remedy = f"update the address of {name} first: {format_command('bootstrap-cluster', cluster=cluster)}"
             errors.append(Refused(message, host=host.name, remedy=remedy))
     corrupt_names = [name for name, member in other_entries.items() if quorum.has_corrupt_alarm(member.member_id)]
-    if corrupt_names and not (entry and quorum.has_corrupt_alarm(entry.member_id)):
+    # A learner is finished first, since etcd allows only one.
+    if corrupt_names and not (entry and (entry.learner or quorum.has_corrupt_alarm(entry.member_id))):
         message = f"the CORRUPT alarm is about {corrupt_names[0]}, not about {host.name}"
         remedy = f"first run: {cluster.member_change_command('replace-member', corrupt_names[0])}"
         errors.append(Refused(message, remedy=remedy))

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 from tasks.advice.live import advise_from_live_state
 from tasks.cluster.faults import usable_timelines
-from tasks.cluster.hashes import has_member_diverged
+from tasks.cluster.hashes import different_data_error, find_diverged_members, has_equal_hashes, require_full_hashes
 from tasks.cluster.inspect import check_not_running_elsewhere
 from tasks.cluster.member_status import get_member_statuses
 from tasks.cluster.quorum import Quorum
@@ -57,6 +57,8 @@ class MemberJoin:
         preparation: The steps that bootstrap-cluster would run on the host: user, programs, certificates, settings.
         first_timeline_phases: If etcd-flows did not create the cluster, the phases that record its first timeline on
             the other hosts, without a restart.
+        diverged_members: Names of the members whose data is known to differ from that of the majority, by a CORRUPT
+            alarm or by their hashes.
     """
 
     flow: str
@@ -70,6 +72,7 @@ class MemberJoin:
     preparation: tuple[Step, ...]
     first_timeline_phases: tuple[Phase, ...]
     authority: AuthorityChange
+    diverged_members: tuple[str, ...]
 
     @property
     def facts(self) -> HostFacts:
@@ -82,18 +85,22 @@ class MemberJoin:
         return self.quorum.membership_of(self.host)
 
     @property
+    def previous_data_dir(self) -> str:
+        """Path of the data with which the host may have accepted writes; empty if it has none, or only a learner's."""
+        in_use = self.facts.data_dir.in_use
+        if in_use is None or in_use.replaced or in_use.prepared or (self.entry and self.entry.learner):
+            return ""
+        return self.facts.data_dir.path if in_use.log or in_use.database else ""
+
+    @property
     def healthy_peers(self) -> tuple[str, ...]:
-        """Names of the other healthy members, without corrupt ones."""
-        return self.quorum.other_healthy_members(self.host)
+        """Names of the other healthy members, without those that have different data."""
+        return tuple(name for name in self.quorum.other_healthy_members(self.host) if name not in self.diverged_members)
 
     @property
     def corrupt_peers(self) -> tuple[str, ...]:
         """Names of the other members that have a CORRUPT alarm."""
-        return tuple(
-            name
-            for name, entry in self.quorum.membership_by_host.items()
-            if name != self.host.name and self.quorum.has_corrupt_alarm(entry.member_id)
-        )
+        return tuple(name for name in self.quorum.corrupt_members if name != self.host.name)
 
     @property
     def via(self) -> str:
@@ -117,12 +124,16 @@ def prepare_join(
 
     Raises:
         Refused: The other members have no quorum, or the member list or the host does not allow the change.
+        HealthCheckFailed: The member serves, but it is unknown whether it has the right data.
     """
     cluster, facts = state.cluster, state.facts[host.name]
     quorum = _require_quorum_and_usable_host(state, host)
     check_not_running_elsewhere(state, [host.name])
-    if _is_healthy_member(state, quorum, host):
-        return None
+    diverged_members = quorum.corrupt_members
+    if _seems_healthy(state, quorum, host):
+        diverged_members = _compare_serving_members(state, quorum)
+        if host.name not in diverged_members:
+            return None
 
     entry = quorum.membership_of(host)
     if flow == "add-member" and entry is not None and not entry.learner:
@@ -154,6 +165,7 @@ def prepare_join(
         preparation=preparation,
         first_timeline_phases=tuple(first_timeline_phases),
         authority=pki.authority,
+        diverged_members=diverged_members,
     )
 
 
@@ -166,16 +178,26 @@ def _require_quorum_and_usable_host(state: ClusterState, host: Host) -> Quorum:
     return state.quorum
 
 
-def _is_healthy_member(state: ClusterState, quorum: Quorum, host: Host) -> bool:
-    """Whether the member serves the current timeline with the same data as the others; compares their hashes."""
+def _seems_healthy(state: ClusterState, quorum: Quorum, host: Host) -> bool:
+    """Whether the member serves the current timeline, so that only its hash can show that it needs to be rebuilt."""
     member = state.member(host.name)
     if not rules.is_serving_timeline(member, state.current_timeline_number) or member.unsaved:
         return False
-    if host.name not in quorum.healthy or quorum.has_any_corrupt_alarm:
-        return False
-    cluster = cluster_with_running_settings(state.cluster.with_only_hosts(state.facts), state.facts)
-    peers = [cluster.host(name) for name in quorum.other_healthy_members(host)]
-    return not has_member_diverged(cluster.host(host.name), peers)
+    return host.name in quorum.healthy and not quorum.has_any_corrupt_alarm
+
+
+def _compare_serving_members(state: ClusterState, quorum: Quorum) -> tuple[str, ...]:
+    """Return the names of the members whose data differs from that of a majority.
+
+    Raises:
+        HealthCheckFailed: They could not be compared, or differ without a majority.
+    """
+    cluster = cluster_with_running_settings(state.cluster, state.facts)
+    hashes = require_full_hashes(cluster.with_only_hosts(quorum.healthy).hosts)
+    diverged_members = find_diverged_members(hashes, len(quorum.voters))
+    if not diverged_members and not has_equal_hashes(hashes):
+        raise different_data_error(hashes)
+    return diverged_members
 
 
 def _find_moved_peers(state: ClusterState, quorum: Quorum, host: Host) -> tuple[Host, ...]:
@@ -257,10 +279,23 @@ def check_member_network(cluster: Cluster, host: Host, facts: Mapping[str, HostF
         raise_if_errors(blocked_peer_errors(cluster.with_only_hosts({host.name, *serving_names}), facts, host.name))
 
 
+def _describe_service(join: MemberJoin) -> str:
+    """Say whether clients can write meanwhile."""
+    name, peers = join.host.name, ", ".join(join.healthy_peers)
+    if not join.quorum.has_any_corrupt_alarm:
+        return f"the others ({peers}) keep serving; {name} copies their data"
+    refusal = "the cluster refuses writes until the CORRUPT alarm is cleared"
+    if join.corrupt_peers:
+        return f"{refusal}, for which {', '.join(join.corrupt_peers)} has to be replaced, too"
+    return f"{refusal}; only then does {name} copy the data of {peers}"
+
+
 def list_join_notes(join: MemberJoin) -> list[str]:
-    """Return the notes of the plan: who keeps serving, how many members may fail, and what happens to old data."""
+    """Return the notes of the plan: whether clients can write, how many members may fail, where old data stays."""
     name, voter_count = join.host.name, len(join.quorum.voters)
-    notes = [f"the others ({', '.join(join.healthy_peers)}) keep serving; {name} copies their data"]
+    notes = [_describe_service(join)]
+    if name in join.diverged_members:
+        notes.append("its data differs from that of the majority, so it may have writes that the others lack")
     if join.is_learner_running:
         return notes
     if join.entry is None:

@@ -54,7 +54,9 @@ def update_addresses_of_peers(join: MemberJoin) -> list[Phase]:
 
 def compare_other_members(join: MemberJoin) -> Phase:
     """Plan to check that the others have the same data: if not, the member to replace may have the only valid copy."""
-    return plan_hash_comparison("compare the data of the other members", join.healthy_peers if join.entry else ())
+    is_replaced = join.entry is not None and not join.is_learner_running
+    is_needed = is_replaced or join.quorum.has_any_corrupt_alarm
+    return plan_hash_comparison("compare the data of the other members", join.healthy_peers if is_needed else ())
 
 
 def stop_previous_member(join: MemberJoin) -> Phase:
@@ -66,15 +68,12 @@ def stop_previous_member(join: MemberJoin) -> Phase:
 
 def store_previous_data(join: MemberJoin, accept: Collection[str]) -> Phase:
     """Plan to store the host's data as a snapshot: its directory is about to be left out of the inventory."""
-    paths, data_dir = dict[Step, str](), join.facts.data_dir
-    in_use, entry = data_dir.in_use, join.entry
-    has_data = in_use is not None and (in_use.log or in_use.database) and not (in_use.replaced or in_use.prepared)
-    # A learner has accepted no writes, and the data of a corrupt member is known to be wrong.
-    cannot_count = entry is not None and (entry.learner or join.quorum.has_corrupt_alarm(entry.member_id))
-    if has_data and not cannot_count and join.state.cluster.snapshots.stores:
-        summary = f"store the data in {data_dir.path} as a snapshot, if it can be read"
-        paths[Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(data_dir.path))] = data_dir.path
-    return plan_data_dir_storage(join.state, "store the previous data", paths, accept, store_data_of_member)
+    paths, path = dict[Step, str](), join.previous_data_dir
+    if path and join.state.cluster.snapshots.stores:
+        summary = f"store the data in {path} as a snapshot, if it can be read"
+        paths[Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(path))] = path
+    store = partial(store_data_of_member, diverged_members=join.diverged_members)
+    return plan_data_dir_storage(join.state, "store the previous data", paths, accept, store)
 
 
 def remove_previous_member(join: MemberJoin) -> Phase:
@@ -134,15 +133,12 @@ def start_learner(join: MemberJoin) -> Phase:
     return host_phase("start-member", f"start {name}", steps)
 
 
-def move_leadership_from_corrupt_members(join: MemberJoin) -> Phase:
-    """Plan to make sure that no corrupt member is the leader, since a learner copies the leader's data."""
-    corrupt_ids = tuple(join.quorum.membership_by_host[name].member_id for name in join.corrupt_peers)
-    steps = [
-        Step(name, "leadership", MOVE_LEADERSHIP_SUMMARY, MoveLeadership(avoid=corrupt_ids))
-        for name in join.corrupt_peers
-        if name in join.quorum.healthy
-    ]
-    return host_phase("move-leadership", "move the leadership away from corrupt members", steps)
+def move_leadership_from_diverged_members(join: MemberJoin) -> Phase:
+    """Plan to make sure that no member with different data is the leader, since a learner copies the leader's data."""
+    names = [name for name in join.diverged_members if name != join.host.name]
+    move = MoveLeadership(avoid=tuple(join.quorum.membership_by_host[name].member_id for name in names))
+    steps = [Step(name, "leadership", MOVE_LEADERSHIP_SUMMARY, move) for name in names if name in join.quorum.healthy]
+    return host_phase("move-leadership", "move the leadership away from members with different data", steps)
 
 
 def wait_until_caught_up(join: MemberJoin) -> Phase:
@@ -177,7 +173,7 @@ def compare_all_members(join: MemberJoin) -> Phase:
 
 
 def clear_corrupt_alarm(join: MemberJoin) -> Phase:
-    """Plan to clear the CORRUPT alarm, if there is one and this is the last corrupt member."""
+    """Plan to clear the CORRUPT alarm, if there is one and the members that remain were seen to agree."""
     disarm = DisarmAlarm("CORRUPT", "the members have the same data, but refuse writes while there is a CORRUPT alarm")
     step = Step(join.via, "disarm", "clear the CORRUPT alarm", disarm)
     is_needed = join.quorum.has_any_corrupt_alarm and not join.corrupt_peers

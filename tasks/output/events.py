@@ -69,7 +69,10 @@ EVENT_DESCRIPTIONS: Mapping[str, tuple[str, str]] = {
         "run (its id), why (and whether the cluster is down), state, next (the command to run)",
     ),
     "schedule.paused": ("a scheduled run was skipped, as the cluster's schedules are paused", "until (ISO 8601)"),
-    "cluster.healthy": ("a check found no error", "errors (none), advice (state of the cluster)"),
+    "cluster.healthy": (
+        "a check found equal data, and no error",
+        "errors (none), advice (state of the cluster)",
+    ),
     "cluster.unhealthy": (
         "a check found errors, or could not run",
         f"errors, advice (state of the cluster, and the next steps){_OR_WHY}",

@@ -10,7 +10,13 @@ from tasks.host_names import format_host_names
 from tasks.output.blocks import Table, Tone
 
 #: The tone of each level, the most severe level first.
-_TONES: dict[FindingLevel, Tone] = {"error": "error", "waived": "warning", "warning": "warning", "ok": "ok"}
+_TONES: dict[FindingLevel, Tone] = {
+    "error": "error",
+    "waived": "warning",
+    "warning": "warning",
+    "skipped": "neutral",
+    "ok": "ok",
+}
 
 
 def findings_table(findings: Iterable[Finding], place: str = "host", all_hosts: Collection[str] = ()) -> Table:

@@ -22,6 +22,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.hosts.lock import ClusterLock, new_lock_owner
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
+from tasks.timelines.inventory import HashVerdict
 from tasks.timelines.loss import DataComparison
 
 
@@ -287,6 +288,19 @@ class PhaseRecord(NamedTuple):
         return self.ended - self.started
 
 
+@dataclass(frozen=True)
+class StoredDataDir:
+    """A member's data directory that was to be stored.
+
+    Args:
+        snapshot: Id of its snapshot; empty if it was not stored.
+        verdict: Of the comparison with the cluster's data at the same revision.
+    """
+
+    snapshot: str = ""
+    verdict: HashVerdict = "not-compared"
+
+
 @dataclass
 class Outcome:
     """What has happened while a plan was applied; filled in by the executor and the phases.
@@ -295,7 +309,7 @@ class Outcome:
         plan: The plan as it was computed under the lock.
         records: Of all phases that have run, those of recoveries included, in order.
         safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
-        other_snapshots: Ids of the snapshots of single members' data directories, by the member's name.
+        stored_data_dirs: What has become of single members' data directories, by the member's name.
         comparison: Of a restore's data with the previous data, once some of that is stored; None before.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
@@ -306,7 +320,7 @@ class Outcome:
     plan: Plan
     records: list[PhaseRecord] = field(default_factory=list)
     safety_snapshot: str = ""
-    other_snapshots: dict[str, str] = field(default_factory=dict)
+    stored_data_dirs: dict[str, StoredDataDir] = field(default_factory=dict)
     comparison: DataComparison | None = None
     failed_hooks: dict[str, str] = field(default_factory=dict)
     failed_api_servers: dict[str, str] = field(default_factory=dict)

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from tasks.cluster.inventory import RunningMembers, read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
-from tasks.etcd.members import MAX_HASHED_BYTES
 from tasks.etcd.tasks import get_member_status
 from tasks.snapshots.catalog.inventory import StoredCopies, list_stored_copies
 from tasks.snapshots.catalog.model import Catalog
@@ -104,16 +103,13 @@ def compare_named_source(
 ) -> DataComparison:
     """Compare data that the operator has named with the running members and the stores.
 
-    Directories of members that do not run are read only after the restore, which must not depend on them. Large
-    databases are hashed only then, too: that would make the outage longer.
+    Directories of members that do not run are read only after the restore, which must not depend on them.
     """
     members = read_running_members(state.cluster, state, state.views)
     inventory, stored = take_inventory(catalogs, members, state), list_stored_copies(catalogs)
     readers = members.create_hash_readers()
     if source.database is None and source.name in readers:
         source = _catch_up_with_member(source, members)
-    elif source.database and source.database.stat().st_size > MAX_HASHED_BYTES:
-        source = replace(source, database=None)
     compared = list[ComparedCopy]()
     with open_source_comparer(state, source, stored, scratch) as comparer:
         if source.name in readers:
@@ -198,6 +194,10 @@ def compare_only_head(
         is_assumed = copy != head and copy.name not in matching_names
         history = copy.name if is_assumed else head.name
         compared.append(to_compared_copy(copy, CommonRevision(copy.revision, is_assumed), history))
+    for backup in inventory.newest_backups:
+        if head.kind != "backup" and backup != head and backup.name not in matching_names:
+            assumed = to_compared_copy(backup, CommonRevision(backup.revision, is_assumed=True), backup.name)
+            compared.append(replace(assumed, snapshot=backup.name))
     backups = [
         ServedBackup(backup, frozenset(copy.host for copy in copies if copy.revision >= backup.revision))
         for backup in inventory.newest_backups

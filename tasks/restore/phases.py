@@ -152,7 +152,7 @@ def verify_restored_data(restore: Restore, hosts: Iterable[Host]) -> Phase:
     data, members = restore.data, tuple(hosts)
     expected = ExpectedMemberData(data.first_revision, data.keys)
     keys = f", {plural(data.keys, 'key')}" if data.keys is not None else ""
-    summary = f"read and write; equal hashes at revision {data.first_revision}{keys}; no alarms"
+    summary = f"read and write; equal hashes; revision {data.first_revision}{keys}; no alarms"
     # The revision is not part of what is approved: it rises with each write to the cluster that is replaced.
     steps = tuple(Step(host.name, "verify", summary) for host in members)
     verify = partial(verify_restored_cluster, members, data.timeline, expected)

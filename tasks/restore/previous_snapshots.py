@@ -7,20 +7,20 @@ of them were reset to images, and equal or lower revisions don't show it.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
 
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
+from tasks.cluster.hashes import get_hashes_at_revision
 from tasks.cluster.inventory import describe_members, describe_read_data_dir
 from tasks.cluster.state import ClusterState
-from tasks.errors import InputError, SnapshotDamaged
-from tasks.etcd.members import cluster_with_running_settings, hashkv_timeout
-from tasks.etcd.tasks import get_member_hash
+from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
+from tasks.etcd.members import HashKV, cluster_with_running_settings
 from tasks.hosts.facts import DataDir
 from tasks.output.progress import emit
-from tasks.parallel import run_on_hosts
 from tasks.plans.model import RunContext
 from tasks.restore.comparison import RestoredState, SourceComparer, open_source_comparer, to_compared_copy
 from tasks.restore.model import Restore
@@ -147,8 +147,10 @@ def record_members_in_snapshot(restore: Restore, manifest: Manifest, context: Ru
 def _find_members_with_hash_of(state: ClusterState, manifest: Manifest) -> set[str]:
     """The members that serve, and have the same hash as the snapshot's member at its revision."""
     hosts = cluster_with_running_settings(state.cluster, state.facts).with_only_hosts(state.serving_members).hosts
-    timeout = hashkv_timeout(manifest.db_bytes)
-    hashes, _ = run_on_hosts(hosts, lambda host: get_member_hash.submit(host, manifest.revision_min, timeout))
+    hashes = dict[str, HashKV]()
+    for host in hosts:
+        with suppress(EtcdFlowsError):  # then its directory is read after the restore
+            hashes |= get_hashes_at_revision([host], manifest.revision_min, manifest.db_bytes)
     expected = hashes.get(manifest.source)
     return {name for name, member_hash in hashes.items() if expected and member_hash == expected}
 

@@ -110,8 +110,8 @@ class DataSurvey:
         return is_new
 
     def _list_contained_hashes(self, inventory: Inventory, head: DataCopy) -> dict[str, DataHash]:
-        # Snapshots were compared with later ones by the backup, and with members by the inventory.
-        hashes = select_hashes_to_compare(inventory, head.name) if head.kind == "directory" else {}
+        # A backup was compared with the earlier ones when it was taken.
+        hashes = {} if head.kind == "backup" else select_hashes_to_compare(inventory, head.name)
         for copy in inventory.contained_in(head):
             if copy == head or copy.is_stored:
                 continue

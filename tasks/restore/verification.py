@@ -1,26 +1,31 @@
 """The checks around a restore: etcd starts on the data, no member has newer data, and all get the same data.
 
-Everything before the first revision of the restored cluster is compacted, and that revision never changes: its hash and
-number of keys are those of the snapshot, however much clients write in the meantime (seen with etcd 3.5 and 3.6). If
-clients have already compacted it, a later revision is compared, without the number of keys.
+Everything before the first revision of the restored cluster is compacted, and that revision never changes: its number
+of keys is that of the snapshot, however much clients write in the meantime (seen with etcd 3.5 and 3.6).
 """
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from pydantic_core import from_json
 
 from tasks.cluster.data_dir_reader import restore_scratch_dir
+from tasks.cluster.hashes import (
+    HashesByMember,
+    describe_hashes,
+    format_deep_check_command,
+    get_full_hashes,
+    has_equal_hashes,
+)
 from tasks.config.cluster import Host
 from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, HealthCheckFailed, Refused, SnapshotDamaged, SnapshotError
 from tasks.etcd.connect import connect_member
 from tasks.etcd.errors import HistoryCompacted
 from tasks.etcd.members import (
-    MAX_HASHED_BYTES,
     MemberStatus,
     hashkv_timeout,
     last_error_line,
@@ -140,10 +145,7 @@ class RestoredMemberStatus:
     """What one member reports."""
 
     status: MemberStatus
-    revision: int  # of ``hash`` and ``keys``
-    hash: int | None  # None if that revision has been compacted
-    compact_revision: int | None
-    keys: int | None  # live keys at that revision; None if it has been compacted
+    keys: int | None  # live keys at the first revision; None if clients have compacted it
     alarms: tuple[str, ...]
     members: tuple[str, ...]
 
@@ -154,7 +156,7 @@ class RestoredMemberStatus:
 
 
 def query_restored_member(shell: Shell, seconds: float, revision: int) -> RestoredMemberStatus:
-    """Read and write through the member's own endpoint, then read the hash and the number of its keys.
+    """Read and write through the member's own endpoint, then count its keys at a revision.
 
     Args:
         seconds: See :func:`tasks.install.actions.wait_until_ready`.
@@ -163,28 +165,17 @@ def query_restored_member(shell: Shell, seconds: float, revision: int) -> Restor
     connection = connect_member(shell.host)
     view = connection.view()
     try:
-        data_hash, keys = connection.hash_kv(revision, timeout), connection.count_keys(revision, timeout)
+        keys = connection.count_keys(revision, timeout)
     except HistoryCompacted:
-        data_hash, keys = None, None
-    return RestoredMemberStatus(
-        status=view.status,
-        revision=revision,
-        hash=data_hash.hash if data_hash else None,
-        compact_revision=data_hash.compact_revision if data_hash else None,
-        keys=keys,
-        alarms=view.alarms,
-        members=tuple(sorted(entry.name for entry in view.members)),
-    )
+        emit("info", f"its keys were not counted: clients have compacted revision {revision}", host=shell.host.name)
+        keys = None
+    return RestoredMemberStatus(view.status, keys, view.alarms, tuple(sorted(entry.name for entry in view.members)))
 
 
 @task("verify-member", "verify {host.name}", is_transient_host_error)
 def _query_member(host: Host, seconds: float, revision: int) -> RestoredMemberStatus:
     with open_shell(host) as shell:
         return query_restored_member(shell, seconds, revision)
-
-
-#: How often the data is compared at a later revision, if clients keep compacting it.
-_COMPARE_ATTEMPTS = 3
 
 
 def verify_restored_cluster(
@@ -196,35 +187,23 @@ def verify_restored_cluster(
         HealthCheckFailed: The members are not one cluster with the restored data.
     """
     seconds = readiness_timeout(context.cluster)
-
-    def query(members: Sequence[Host], revision: int) -> list[RestoredMemberStatus]:
-        responses = run_on_hosts(members, lambda host: _query_member.submit(host, seconds, revision))
-        return list(responses.require_all("verifying the members").values())
-
-    statuses = query(hosts, expected.base_revision)
-    # With a large database one after the other, so that the others keep serving clients.
-    is_large = max(member.status.db_bytes for member in statuses) > MAX_HASHED_BYTES
-    groups = [[host] for host in hosts] if is_large else [list(hosts)]
-    for _ in range(_COMPARE_ATTEMPTS):
-        if can_compare_restored_members(statuses):
-            break
-        revision = min(member.status.revision for member in statuses)
-        emit("info", f"clients have compacted revision {expected.base_revision}: comparing the data at {revision}")
-        statuses = [member for group in groups for member in query(group, revision)]
-    check_restored_cluster(timeline, expected, statuses)
-
-
-def can_compare_restored_members(statuses: Sequence[RestoredMemberStatus]) -> bool:
-    """Whether no member has compacted that revision."""
-    return all(member.hash is not None for member in statuses)
+    responses = run_on_hosts(hosts, lambda host: _query_member.submit(host, seconds, expected.base_revision))
+    statuses = list(responses.require_all("verifying the members").values())
+    check_restored_cluster(timeline, expected, statuses, get_full_hashes(hosts))
 
 
 def restore_verification_errors(
-    timeline: Timeline, expected: ExpectedMemberData, statuses: Sequence[RestoredMemberStatus]
+    timeline: Timeline,
+    expected: ExpectedMemberData,
+    statuses: Sequence[RestoredMemberStatus],
+    hashes: HashesByMember | None,
 ) -> list[str]:
-    """Everything that is known to be wrong with the restored cluster; data is left out if it can't be compared.
+    """Everything that is known to be wrong with the restored cluster.
 
     Lost hosts stay members, and have no name in the member list until they are rebuilt.
+
+    Args:
+        hashes: None if they could not be compared.
     """
     problems = []
     names, queried_names = sorted(name for name, _ in timeline.members), {member.name for member in statuses}
@@ -235,44 +214,44 @@ def restore_verification_errors(
             problems.append(f"{member.name} has the members {', '.join(member.members)}, expected {', '.join(names)}")
         if member.alarms or member.status.errors:
             problems.append(f"{member.name} reports problems: {'; '.join((*member.alarms, *member.status.errors))}")
-    values_by_subject: dict[str, dict[str, object]] = {
-        "cluster id": {member.name: member.status.cluster_id for member in statuses}
+    key_counts = {member.name: member.keys for member in statuses if member.keys is not None}
+    values_by_subject: dict[str, Mapping[str, object]] = {
+        "cluster id": {member.name: member.status.cluster_id for member in statuses},
+        f"number of keys at revision {expected.base_revision}": key_counts,
     }
-    if can_compare_restored_members(statuses):
-        values_by_subject |= {
-            f"hash at revision {statuses[0].revision}": {member.name: member.hash for member in statuses},
-            "compact revision": {member.name: member.compact_revision for member in statuses},
-            f"number of keys at revision {statuses[0].revision}": {member.name: member.keys for member in statuses},
-        }
     for subject, values in values_by_subject.items():
-        if len(set(values.values())) != 1:
+        if len(set(values.values())) > 1:
             values_text = ", ".join(f"{name} {value}" for name, value in values.items())
             problems.append(f"the members do not agree on the {subject}: {values_text}")
-    keys = statuses[0].keys
-    at_base = statuses[0].revision == expected.base_revision
-    if at_base and expected.keys is not None and keys is not None and keys != expected.keys:
+    if hashes and not has_equal_hashes(hashes):
+        problems.append(f"the members do not agree on the hash: {describe_hashes(hashes)}")
+    keys = next(iter(key_counts.values()), None)
+    if expected.keys is not None and keys is not None and keys != expected.keys:
         problems.append(f"the members have {plural(keys, 'key')}, expected {expected.keys}")
     return problems
 
 
 def check_restored_cluster(
-    timeline: Timeline, expected: ExpectedMemberData, statuses: Sequence[RestoredMemberStatus]
+    timeline: Timeline,
+    expected: ExpectedMemberData,
+    statuses: Sequence[RestoredMemberStatus],
+    hashes: HashesByMember | None,
 ) -> None:
     """Verify that the restored cluster is as expected.
 
     Raises:
         HealthCheckFailed: It is not, and the message lists everything that is wrong; or the data can't be compared.
     """
-    problems = restore_verification_errors(timeline, expected, statuses)
+    problems = restore_verification_errors(timeline, expected, statuses, hashes)
     if problems:
         raise HealthCheckFailed(
             "the restored cluster failed verification: " + "; ".join(problems),
             state="the members run on the restored data",
             remedy="stop clients from writing; then restore another snapshot, or the previous data",
         )
-    if not can_compare_restored_members(statuses):
+    if hashes is None:
         raise HealthCheckFailed(
-            "the members' data could not be compared: clients compact each revision before it is read",
+            "the members' data could not be compared: a compaction came in between in each attempt",
             state="the members run on the restored data, which is not verified",
-            remedy=f"stop the client that compacts, then run: {format_command('check-cluster', '--deep')}",
+            remedy=f"stop the client that compacts so often, then run: {format_deep_check_command()}",
         )

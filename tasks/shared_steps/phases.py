@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from tasks.cluster.facts import gather_all_facts
 from tasks.cluster.hashes import check_members_have_same_data
-from tasks.cluster.quorum import CompareMemberHashes, Quorum
+from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Host
 from tasks.etcd.members import MemberListEntry, cluster_with_running_settings
 from tasks.output.units import plural
-from tasks.plans.model import Phase, RunContext, Step
+from tasks.plans.model import Phase, PlainAction, RunContext, Step
 from tasks.plans.phases import ClusterPhase, HostPhase, build_steps_task
 from tasks.shared_steps.member_list import UpdatePeerUrl
 
@@ -67,6 +67,11 @@ def plan_member_list_change(task: str, name: str, step: Step | None) -> ClusterP
         apply_step()
 
     return ClusterPhase(task, name, steps, change_member_list, reports_steps=True)
+
+
+@dataclass(frozen=True)
+class CompareMemberHashes(PlainAction):
+    """Read the hash of all the member's data at one revision; the hashes of all members are compared."""
 
 
 def plan_hash_comparison(name: str, hosts: Iterable[str]) -> ClusterPhase:

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
-from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
 from tasks.cluster.inventory import describe_read_data_dir, read_running_members
 from tasks.cluster.state import ClusterState
 from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, StoreError
 from tasks.output.progress import emit
 from tasks.overrides import Override
-from tasks.plans.model import PlainAction, RunContext, Step
+from tasks.plans.model import PlainAction, RunContext, Step, StoredDataDir
 from tasks.plans.phases import ClusterPhase, report_step
 from tasks.snapshots.capture.comparison import mark_split_snapshots
 from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.verify.hashes import compare_with_hash
 from tasks.timelines.host_timelines import get_timeline_in_use
-from tasks.timelines.inventory import DataCopy, build_inventory
+from tasks.timelines.inventory import DataCopy
 
 
 @dataclass(frozen=True)
@@ -27,9 +30,8 @@ class StoreDataDirAsSnapshot(PlainAction):
     path: str
 
 
-#: Stores a directory, from the cluster's state, a reader, the host's name and the path. Returns the snapshot's id, or
-#: an empty text if there is nothing to store.
-DataDirStorer = Callable[[ClusterState, DataDirReader, str, str], str]
+#: Stores a directory, from the cluster's state, a reader, the host's name and the path.
+DataDirStorer = Callable[[ClusterState, DataDirReader, str, str], StoredDataDir]
 
 
 def plan_data_dir_storage(
@@ -49,21 +51,20 @@ def plan_data_dir_storage(
     def store_all(context: RunContext) -> None:
         for step, path in paths.items():
             with report_step(step):
-                if snapshot_id := _store_data_dir(state, step.host, path, accept, store):
-                    context.outcome.other_snapshots[step.host] = snapshot_id
+                context.outcome.stored_data_dirs[step.host] = _store_data_dir(state, step.host, path, accept, store)
 
     return ClusterPhase("store-data", name, tuple(paths), store_all, reports_steps=True)
 
 
 def _store_data_dir(
     state: ClusterState, host_name: str, path: str, accept: Collection[str], store: DataDirStorer
-) -> str:
+) -> StoredDataDir:
     cluster = state.cluster
     location = f"{host_name}:{path}"
     try:
         with restore_scratch_dir(cluster) as scratch_dir:
             reader = DataDirReader(cluster, state.facts, scratch_dir, f"data that is no longer in use, from {location}")
-            snapshot_id = store(state, reader, host_name, path)
+            stored = store(state, reader, host_name, path)
     except EtcdFlowsError as error:
         if Override.NO_SAFETY_SNAPSHOT in accept:
             emit(
@@ -73,7 +74,7 @@ def _store_data_dir(
                     f"{error.message}"
                 ),
             )
-            return ""
+            return StoredDataDir()
         remedy = f"only if that data is not needed: {format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}"
         if not isinstance(error, SnapshotDamaged):  # whose remedy is to restore other data
             remedy = f"{error.remedy or 'run it again'}; {remedy}"
@@ -82,56 +83,71 @@ def _store_data_dir(
             state="no data was removed or replaced",
             remedy=remedy,
         ) from error
-    if snapshot_id:
-        compare_command = format_command("restore-keys", "--from", snapshot_id, "--prefix", "", cluster=cluster)
-        emit("info", f"{location} is stored as snapshot {snapshot_id}; to see what only it has: {compare_command}")
-    return snapshot_id
+    if stored.snapshot:
+        compare_command = format_command("restore-keys", "--from", stored.snapshot, "--prefix", "", cluster=cluster)
+        emit("info", f"{location} is stored as snapshot {stored.snapshot}; to see what only it has: {compare_command}")
+    return stored
 
 
-def store_given_up_data(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> str:
+def store_given_up_data(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> StoredDataDir:
     """Store a directory that no longer counts, so that it can be removed; see :data:`DataDirStorer`."""
-    return reader.store_as_snapshot(reader.copy_and_inspect(state.cluster.host(host_name), path), is_given_up=True)
+    copy = reader.copy_and_inspect(state.cluster.host(host_name), path)
+    return StoredDataDir(reader.store_as_snapshot(copy, is_given_up=True))
 
 
-def store_data_of_member(state: ClusterState, reader: DataDirReader, host_name: str, path: str) -> str:
-    """Store the data of a stopped member that is rebuilt; see :data:`DataDirStorer`.
+def store_data_of_member(
+    state: ClusterState, reader: DataDirReader, host_name: str, path: str, *, diverged_members: Collection[str]
+) -> StoredDataDir:
+    """Store the data of a stopped member that is rebuilt, and compare it with the cluster's; see :data:`DataDirStorer`.
 
     The snapshot counts in place of the directory: it is a head if the cluster lacks any of it, or is lost later.
     Damaged data can't be stored, and stays where it is.
+
+    Args:
+        diverged_members: Those that were seen to differ from the majority; by now, that revision may be compacted.
     """
     cluster = state.cluster
     try:
         copy = reader.copy_and_inspect(cluster.host(host_name), path, get_timeline_in_use(state.facts[host_name]))
     except (InputError, SnapshotDamaged) as error:
         emit("warning", f"its data can't be read, and stays in {path}: {error.message}", host=host_name)
-        return ""
-    others = replace(state, facts={name: facts for name, facts in state.facts.items() if name != host_name})
-    members = read_running_members(cluster, others, state.views)
-    timeline = copy.timeline.number if copy.timeline else state.member(host_name).runs
-    data = describe_read_data_dir(DataCopy(host_name, "directory", "", timeline, 0, 0.0), copy)
-    is_missing, is_split, has_equal_hash = True, False, False
-    if serving := members.serving:
-        their_hash = members.read_hash(serving.host, data.hash.revision) if data.hash else None
-        has_equal_hash = their_hash is not None and their_hash == data.hash
-        # A restore by hand that nobody has written to: with its other cluster id, a snapshot would seem to be a head.
-        if has_equal_hash and data.cluster_id not in ("", serving.cluster_id):
-            emit("info", f"the other members have all of its data (revision {data.revision})", host=host_name)
-            return ""
-        data = replace(data, is_split=data.hash is not None and data.hash.contradicts(their_hash))
-        is_missing = bool(build_inventory([serving, data], (), serving.time).heads_missing_from(serving.name))
-        is_split = is_missing and data.cluster_id in ("", serving.cluster_id)
+        return StoredDataDir()
+    peer_facts = {name: facts for name, facts in state.facts.items() if name not in {host_name, *diverged_members}}
+    members = read_running_members(cluster, replace(state, facts=peer_facts), state.views)
+    serving, data = members.serving, describe_read_data_dir(DataCopy(host_name, "directory", "", 0, 0, 0.0), copy)
+    their_hash = members.read_hash(serving.host, data.hash.revision) if serving and data.hash else None
+    verdict = data.hash.compare(their_hash) if data.hash else "not-compared"
+    is_same_cluster = serving is not None and _is_of_cluster(state, copy, serving)
+    # A restore by hand that nobody has written to: with its other cluster id, a snapshot would seem to be a head.
+    if verdict == "equal" and not is_same_cluster:
+        emit("info", f"the other members have all of its data (revision {data.revision})", host=host_name)
+        return StoredDataDir(verdict=verdict)
+    is_ahead = serving is not None and is_same_cluster and data.revision > serving.revision
+    if verdict == "not-compared" and (host_name in diverged_members or is_ahead):
+        verdict = "different"
     try:
         snapshot_id = reader.store_as_snapshot(copy)
     except EtcdFlowsError as error:
-        seems_behind = isinstance(error, StoreError) and not is_missing and _shares_member_list(state, host_name)
-        if not (has_equal_hash or seems_behind):
+        seems_behind = verdict == "not-compared" and is_same_cluster and _shares_member_list(state, host_name)
+        if not (verdict == "equal" or (seems_behind and isinstance(error, StoreError))):
             raise
         emit("warning", f"its data seems to be only behind, and stays in {path}: {error.message}", host=host_name)
-        return ""
-    if is_split:  # the others will pass its revision
+        return StoredDataDir(verdict=verdict)
+    if verdict == "not-compared" and their_hash:  # only now, since this compacts the copy
+        with suppress(EtcdFlowsError):
+            verdict = compare_with_hash(partial(reader.serve, copy), their_hash)
+    if verdict == "different" and is_same_cluster:  # the others will pass its revision
         with open_repository(cluster) as repository:
             mark_split_snapshots(cluster, repository.stores, repository.catalogs, [snapshot_id])
-    return snapshot_id
+    return StoredDataDir(snapshot_id, verdict)
+
+
+def _is_of_cluster(state: ClusterState, copy: DataDirCopy, serving: DataCopy) -> bool:
+    """Whether a directory has the id of the cluster that serves; a database alone has only its timeline."""
+    if copy.status.cluster_id:
+        return copy.status.cluster_id == serving.cluster_id
+    timeline = copy.timeline.number if copy.timeline else state.member(copy.host.name).runs
+    return timeline == serving.timeline
 
 
 def _shares_member_list(state: ClusterState, name: str) -> bool:

@@ -47,6 +47,8 @@ def search_common_revision(read_hash: HashReader, read_other_hash: HashReader, h
     if is_equal:
         return highest
     common, different = max(highest_hash.compact_revision, EMPTY_REVISION), highest
+    if is_equal_at(common) is False:  # each step makes members read all of their data
+        return 0
     while different - common > 1:
         middle = (common + different) // 2
         if is_equal_at(middle):
@@ -143,7 +145,7 @@ def _trace_origins(
     """Yield a copy, the snapshot that its timeline was restored from, and so on, while the inventory has them."""
     copy = inventory.find_state(name)
     while copy:
-        yield _State(inventory.containers[copy], revision, copy.timeline, copy.name.partition("@")[0])
+        yield _State(inventory.containers[copy], revision, copy.timeline, copy.snapshot_id)
         timeline = timelines.get(copy.timeline)
         # Someone may have put other data next to the record.
         if timeline is None or timeline.etcd_id != copy.cluster_id:

@@ -32,6 +32,8 @@ CopyKind = Literal["backup", "snapshot", "member", "directory", "prepared"]
 _KINDS_BEST_FIRST: tuple[CopyKind, ...] = ("backup", "snapshot", "member", "directory", "prepared")
 #: The revision of a cluster that has never accepted a write.
 EMPTY_REVISION = 1
+#: What hashes show about two copies at one revision. What was not compared is never equal.
+HashVerdict = Literal["equal", "different", "not-compared"]
 
 
 class DataHash(NamedTuple):
@@ -41,11 +43,15 @@ class DataHash(NamedTuple):
     compact_revision: int
     value: int
 
+    def compare(self, other: DataHash | None) -> HashVerdict:
+        """Return what the two hashes show; nothing, unless they have the same two revisions."""
+        if other is None or (self.revision, self.compact_revision) != (other.revision, other.compact_revision):
+            return "not-compared"
+        return "equal" if self.value == other.value else "different"
+
     def contradicts(self, other: DataHash | None) -> bool:
         """Whether both are of the same revision, and show different data."""
-        if other is None or (self.revision, self.compact_revision) != (other.revision, other.compact_revision):
-            return False
-        return self.value != other.value
+        return self.compare(other) == "different"
 
 
 @dataclass(frozen=True)
@@ -65,6 +71,9 @@ class DataCopy:
         host: Name of the member or host that has it; empty for a snapshot.
         lacks_log: Whether it is a directory of which only the database can be read; its log may have had more.
         continued_by: Ids of the other etcd clusters that were seen to have its data, after a restore by hand.
+        raft_index: It has applied at least this entry of its cluster's log; 0 if unknown. Changes of users, roles and
+            leases create no revision, so only this orders copies with the same one.
+        has_corrupt_alarm: Whether it is a snapshot of a member that was rebuilt during a CORRUPT alarm.
     """
 
     name: str
@@ -81,11 +90,23 @@ class DataCopy:
     host: str = ""
     lacks_log: bool = False
     continued_by: frozenset[str] = frozenset()
+    raft_index: int = 0
+    has_corrupt_alarm: bool = False
+
+    @property
+    def is_replayed(self) -> bool:
+        """Whether it is a snapshot with the changes that are stored after it, which are only those of keys."""
+        return self.is_stored and self.name != self.snapshot_id
 
     @property
     def is_stored(self) -> bool:
         """Whether it is in a store."""
         return self.kind in ("backup", "snapshot")
+
+    @property
+    def snapshot_id(self) -> str:
+        """For a stored copy: the id of its snapshot, without the revision of the changes that are stored after it."""
+        return self.name.partition("@")[0]
 
     @property
     def is_in_use(self) -> bool:
@@ -226,13 +247,18 @@ def _complete_origins(copies: Sequence[DataCopy]) -> list[DataCopy]:
 
 def _find_containers(copies: Sequence[DataCopy], decided_at: float) -> dict[DataCopy, DataCopy]:
     """See :attr:`Inventory.containers`; all copies are of one etcd cluster."""
+    served_copies = {copy for copy in copies if copy.cluster_revision is not None and copy.known_since >= decided_at}
+    served_revisions = {copy.revision for copy in served_copies}
+    from_earlier_logs = _find_copies_of_earlier_logs(copies)
 
-    def rank(copy: DataCopy) -> tuple[int, bool, bool, bool, int, float, str]:
+    def rank(copy: DataCopy) -> tuple[int, bool, tuple[bool, bool, int], bool, int, float, str]:
         # With equal revisions: what a cluster has served since a decision counts, but not data that was left behind.
         is_superseded = copy.known_since < decided_at
-        was_served_since = copy.cluster_revision is not None and not is_superseded
+        is_decisive = not is_superseded if copy.revision in served_revisions else is_superseded
+        raft_index = 0 if copy in from_earlier_logs else copy.raft_index
+        completeness = (not copy.is_replayed, not copy.lacks_log, raft_index)
         kind_rank = -_KINDS_BEST_FIRST.index(copy.kind)
-        return copy.revision, was_served_since, is_superseded, not copy.lacks_log, kind_rank, copy.time, copy.name
+        return copy.revision, is_decisive, completeness, copy in served_copies, kind_rank, copy.time, copy.name
 
     rollback_times = _find_rollback_times(copies)
     containers, tips = dict[DataCopy, DataCopy](), list[DataCopy]()
@@ -241,6 +267,17 @@ def _find_containers(copies: Sequence[DataCopy], decided_at: float) -> dict[Data
         if containers[copy] is copy:
             tips.append(copy)
     return containers
+
+
+def _find_copies_of_earlier_logs(copies: Iterable[DataCopy]) -> set[DataCopy]:
+    """The copies whose raft index the cluster lacked later: a restore by hand may keep its id, but starts a new log."""
+    lowest_later_index, earlier_copies = math.inf, set[DataCopy]()
+    for copy in _most_recent_first(copies):
+        if copy.raft_index > lowest_later_index and copy.is_stored:
+            earlier_copies.add(copy)
+        elif copy.cluster_revision is not None:
+            lowest_later_index = min(lowest_later_index, copy.raft_index)
+    return earlier_copies
 
 
 def _have_common_history(copy: DataCopy, other: DataCopy, rollback_times: Mapping[DataCopy, float]) -> bool:

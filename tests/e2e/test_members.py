@@ -25,6 +25,7 @@ from tests.support.cli.cluster_cli import (
 )
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.etcd.background_writer import BackgroundWriter
+from tests.support.timelines.splits import corrupt_value
 
 CONFIRM = ("--confirm", "prod-a")
 
@@ -62,17 +63,6 @@ def assert_rebuilt(trio: RunningCluster, host: LabHost, before: dict[str, str], 
     assert '"Count" : 50\n' in etcdctl(host, "get filler/ --prefix --count-only -w fields")
     assert_member_is_clean(host)
     assert trio.product.bootstrap().json["plan"]["empty"]
-
-
-def corrupt_value(host: LabHost) -> None:
-    """Write the key ``precious``, and change its value in this member's database."""
-    etcdctl(host, "put precious good-value")
-    database = f"{data_dir(host)}/member/snap/db"
-    host.exec(
-        f"systemctl stop etcd; LC_ALL=C sed -i s/good-value/evil-value/g {database};"
-        f" chown etcd:etcd {database}; systemctl start etcd"
-    )
-    assert etcdctl(host, "get precious --consistency=s --print-value-only").strip() == "evil-value"
 
 
 def test_a_follower_without_data_is_rebuilt_despite_kills(trio: RunningCluster, writer: BackgroundWriter) -> None:

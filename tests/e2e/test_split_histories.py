@@ -6,17 +6,14 @@ The tests share the hosts, and each leaves a healthy cluster.
 from __future__ import annotations
 
 import re
-import secrets
 import shlex
-import shutil
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.lab.system import run, wait_until
+from tests.lab.system import run
 from tests.support.cli.cluster_cli import (
     KILLED_CLI,
     STATE_FILE,
@@ -35,10 +32,11 @@ from tests.support.timelines.splits import (
     count_keys,
     list_keys_in_snapshot,
     read_revision,
-    read_status,
     reset_to_images,
+    restore_by_hand,
     run_printed_command,
     save_images,
+    split_data,
     start,
     write_keys,
 )
@@ -225,33 +223,6 @@ def test_a_member_is_stored_before_it_is_rebuilt_if_its_hash_cannot_be_compared(
     )
 
 
-def split_data(hosts: list[LabHost], name: str) -> int:
-    """Reset two members while the third is cut off, and reconnect it; returns the first revision that differs.
-
-    The third has the shorter log, so it gets the rest of theirs, and keeps its own ten writes. With a longer one, their
-    leader would panic.
-    """
-    save_images(hosts)
-    first_revision = read_revision(hosts[0]) + 1
-    write_keys(hosts[2], f"third-{name}", 10)
-    term = read_status(hosts[2])["raftTerm"]
-    hosts[2].partition_from(*hosts[:2])
-
-    def reset_to_same_term() -> bool:  # only then does raft take both logs for the same one
-        reset_to_images(hosts[:2])
-        while read_status(hosts[0])["raftTerm"] < term:
-            hosts[0].exec("systemctl stop etcd")
-            hosts[1].exec("systemctl stop etcd")
-            start(hosts[:2], hosts[:2])
-        return bool(read_status(hosts[0])["raftTerm"] == term)
-
-    wait_until("the two have the term of the third", reset_to_same_term, 90)
-    write_keys(hosts[0], f"others-{name}", 40)
-    hosts[2].reconnect()
-    start([], hosts[2:])
-    return first_revision
-
-
 def test_members_that_serve_together_with_different_data_are_all_stored(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
     backup = product.run_ok("snapshot-backup").json["snapshot"]
@@ -290,23 +261,6 @@ def test_each_side_is_offered_if_no_majority_has_the_same_data(cluster: RunningC
     assert len(list_keys_in_snapshot(cluster, lost["snapshot"], "third-sides")) == 10
     assert count_keys(hosts[2], "others-sides") == 40
     check(cluster, "none")
-
-
-def restore_by_hand(hosts: list[LabHost], snapshot: Path, *flags: str) -> None:
-    """Put the snapshot's data into the directories in use, with a new cluster id."""
-    token, members = secrets.token_hex(4), ",".join(f"{host.name}=https://{host.address}:2380" for host in hosts)
-    directories = [data_dir(host) for host in hosts]
-    for host in hosts:
-        host.exec("systemctl kill -s KILL etcd; systemctl stop etcd; rm -rf /root/hand")
-    for host, directory in zip(hosts, directories, strict=True):
-        shutil.copy(snapshot, host.root / "root/hand.db")
-        host.exec(
-            f"/opt/bin/etcdutl snapshot restore /root/hand.db --data-dir /root/hand --name {host.name}"
-            f" --initial-cluster {members} --initial-advertise-peer-urls https://{host.address}:2380"
-            f" --initial-cluster-token {token} {' '.join(flags)};"
-            f" rm -r {directory}/member; mv /root/hand/member {directory}; chown -R etcd:etcd {directory}/member"
-        )
-    start(hosts, hosts)
 
 
 @pytest.mark.parametrize("flags", ["", "--bump-revision 1000000000 --mark-compacted"], ids=["plain", "bumped"])

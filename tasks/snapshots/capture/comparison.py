@@ -20,7 +20,7 @@ from tasks.overrides import Override
 from tasks.snapshots.catalog.inventory import (
     describe_copies,
     list_stored_copies,
-    select_hashes_to_compare,
+    select_snapshots_to_compare,
     to_data_hash,
 )
 from tasks.snapshots.catalog.lost_keys import LostKeys, find_newly_lost_keys
@@ -37,7 +37,7 @@ from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.continuation import find_continued_heads, may_continue
-from tasks.timelines.inventory import DataCopy, DataHash
+from tasks.timelines.inventory import DataCopy, DataHash, HashVerdict
 
 
 @dataclass(frozen=True)
@@ -99,11 +99,13 @@ def compare_new_backup(
     if backup is None:
         return BackupComparison()
 
-    split_ids = [
-        snapshot_id
-        for snapshot_id, expected in select_hashes_to_compare(inventory, manifest.id).items()
-        if _has_other_hash(manifest, expected, read_hash)
-    ]
+    verdicts = {
+        snapshot.name: _compare_hashes(manifest, snapshot.hash, read_hash)
+        for snapshot in select_snapshots_to_compare(inventory, manifest.id)
+    }
+    split_ids = [snapshot_id for snapshot_id, verdict in verdicts.items() if verdict == "different"]
+    if verdicts and "equal" not in verdicts.values() and not split_ids:
+        emit("info", f"compared with {next(iter(verdicts))} only by revision: they have no hashes that can be compared")
     mark_split_snapshots(cluster, stores, catalogs, split_ids)
     stored = list_stored_copies(catalogs, split_ids)
     inventory = stored.take_inventory(now)
@@ -137,14 +139,16 @@ def compare_new_backup(
     return BackupComparison(missing_data, given_up, lost_keys)
 
 
-def _has_other_hash(manifest: Manifest, expected: DataHash, read_hash: Callable[[int], HashKV | None]) -> bool:
-    """Whether the member that was backed up has other data at the revision of an earlier snapshot's hash."""
+def _compare_hashes(
+    manifest: Manifest, expected: DataHash | None, read_hash: Callable[[int], HashKV | None]
+) -> HashVerdict:
+    """Compare the data of the member that was backed up with the hash of an earlier snapshot."""
     own_hash = manifest.hashkv
-    if own_hash is None or own_hash.compact_revision != expected.compact_revision:  # they can't be compared
-        return False
+    if expected is None or own_hash is None or own_hash.compact_revision != expected.compact_revision:
+        return "not-compared"
     if own_hash.revision == expected.revision:  # the member need not read all its data again
-        return expected.contradicts(to_data_hash(own_hash))
-    return expected.contradicts(to_data_hash(read_hash(expected.revision)))
+        return expected.compare(to_data_hash(own_hash))
+    return expected.compare(to_data_hash(read_hash(expected.revision)))
 
 
 def warn_if_backup_lacks_data(

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from pydantic import Field
 
@@ -268,6 +268,14 @@ def member_status_from_database(host: Host, contents: DatabaseContents, db_bytes
     )
 
 
+class OriginalData(NamedTuple):
+    """What a copy had before etcd changed it: at each start, it adds entries to the log, and leases may expire."""
+
+    revision: int
+    raft_index: int
+    hashkv: HashKV | None
+
+
 class DataDirSnapshotCapture(MemberSnapshotCapture):
     """A snapshot of an etcd that runs on a copy, with the facts about the original data.
 
@@ -283,13 +291,18 @@ class DataDirSnapshotCapture(MemberSnapshotCapture):
         host: Host,
         listing: DataDirListing,
         auth_copy_path: Path | None,
+        original: OriginalData,
         *,
         is_given_up: bool = False,
     ) -> None:
+        self._original = original
         super().__init__(client, cluster, host.name, "stream")
         self._listing, self._is_given_up = listing, is_given_up
         if auth_copy_path is not None:
             self.pieces = _enable_auth_in_stream(self.pieces, auth_copy_path)
+
+    def _get_hash(self) -> HashKV | None:
+        return self._original.hashkv
 
     def _facts(self) -> SnapshotSourceFacts:
         """The facts about the original cluster, not about the single-member cluster of the copy.
@@ -309,6 +322,8 @@ class DataDirSnapshotCapture(MemberSnapshotCapture):
             etcd_cluster_id="",
             origin_cluster_id="" if self._is_given_up else facts.etcd_cluster_id,
             members=members,
+            raft_index=self._original.raft_index,
+            revision_min=self._original.revision,
             notes=(*facts.notes, note),
             written=self._listing.last_write_time,
         )

@@ -19,11 +19,11 @@ from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
 from tasks.etcd.connect import MemberAddress, connect_member
 from tasks.etcd.connection import MemberConnection
 from tasks.etcd.members import (
-    MAX_HASHED_BYTES,
     HashKV,
     MemberListEntry,
     MemberStatus,
     hashkv_timeout,
+    may_hash_all_data,
 )
 from tasks.output.units import format_size
 from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
@@ -47,7 +47,7 @@ class SnapshotSourceFacts:
     raft_index: int
     revision_min: int  # the member had this revision before the snapshot started
     revision_max: int  # and this one when it had started
-    hashkv: HashKV | None  # from the member, before the snapshot; None if unknown, or above MAX_HASHED_BYTES
+    hashkv: HashKV | None  # from the member, before the snapshot; None if unknown, or if its clients were spared
     notes: tuple[str, ...] = ()
     written: float = 0.0
     alarm: bool = False
@@ -192,7 +192,7 @@ class MemberSnapshotCapture(SnapshotCapture):
         return manifest_members_from_config(self._cluster, self._status_before)
 
     def _get_hash(self) -> HashKV | None:
-        if self._status_before.db_bytes > MAX_HASHED_BYTES:
+        if not may_hash_all_data(self._status_before.db_bytes):
             return None
         try:
             return self._connection.hash_kv()
@@ -220,5 +220,5 @@ def open_snapshot_capture(cluster: Cluster, address: MemberAddress) -> Iterator[
 def read_source_hash(address: MemberAddress, revision: int) -> HashKV | None:
     """Read the hash of a member's data at a revision; None if it does not report one."""
     with contextlib.suppress(EtcdFlowsError), connect_member(address) as connection:  # usually, it is compacted
-        return connection.hash_kv(revision, hashkv_timeout(MAX_HASHED_BYTES))
+        return connection.hash_kv(revision, hashkv_timeout(connection.status().db_bytes))
     return None

@@ -1,7 +1,8 @@
 """The stores' part of the inventory (:mod:`tasks.timelines.inventory`): snapshots, and the changes after them. Pure.
 
-Left out, and restored only by their ids: invalid snapshots, those from a CORRUPT alarm, which may be of the damaged
-member, and imported or salvaged files, whose cluster is unknown.
+Left out, and restored only by their ids: invalid snapshots, imported or salvaged files, whose cluster is unknown, and
+those from a CORRUPT alarm, which may be of the damaged member, unless they are known to have writes that the cluster
+lacks.
 """
 
 from __future__ import annotations
@@ -85,7 +86,8 @@ def _is_in_inventory(entry: CatalogEntry) -> bool:
     manifest = entry.manifest
     has_origin = bool(manifest.etcd_cluster_id or manifest.origin_cluster_id or manifest.timeline)
     is_imported_file = entry.kind in IMPORTED_KINDS and manifest.timeline is None
-    return has_origin and not is_imported_file and not entry.invalid_reason and not manifest.alarm
+    is_suspect = manifest.alarm and not entry.verification.is_split
+    return has_origin and not is_imported_file and not entry.invalid_reason and not is_suspect
 
 
 def _verification_rank(entry: CatalogEntry) -> int:
@@ -114,6 +116,8 @@ def _describe_entry(entry: CatalogEntry, sidecars: Iterable[StoredSidecar], *, i
         known_since=known_since,
         is_split=is_split,
         continued_by=frozenset(find_continuing_clusters(sidecars, entry.revision)),
+        raft_index=manifest.raft_index,
+        has_corrupt_alarm=manifest.alarm,
     )
 
 
@@ -122,20 +126,22 @@ def to_data_hash(hashkv: HashKV | None) -> DataHash | None:
     return DataHash(hashkv.revision, hashkv.compact_revision, hashkv.hash) if hashkv else None
 
 
-def select_hashes_to_compare(inventory: Inventory, name: str) -> dict[str, DataHash]:
-    """Return the hashes of the newest snapshots that a member or a new snapshot seems to contain, by snapshot id.
+def select_snapshots_to_compare(inventory: Inventory, name: str) -> list[DataCopy]:
+    """Return the newest snapshots that a member or a new snapshot seems to contain, without their stored changes.
 
-    If machines were reset and then got enough writes, revisions show nothing: only these hashes do.
+    If machines were reset and then got enough writes, revisions show nothing: only hashes do.
     """
-    copy, hashes = inventory.find(name), dict[str, DataHash]()
+    copy = inventory.find(name)
     if copy is None:
-        return hashes
-    for other in inventory.contained_in(inventory.containers[copy]):
-        if other.is_stored and other != copy and other.hash and other.hash.revision <= copy.revision:
-            hashes.setdefault(other.name.partition("@")[0], other.hash)
-        if len(hashes) == _COMPARED_SNAPSHOTS:
-            break
-    return hashes
+        return []
+    contained = [other for other in inventory.contained_in(inventory.containers[copy]) if other != copy]
+    snapshots = [other for other in contained if other.is_stored and not other.is_replayed]
+    return [snapshot for snapshot in snapshots if snapshot.revision <= copy.revision][:_COMPARED_SNAPSHOTS]
+
+
+def select_hashes_to_compare(inventory: Inventory, name: str) -> dict[str, DataHash]:
+    """Return the hashes of :func:`select_snapshots_to_compare`, as far as their manifests have them, by id."""
+    return {snapshot.name: snapshot.hash for snapshot in select_snapshots_to_compare(inventory, name) if snapshot.hash}
 
 
 def find_latest_entry(catalogs: Sequence[Catalog], now: datetime, *, with_changes: bool) -> CatalogEntry | None:
@@ -166,7 +172,7 @@ def find_latest_entry(catalogs: Sequence[Catalog], now: datetime, *, with_change
 def select_newest_backup(inventory: Inventory, head: DataCopy, *, with_changes: bool = True) -> DataCopy:
     """Return the newest scheduled or manual backup that a head contains; the head itself if there is none."""
     backups = [copy for copy in inventory.contained_in(head) if copy.kind == "backup"]
-    return next((copy for copy in backups if with_changes or "@" not in copy.name), head)
+    return next((copy for copy in backups if with_changes or not copy.is_replayed), head)
 
 
 def describe_copies(copies: Iterable[DataCopy]) -> str:

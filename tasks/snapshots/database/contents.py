@@ -316,6 +316,12 @@ def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
         )
 
 
+def read_consistent_index(path: Path) -> int:
+    """Return the index of the last raft entry that a database includes, without reading its keys."""
+    with BoltFile(path) as file:
+        return _decode_uint64(dict(file.items(b"meta")).get(b"consistent_index"))
+
+
 def is_database_auth_enabled(path: Path) -> bool:
     """Whether a database has authentication enabled."""
     with BoltFile(path) as file:

@@ -14,7 +14,7 @@ from tasks.install.download import fetch_worker_tools
 from tasks.snapshots.catalog.inventory import to_data_hash
 from tasks.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
 from tasks.timelines.history import HashReader
-from tasks.timelines.inventory import DataHash
+from tasks.timelines.inventory import DataHash, HashVerdict
 
 if TYPE_CHECKING:
     from tasks.etcd.client import EtcdClient
@@ -50,6 +50,21 @@ def open_hash_reader(serve: MemberStarter | None, known_hash: DataHash | None) -
             return None
 
         yield read_hash
+
+
+def compare_with_hash(serve: MemberStarter, other_hash: DataHash) -> HashVerdict:
+    """Compare data with the hash of another copy that may have been compacted further, as a busy cluster is.
+
+    Args:
+        serve: Starts a member on the data, which is compacted to the same revision.
+
+    Raises:
+        EtcdFlowsError: The member does not start, or lacks the revision of that hash.
+    """
+    with serve() as client:
+        if other_hash.compact_revision > 0:
+            client.compact(other_hash.compact_revision, client.timeout)
+        return other_hash.compare(to_data_hash(client.hash_kv(other_hash.revision)))
 
 
 @contextmanager

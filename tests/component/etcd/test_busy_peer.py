@@ -26,7 +26,7 @@ def test_the_next_member_responds_after_a_restart_although_it_was_busy(
     etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A suspended process stands for one that hashes gigabytes; `make bench ONLY=largest` has the real thing."""
-    monkeypatch.setattr(actions, "MAX_HASHED_BYTES", 0)
+    monkeypatch.setattr("tasks.etcd.members.MAX_HASHED_BYTES", 0)
     with run_loopback_cluster(etcd_release_dir, VERSIONS[0], {}) as members:
         restarted, busy_host, _ = members.cluster.hosts
         plan = make_plan("maintain-cluster", "demo", [])

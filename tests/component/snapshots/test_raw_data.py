@@ -13,6 +13,7 @@ from tasks.releases.etcd_tools import LocalEtcdBinaries
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.snapshots.capture.data_dir_copy import (
     DataDirSnapshotCapture,
+    OriginalData,
     copy_data_dir,
     list_local_data_dir,
     run_force_new_cluster_member,
@@ -39,9 +40,9 @@ def test_a_copy_with_authentication_enabled_can_be_read(
     data, saved = list_local_data_dir(Path(member.host.paths.data_dir)), tmp_path / "saved.db"
     copy = copy_data_dir(data, tmp_path / "copy", None)
     with run_force_new_cluster_member(copy, LocalEtcdBinaries(DEFAULT_ETCD_VERSION, programs)) as client:
-        check = SnapshotHasher()
+        check, locked, original = SnapshotHasher(), tmp_path / "locked.db", OriginalData(2, 0, None)
         with saved.open("wb") as file:
-            for piece in DataDirSnapshotCapture(client, member.cluster, member.host, data, tmp_path / "locked.db"):
+            for piece in DataDirSnapshotCapture(client, member.cluster, member.host, data, locked, original):
                 check.feed(piece)
                 file.write(piece)
     assert check.finish().trailer_matches

@@ -13,7 +13,7 @@ import pytest
 from flows.join_member import plan_join
 from tasks.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError
-from tasks.membership.join import prepare_join
+from tasks.membership.join import MemberJoin, prepare_join
 from tasks.pki.authority import CertificateAuthority, create_ca
 from tasks.plans.model import PhaseFailure, Plan, Stage
 from tasks.shared_steps.first_timeline import ClusterIdentity
@@ -26,12 +26,17 @@ def _create_authority() -> CertificateAuthority:
         return create_ca(CLUSTER.pki.replace(state_dir=Path(directory) / "pki"), CLUSTER.name, datetime.now(UTC))
 
 
-def plan_join_of(state: ClusterState, host_name: str, flow: str = "replace-member") -> Plan:
-    """Check and plan as the flow does, for a host without a healthy member."""
+def prepare_join_of(state: ClusterState, host_name: str, flow: str = "replace-member") -> MemberJoin:
+    """Check as the flow does, for a host without a healthy member."""
     identity = ClusterIdentity(20261222010000, "uuid", "token")
     join = prepare_join(flow, state, state.cluster.host(host_name), _create_authority(), identity)
     assert join, "it is a healthy member"
-    return plan_join(join)
+    return join
+
+
+def plan_join_of(state: ClusterState, host_name: str, flow: str = "replace-member") -> Plan:
+    """Check and plan as the flow does, for a host without a healthy member."""
+    return plan_join(prepare_join_of(state, host_name, flow))
 
 
 def recover_from(stage: Stage, error: EtcdFlowsError) -> EtcdFlowsError:

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import json
+import secrets
 import shlex
+import shutil
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 from tests.lab.hosts import LabHost
+from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import (
     CLI,
     CliResult,
     RunningCluster,
+    data_dir,
     etcdctl,
 )
 
@@ -66,9 +71,9 @@ def run_printed_command(cluster: RunningCluster, command: str) -> CliResult:
     return result
 
 
-def check(cluster: RunningCluster, action: str) -> dict[str, Any]:
+def check(cluster: RunningCluster, action: str, *options: str) -> dict[str, Any]:
     """Run check-cluster, which has to advise this action; returns its report."""
-    result = cluster.product.run("check-cluster")
+    result = cluster.product.run("check-cluster", *options)
     assert (result.json["action"], result.code) == (action, int(action != "none")), result.output
     return result.json
 
@@ -87,3 +92,58 @@ def read_status(host: LabHost) -> dict[str, Any]:
 def read_revision(host: LabHost) -> int:
     """Return a member's revision."""
     return int(read_status(host)["header"]["revision"])
+
+
+def split_data(hosts: list[LabHost], name: str) -> int:
+    """Reset two members while the third is cut off, and reconnect it; returns the first revision that differs.
+
+    The third has the shorter log, so it gets the rest of theirs, and keeps its own ten writes. With a longer one, their
+    leader would panic.
+    """
+    save_images(hosts)
+    first_revision = read_revision(hosts[0]) + 1
+    write_keys(hosts[2], f"third-{name}", 10)
+    term = read_status(hosts[2])["raftTerm"]
+    hosts[2].partition_from(*hosts[:2])
+
+    def reset_to_same_term() -> bool:  # only then does raft take both logs for the same one
+        reset_to_images(hosts[:2])
+        while read_status(hosts[0])["raftTerm"] < term:
+            hosts[0].exec("systemctl stop etcd")
+            hosts[1].exec("systemctl stop etcd")
+            start(hosts[:2], hosts[:2])
+        return bool(read_status(hosts[0])["raftTerm"] == term)
+
+    wait_until("the two have the term of the third", reset_to_same_term, 90)
+    write_keys(hosts[0], f"others-{name}", 40)
+    hosts[2].reconnect()
+    start([], hosts[2:])
+    return first_revision
+
+
+def restore_by_hand(hosts: list[LabHost], snapshot: Path, *flags: str) -> None:
+    """Put the snapshot's data into the directories in use, with a new cluster id."""
+    token, members = secrets.token_hex(4), ",".join(f"{host.name}=https://{host.address}:2380" for host in hosts)
+    directories = [data_dir(host) for host in hosts]
+    for host in hosts:
+        host.exec("systemctl kill -s KILL etcd; systemctl stop etcd; rm -rf /root/hand")
+    for host, directory in zip(hosts, directories, strict=True):
+        shutil.copy(snapshot, host.root / "root/hand.db")
+        host.exec(
+            f"/opt/bin/etcdutl snapshot restore /root/hand.db --data-dir /root/hand --name {host.name}"
+            f" --initial-cluster {members} --initial-advertise-peer-urls https://{host.address}:2380"
+            f" --initial-cluster-token {token} {' '.join(flags)};"
+            f" rm -r {directory}/member; mv /root/hand/member {directory}; chown -R etcd:etcd {directory}/member"
+        )
+    start(hosts, hosts)
+
+
+def corrupt_value(host: LabHost) -> None:
+    """Write the key ``precious``, and change its value in this member's database."""
+    etcdctl(host, "put precious good-value")
+    database = f"{data_dir(host)}/member/snap/db"
+    host.exec(
+        f"systemctl stop etcd; LC_ALL=C sed -i s/good-value/evil-value/g {database};"
+        f" chown etcd:etcd {database}; systemctl start etcd"
+    )
+    assert etcdctl(host, "get precious --consistency=s --print-value-only").strip() == "evil-value"

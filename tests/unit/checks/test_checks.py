@@ -14,7 +14,7 @@ from tasks.advice.model import Advice
 from tasks.advice.restore import NewestBackup
 from tasks.checks.backups import newest_backup_finding
 from tasks.checks.certificates import first_expiry_finding
-from tasks.checks.data import check_data
+from tasks.checks.data import DATA_NOT_COMPARED, check_data
 from tasks.checks.inspection import HealthInspection, advise_on_refused_status
 from tasks.checks.member_health import member_health_findings
 from tasks.cluster.state import build_cluster_state
@@ -90,7 +90,7 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -
     views = {host.name: ClusterView(status, (), ()) for host in cluster.hosts}
     inspection = HealthInspection(cluster, None, views, {}, {}, Advice("none", "healthy"))
     (finding,), advice = check_data(inspection, deep=False)
-    assert advice == inspection.advice
+    assert (advice.action, advice.headline) == ("none", DATA_NOT_COMPARED)
     assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", auth_remedy())
     assert "user name not found" in finding.text
 
@@ -104,7 +104,7 @@ def test_members_with_different_data_are_not_healthy(
 ) -> None:
     cluster = make_local_cluster(tmp_path)
     for host, data_hash in zip(cluster.hosts, hashes, strict=True):
-        install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}}}}}]'""")
+        install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}, "hash_revision": 1}}}}]'""")
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     members = tuple(MemberListEntry("1", host.name, (), (), learner=False) for host in cluster.hosts)
     views = {host.name: ClusterView(status, members, ()) for host in cluster.hosts}
@@ -116,7 +116,7 @@ def test_members_with_different_data_are_not_healthy(
 def test_a_member_of_another_cluster_is_not_compared(tmp_path: Path) -> None:
     cluster = make_local_cluster(tmp_path)
     for host, data_hash in zip(cluster.hosts, (8, 7, 7), strict=True):
-        install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}}}}}]'""")
+        install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}, "hash_revision": 1}}}}]'""")
     views = make_cluster_views(("alone", "runs", "runs"), cluster=cluster)
     state = build_cluster_state(cluster, {host.name: make_member_facts(host) for host in cluster.hosts}, views=views)
     findings, _ = check_data(HealthInspection(cluster, state, views, {}, {}, Advice("replace", "two")), deep=False)

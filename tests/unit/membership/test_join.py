@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from flows.join_member import plan_join
 from flows.reports.members import JoinReport
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.snapshots import StoreSettings
@@ -19,7 +20,7 @@ from tasks.membership.learner import LearnerProgress, StallDetector
 from tasks.monitoring.targets import PublishedMembers
 from tasks.plans.model import Outcome, PhaseRecord, Plan
 from tests.support.cli.outputs import assert_matches_schema
-from tests.support.members.join_plans import plan_join_of, recover_from
+from tests.support.members.join_plans import plan_join_of, prepare_join_of, recover_from
 from tests.support.members.member_facts import (
     CLUSTER,
     CURRENT_TIMELINE,
@@ -119,17 +120,11 @@ def test_data_that_the_others_may_lack_is_stored_between_the_stop_and_the_remova
     assert list_labels(plan)[2:6] == ["stop etcd-03", "store data", "check quorum", "remove member"]
 
 
-@pytest.mark.parametrize(("condition", "is_read"), [("stopped", True), ("corrupt", False)])
-def test_the_data_of_a_listed_member_is_read_unless_it_is_corrupt(
-    condition: Condition, is_read: bool, tmp_path: Path
-) -> None:
-    plan = plan_join_of(with_store(make_cluster_state("runs", "runs", condition), tmp_path), "etcd-03")
-    assert plan.has_task("store-data") == is_read
-
-
-def test_the_corrupt_alarm_is_cleared_after_the_data_was_compared() -> None:
-    plan = plan_join_of(make_cluster_state("runs", "runs", "corrupt"), "etcd-03")
-    assert [phase.task for phase in plan.phases[-3:]] == ["compare-members", "clear-alarm", "check-member"]
+def test_a_corrupt_member_is_stored_and_removed_and_the_alarm_is_cleared_before_the_copy(tmp_path: Path) -> None:
+    plan = plan_join_of(with_store(make_cluster_state("runs", "runs", "corrupt"), tmp_path), "etcd-03")
+    expected_order = ["compare-members", "stop-member", "store-data", "remove-member", "clear-alarm", "add-learner"]
+    assert [phase.task for phase in plan.phases if phase.task in expected_order][:6] == expected_order
+    assert plan.notes[0].startswith("the cluster refuses writes until")
 
 
 def test_add_member_refuses_a_listed_member_that_is_unhealthy() -> None:
@@ -154,10 +149,11 @@ def test_the_quorum_check_does_not_count_the_member_that_is_replaced() -> None:
 
 def test_the_report_has_members_and_timings_and_matches_its_schema() -> None:
     state = make_cluster_state("runs", "runs", "emptied")
-    plan = plan_join_of(state, "etcd-03")
+    join = prepare_join_of(state, "etcd-03")
+    plan = plan_join(join)
     outcome = Outcome(plan, [PhaseRecord(plan.phases[0], 1.0, 3.0, succeeded=True)])
     members = PublishedMembers(CLUSTER, tuple(state.statuses.values()), state.facts)
-    report = JoinReport.from_outcome(plan, HOSTS[2], outcome, members, seconds=4.0)
+    report = JoinReport.from_outcome(plan, join, outcome, members, seconds=4.0)
     assert str(report).startswith("prod-a: etcd-03 is a full member now, after 4.0 s")
     assert report.to_json()["phases"] == [{"phase": "prepare etcd-03", "seconds": 2.0}]
     assert [member_model.name for member_model in report.members] == ["etcd-01", "etcd-02"]

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.errors import Refused
-from tasks.etcd.members import MemberStatus
+from tasks.cluster.hashes import HashesByMember
+from tasks.errors import HealthCheckFailed, Refused
+from tasks.etcd.members import HashKV, MemberStatus
 from tasks.overrides import Override
 from tasks.restore.checks import restore_source_errors
 from tasks.restore.revision_bump import MAX_BUMPED_REVISION, WEEK_SECONDS, compute_revision_bump
@@ -19,11 +20,9 @@ from tasks.restore.source import RestoreSource
 from tasks.restore.verification import (
     ExpectedMemberData,
     RestoredMemberStatus,
-    query_restored_member,
-    restore_verification_errors,
+    check_restored_cluster,
 )
 from tasks.snapshots.database.contents import DatabaseContents
-from tasks.ssh.shell import ScriptOutput, Shell
 from tasks.timelines.record import MIN_REVISION_BUMP
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import make_cluster, make_restored_data
@@ -113,60 +112,33 @@ def test_a_snapshot_that_is_two_minor_versions_older_is_restored_with_the_overri
 # --- verification -----------------------------------------------------------------------------------------------------
 
 
-def member_status(name: str, **changes: object) -> RestoredMemberStatus:
-    status = MemberStatus(name, "", name, "etcd-01", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1_000_000_105, ())
-    default_status = RestoredMemberStatus(
-        status, 1_000_000_100, 77, 1_000_000_100, 20, (), ("etcd-01", "etcd-02", "etcd-03")
-    )
-    return replace(default_status, **changes)  # type: ignore[arg-type]
+EXPECTED = ExpectedMemberData(1_000_000_100, 20)
+STATUS = MemberStatus("etcd-03", "", "3", "1", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, 1_000_000_105, ())
+RESTORED = RestoredMemberStatus(STATUS, 20, (), ("etcd-01", "etcd-02", "etcd-03"))
+STATUSES = [replace(RESTORED, status=replace(STATUS, name=name)) for name in RESTORED.members]
+HASH = HashKV(1_000_000_105, 1_000_000_100, 77)
+EQUAL_HASHES = dict.fromkeys(RESTORED.members, HASH)
 
 
-def test_verification_reports_each_way_in_which_members_disagree() -> None:
-    timeline, expected = make_restored_data(make_cluster()).timeline, ExpectedMemberData(1_000_000_100, 20)
-    statuses = [member_status(f"etcd-0{n}") for n in (1, 2, 3)]
-    assert restore_verification_errors(timeline, expected, statuses) == []
-    assert (
-        restore_verification_errors(
-            timeline, expected, [replace(entry, members=("", "etcd-01", "etcd-02")) for entry in statuses[:2]]
-        )
-        == []
-    )
-    other_cluster_status = replace(statuses[2].status, cluster_id="d")
-    old_revision_status = replace(statuses[2].status, revision=5)
-    for changes, message in (
-        ({"hash": 78}, "do not agree on the hash"),
-        ({"compact_revision": 5}, "do not agree on the compact revision"),
-        ({"keys": 21}, "do not agree on the number of keys"),
-        ({"status": other_cluster_status}, "do not agree on the cluster id"),
-        ({"status": old_revision_status}, "below 1000000100"),
-        ({"alarms": ("NOSPACE",)}, "NOSPACE"),
-        ({"members": ("etcd-03",)}, "has the members etcd-03"),
-    ):
-        errors = restore_verification_errors(timeline, expected, [*statuses[:2], member_status("etcd-03", **changes)])
-        assert any(message in entry for entry in errors), (changes, errors)
-    assert restore_verification_errors(timeline, replace(expected, keys=19), statuses) == [
-        "the members have 20 keys, expected 19"
-    ]
-    assert restore_verification_errors(timeline, replace(expected, keys=None), statuses) == []
-
-
-def test_the_output_of_etcdctl_gives_hash_and_keys_unless_the_revision_is_compacted() -> None:
-    status = (
-        '[{"Endpoint":"https://a","Status":{"header":{"cluster_id":1,"member_id":2,"revision":9},"version":"3.6.16"}}]'
-    )
-    members = '{"members":[{"ID":2,"name":"a"}]}'
-    hash_output = '[{"Endpoint":"https://a","HashKV":{"header":{},"hash":5,"compact_revision":7}}]'
-    view = f"{status}\n----\n{members}\n----\nmemberID:2 alarm:NOSPACE\n----\n----\n"
-
-    def query(*answers: str, error: str = "") -> RestoredMemberStatus:
-        outputs = [ScriptOutput(0, text.encode(), "", 0.0) for text in (status, view, *answers)]
-        outputs.append(ScriptOutput(1, b"", error, 0.0))
-        with patch.object(Shell, "run", side_effect=outputs):
-            return query_restored_member(Shell(specs.make_host("a")), 1.0, 7)
-
-    member = query(hash_output, '"ClusterID" : 1\n"Count" : 9\n')
-    assert (member.hash, member.compact_revision, member.keys, member.members) == (5, 7, 9, ("a",))
-    assert (member.revision, member.status.revision, member.alarms) == (7, 9, ("memberID:2 alarm:NOSPACE",))
-    compacted_error = "Error: etcdserver: mvcc: required revision has been compacted"
-    assert query(error=f"Failed to get the hash ({compacted_error})").hash is None
-    assert query(hash_output, error=compacted_error).hash is None
+@pytest.mark.parametrize(
+    ("statuses", "hashes", "message"),
+    [
+        (STATUSES, EQUAL_HASHES, ""),
+        ([replace(member, members=("", "etcd-01", "etcd-02")) for member in STATUSES[:2]], EQUAL_HASHES, ""),
+        ([replace(member, keys=None) for member in STATUSES], EQUAL_HASHES, ""),
+        (STATUSES, None, "could not be compared"),
+        (STATUSES, EQUAL_HASHES | {"etcd-03": replace(HASH, hash=78)}, "do not agree on the hash"),
+        ([replace(member, keys=19) for member in STATUSES], EQUAL_HASHES, "the members have 19 keys, expected 20"),
+        ([*STATUSES[:2], replace(RESTORED, keys=21)], EQUAL_HASHES, "do not agree on the number of keys"),
+        ([*STATUSES[:2], replace(RESTORED, status=replace(STATUS, cluster_id="d"))], EQUAL_HASHES, "the cluster id"),
+        ([*STATUSES[:2], replace(RESTORED, status=replace(STATUS, revision=5))], EQUAL_HASHES, "below 1000000100"),
+        ([*STATUSES[:2], replace(RESTORED, alarms=("NOSPACE",))], None, "etcd-03 reports problems: NOSPACE"),
+        ([*STATUSES[:2], replace(RESTORED, members=("etcd-03",))], EQUAL_HASHES, "has the members etcd-03"),
+    ],
+)
+def test_a_restore_is_verified_only_if_the_members_were_seen_to_agree(
+    statuses: list[RestoredMemberStatus], hashes: HashesByMember | None, message: str
+) -> None:
+    timeline = make_restored_data(make_cluster()).timeline
+    with pytest.raises(HealthCheckFailed, match=message) if message else nullcontext():
+        check_restored_cluster(timeline, EXPECTED, statuses, hashes)

@@ -11,20 +11,18 @@ from typing import Any
 import pytest
 
 from tasks.config.cluster import Cluster
-from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed, Refused
-from tasks.etcd.members import MemberStatus
+from tasks.errors import CommandFailed, EtcdFlowsError, Refused
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.plans.executor import run_phase
 from tasks.plans.model import NoLock, Outcome, RunContext, Step, make_plan
 from tasks.plans.phases import HostPhase
 from tasks.restore import verification
-from tasks.restore.verification import CompareRevision, ExpectedMemberData, RestoredMemberStatus
+from tasks.restore.verification import CompareRevision
 from tasks.snapshots.database.bolt_file import BoltEditor
 from tasks.snapshots.verify.temporary_member import TemporaryMemberFailed
-from tasks.ssh.shell import Shell, close_all_connections
+from tasks.ssh.shell import close_all_connections
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.restore.restores import make_restore, make_state
-from tests.support.restore.sources import make_restored_data
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import make_changes
 from tests.support.snapshots.store_builder import NOW
@@ -66,47 +64,6 @@ def test_a_restore_stops_if_a_member_may_have_one_newer_revision(
     compare = CompareRevision(f"{host.paths.data_dir}/{file}", restored_revision, was_running)
     with pytest.raises(error) if error else nullcontext():
         run_phase(HostPhase("compare", "compare", (Step(host.name, "compare", "compare", compare),)), context)
-
-
-BASE_REVISION = 1000
-STATUS = MemberStatus("", "", "a1", "a1", "c", "3.6.16", 1, 1, None, 1, 1, 1, False, BASE_REVISION + 5, ())
-RESTORED = RestoredMemberStatus(STATUS, BASE_REVISION, 77, BASE_REVISION, 20, (), ("a", "b"))
-COMPACTED = {"hash": None, "compact_revision": None, "keys": None}
-
-
-@pytest.mark.parametrize(
-    ("answers", "message"),
-    [
-        ([({}, {})], ""),
-        ([({"status": replace(STATUS, revision=BASE_REVISION)}, {})], ""),
-        ([({}, {"hash": 78})], "do not agree on the hash"),
-        ([({"keys": 19}, {"keys": 19})], "the members have 19 keys, expected 20"),
-        ([({}, COMPACTED), ({"keys": 25}, {"keys": 25})], ""),
-        ([(COMPACTED, COMPACTED), ({}, {"hash": 78})], "do not agree on the hash at revision 1005"),
-        ([(COMPACTED, COMPACTED)] * 3 + [({}, {})], ""),
-        ([(COMPACTED, COMPACTED)] * 4, "could not be compared"),
-        ([({}, COMPACTED)] * 4, "could not be compared"),
-        ([({"alarms": ("alarm:CORRUPT",)}, COMPACTED)] * 4, "failed verification: a reports problems: alarm:CORRUPT\n"),
-    ],
-)
-def test_a_restore_is_verified_only_if_the_members_were_seen_to_have_the_same_data(
-    answers: list[tuple[dict[str, Any], dict[str, Any]]],
-    message: str,
-    context: RunContext,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Real members can't be made to differ, or to compact, at the right moment. ``answers`` has a pair per query."""
-    remaining = {"a": [first for first, _ in answers], "b": [second for _, second in answers]}
-
-    def answer(shell: Shell, seconds: float, revision: int) -> RestoredMemberStatus:
-        member = replace(RESTORED, revision=revision, **remaining[shell.host.name].pop(0))
-        return replace(member, status=replace(member.status, name=shell.host.name))
-
-    monkeypatch.setattr(verification, "query_restored_member", answer)
-    timeline, expected = make_restored_data(context.cluster).timeline, ExpectedMemberData(BASE_REVISION, 20)
-    with pytest.raises(HealthCheckFailed, match=message) if message else nullcontext():
-        verification.verify_restored_cluster(context.cluster.hosts, timeline, expected, context)
-    assert remaining == {"a": [], "b": []}
 
 
 def run_trial_start(cluster: Cluster, file: Path, **data_changes: Any) -> None:

@@ -39,6 +39,26 @@ EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
     "a member without a quorum is behind": ([stored_copy("a", 80, 1), copy_on_host("b", 27, 2)], [], "a"),
     "a member without a quorum is ahead": ([stored_copy("a", 27, 1), copy_on_host("b", 80, 2)], [], "b"),
     "with equal data, the backup is used": ([stored_copy("a", 27, 1), copy_on_host("b", 27, 2)], [], "a"),
+    "a member may have users that replayed changes lack": (
+        [stored_copy("a@27", 27, 3, cluster_revision=None, raft_index=9), copy_on_host("b", 27, 2)],
+        [],
+        "b",
+    ),
+    "a member has got a user since the backup": (
+        [stored_copy("a", 27, 1, raft_index=30), copy_on_host("b", 27, 2, kind="member", raft_index=31)],
+        [],
+        "b",
+    ),
+    "the backup has a user that a member has missed": (
+        [stored_copy("a", 27, 1, raft_index=31), copy_on_host("b", 27, 2, kind="member", raft_index=30)],
+        [],
+        "a",
+    ),
+    "a restore by hand has started a new log": (
+        [stored_copy("a", 27, 1, raft_index=900), stored_copy("b", 27, 2, raft_index=12)],
+        [],
+        "b",
+    ),
     "with equal data, a running member is used": (
         [copy_on_host("a", 27, 1, kind="member"), copy_on_host("b", 27, 2)],
         [],
