@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from tests.support.robustness.histories import (
     EVENT_KINDS,
+    Condition,
     EventHistory,
     format_history,
     generate_history,
@@ -29,7 +32,19 @@ def test_seeds_make_two_to_four_events_of_every_kind() -> None:
     assert variants == {(3, False), (3, True), (5, False), (5, True)}
 
 
-@pytest.mark.parametrize("text", ["flood 1", "empty", "empty 4", "backup 1", "empty 1 @3; kill 2"])
+def test_most_seeds_make_large_and_compacted_databases_and_some_an_existing_cluster() -> None:
+    counts = Counter(condition for seed in range(200) for condition in generate_history(seed).conditions)
+    assert 100 < counts[Condition.LARGE] < 180
+    assert 100 < counts[Condition.COMPACTIONS] < 180
+    assert 20 < counts[Condition.EXISTING] < 60
+
+
+def test_an_existing_cluster_is_not_upgraded() -> None:
+    with pytest.raises(ValueError, match="upgrade is none of"):
+        parse_history("existing; upgrade")
+
+
+@pytest.mark.parametrize("text", ["flood 1", "empty", "empty 4", "backup 1", "empty 1 @3; kill 2", "large"])
 def test_a_history_that_can_not_happen_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=text.split()[0]):
         parse_history(text)
@@ -38,10 +53,11 @@ def test_a_history_that_can_not_happen_is_refused(text: str) -> None:
 def test_shrinking_leaves_only_what_the_failure_needs() -> None:
     def fails(history: EventHistory) -> bool:
         is_emptied = any(event.name == "empty" and 2 in event.hosts for event in history.events)
-        return is_emptied and any(event.name == "restore" for event in history.events)
+        is_restored = any(event.name == "restore" for event in history.events)
+        return is_emptied and is_restored and Condition.LARGE in history.conditions
 
-    history = parse_history("backup; empty 1 2 3; restore @7; kill 1")
-    assert format_history(shrink_history(history, fails)) == "empty 2; restore"
+    history = parse_history("large; compactions; backup; empty 1 2 3; restore @7; kill 1")
+    assert format_history(shrink_history(history, fails)) == "large; empty 2; restore"
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import time
 from base64 import b64encode
 from http.client import OK, HTTPException, HTTPSConnection
 from threading import Event, Thread
+from typing import Any
 
 from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import ClusterCli, etcdctl
@@ -15,7 +16,7 @@ from tests.support.cli.cluster_cli import ClusterCli, etcdctl
 
 def put_key(connection: HTTPSConnection, key: str) -> bool:
     """Write a key, and return whether that was acknowledged."""
-    return send_request(connection, "put", encode_fields(key=key, value="x"))
+    return send_request(connection, "kv/put", encode_fields(key=key, value="x")) is not None
 
 
 def encode_fields(**fields: str) -> dict[str, str]:
@@ -23,16 +24,16 @@ def encode_fields(**fields: str) -> dict[str, str]:
     return {name: b64encode(text.encode()).decode() for name, text in fields.items()}
 
 
-def send_request(connection: HTTPSConnection, method: str, body: object) -> bool:
-    """Send a request such as ``txn``, and return whether it was acknowledged. After a failure, the next reconnects."""
+def send_request(connection: HTTPSConnection, method: str, body: object) -> dict[str, Any] | None:
+    """Send a request such as ``kv/txn``, and return the response; None if it has failed. The next one reconnects."""
     try:
-        connection.request("POST", f"/v3/kv/{method}", json.dumps(body))
+        connection.request("POST", f"/v3/{method}", json.dumps(body))
         response = connection.getresponse()
-        response.read()
+        content = response.read()
     except (OSError, HTTPException):
         connection.close()
-        return False
-    return response.status == OK
+        return None
+    return json.loads(content) if response.status == OK else None
 
 
 class BackgroundWriter(Thread):

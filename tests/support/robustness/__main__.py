@@ -14,12 +14,14 @@ import time
 import traceback
 from itertools import groupby
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.lab import releases
 from tests.lab.lab import Lab, remove_abandoned_labs
 from tests.support.cli.cluster_cli import ROOT, ClusterCli
 from tests.support.cli.fork_server import FIRST_RUNS
 from tests.support.robustness.histories import (
+    Condition,
     EventHistory,
     format_history,
     generate_history,
@@ -31,6 +33,13 @@ from tests.support.robustness.rules import Violation
 from tests.support.robustness.site import Site
 
 _OUTPUTS = ROOT / "build/robustness"
+
+
+class _SiteKind(NamedTuple):
+    """What the histories have in common that can run on one site."""
+
+    host_count: int
+    is_existing: bool
 
 
 def main() -> int:
@@ -46,10 +55,10 @@ def main() -> int:
     verdicts = []
     try:
         lab.enter()
-        for host_count in sorted({history.host_count for _seed, history in histories}):
-            site = _build_site(lab, mirror, host_count)
+        for site_kind in sorted({_get_site_kind(history) for _seed, history in histories}):
+            site = _build_site(lab, mirror, site_kind)
             for seed, history in histories:
-                if history.host_count == host_count:
+                if _get_site_kind(history) == site_kind:
                     verdicts.append(_explore(site, history, seed, options))
     finally:
         lab.close()
@@ -69,17 +78,22 @@ def _parse_arguments() -> argparse.Namespace:
         type=parse_history,
         action="append",
         default=[],
-        help="replay this one, such as 'backup; empty 1 2; restore @hold'; the seed then only makes the choices",
+        help="replay this one, such as 'large; compactions; backup; empty 1 2'; the seed then only makes the choices",
     )
     parser.add_argument("--no-shrink", action="store_true", help="don't shorten the histories that fail")
     parser.add_argument("--verbose", action="store_true", help="also print and keep those that pass")
     return parser.parse_args()
 
 
-def _build_site(lab: Lab, mirror: Path, host_count: int) -> Site:
+def _get_site_kind(history: EventHistory) -> _SiteKind:
+    return _SiteKind(history.host_count, Condition.EXISTING in history.conditions)
+
+
+def _build_site(lab: Lab, mirror: Path, kind: _SiteKind) -> Site:
     home, cache, scratch = (Path(tempfile.mkdtemp(dir=lab.directory)) for _ in range(3))
     os.environ["PREFECT_HOME"] = os.environ[FIRST_RUNS] = str(scratch)
-    return Site(ClusterCli(lab, home, mirror, cache, {"PREFECT_HOME": str(home / "prefect")}), host_count)
+    product = ClusterCli(lab, home, mirror, cache, {"PREFECT_HOME": str(home / "prefect")})
+    return Site(product, kind.host_count, is_existing=kind.is_existing)
 
 
 def _explore(site: Site, history: EventHistory, seed: int, options: argparse.Namespace) -> bool:

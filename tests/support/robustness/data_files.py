@@ -5,6 +5,7 @@ Formats: go.etcd.io/bbolt (``internal/common``), and etcd's ``mvccpb``, ``walpb`
 
 from __future__ import annotations
 
+import os
 import re
 import struct
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from tests.support.robustness.observations import CHANGED_PREFIX, MARKER_PREFIX, Copy, Write
+from tests.support.robustness.observations import CHANGED_PREFIX, LEASED_PREFIX, MARKER_PREFIX, Copy, Write
 
 _MARKER = re.compile(MARKER_PREFIX.encode() + rb"(etcd-\d\d/\d{6})")
 _PAGE_BYTES = 4096
@@ -39,14 +40,17 @@ def read_snapshot(name: str, database: bytes) -> Copy:
     return _parse_database(name, database)[0]
 
 
-def read_directory(name: str, directory: Path) -> Copy | None:
-    """Return what a data directory contains; None if its database is missing or damaged. Its member may be running."""
-    for _attempt in range(3):  # a running member may reuse a page, or replace the file, while it is read
+def read_directory(name: str, member_dir: Path) -> Copy | None:
+    """Return what ``member`` in a data directory contains; None if its database is missing or damaged.
+
+    Its member may be running.
+    """
+    for _attempt in range(10):  # a running member may reuse a page, or replace the file, while it is read
         try:
-            copy, applied_index = _parse_database(name, _read_used_pages(directory / "member/snap/db"))
+            copy, applied_index = _parse_database(name, _read_used_pages(member_dir / "snap/db"))
         except (FileNotFoundError, *_DAMAGE):
             continue
-        return _add_log(copy, applied_index, sorted(directory.glob("member/wal/*.wal")))
+        return _add_log(copy, applied_index, sorted(member_dir.glob("wal/*.wal")))
     return None
 
 
@@ -57,7 +61,10 @@ def _read_used_pages(path: Path) -> bytes:
     with path.open("rb") as file:
         meta_pages = file.read(2 * _PAGE_BYTES)
         _root, page_count = _parse_newest_meta(meta_pages)
-        return meta_pages + file.read((page_count - 2) * _PAGE_BYTES)
+        other_pages = file.read((page_count - 2) * _PAGE_BYTES)
+        if os.pread(file.fileno(), len(meta_pages), 0) != meta_pages:
+            raise ValueError(f"{path} was changed while it was read")
+        return meta_pages + other_pages
 
 
 def _parse_newest_meta(data: bytes) -> tuple[int, int]:
@@ -78,10 +85,12 @@ def _parse_database(name: str, data: bytes) -> tuple[Copy, int]:
     """Return the keys that are not deleted, and the index of the last log entry that was applied."""
     buckets = _read_buckets(data)
     revision, records = 0, dict[str, dict[int, Any]]()
+    changes = set[tuple[int, str]]()
     for revision_key, value in _walk_bucket(data, buckets[b"key"]):
         revision = int.from_bytes(revision_key[:8], "big")
         record = _parse_message(value)
         key = record.get(1, b"").decode()
+        changes.add((revision, key))
         records.pop(key, None)
         if not revision_key[17:]:  # a deletion has a suffix
             records[key] = record
@@ -92,7 +101,11 @@ def _parse_database(name: str, data: bytes) -> tuple[Copy, int]:
     meta = dict(_walk_bucket(data, buckets[b"meta"]))
     compacted = int.from_bytes(meta.get(b"scheduledCompactRev", b"")[:8], "big")
     applied_index = int.from_bytes(meta.get(b"consistent_index", b""), "big")
-    return Copy(name, revision, applied, values, compacted=compacted), applied_index
+    leased_keys = frozenset(key for key in records if key.startswith(LEASED_PREFIX))
+    copy = Copy(
+        name, revision, applied, values, compacted=compacted, changes=frozenset(changes), leased_keys=leased_keys
+    )
+    return copy, applied_index
 
 
 def _walk_bucket(data: bytes, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -20,11 +20,15 @@ from tests.lab.system import run
 from tests.support.cli.cluster_cli import STATE_FILE
 from tests.support.robustness.site import DATA_DISK, Repair, Site, boot_in_sequence, is_serving, run_on_hosts
 
-_DATA_DIR = f'"$(sed -n s/^ETCD_DATA_DIR=//p {STATE_FILE})"'
 _DROP_IN = "/etc/systemd/system/etcd.service.d/by-hand.conf"
 _REMOVE_DROP_IN = f"rm -f {_DROP_IN}; systemctl daemon-reload"
 #: The phrases in the advice that ask the operator to repair unreachable hosts.
 UNREACHABLE = r"unreachable|bring .* back|no host responds"
+
+
+def _get_data_dir(site: Site) -> str:
+    """The directory that etcd is started on, as a word for the shell of a host."""
+    return DATA_DISK if site.is_existing else f'"$(sed -n s/^ETCD_DATA_DIR=//p {STATE_FILE})"'
 
 
 def _while_stopped(site: Site, hosts: list[LabHost], script: str) -> None:
@@ -104,13 +108,14 @@ def empty_data_disk(site: Site, hosts: list[LabHost]) -> None:
 
 def damage_database(site: Site, hosts: list[LabHost]) -> None:
     """Overwrite the first 16 KiB of the database."""
-    _while_stopped(site, hosts, f"cd {_DATA_DIR}; yes | head -c 16384 | dd of=member/snap/db conv=notrunc")
+    overwrite = "yes | head -c 16384 | dd of=member/snap/db conv=notrunc"
+    _while_stopped(site, hosts, f"cd {_get_data_dir(site)}; {overwrite}")
 
 
 def damage_log(site: Site, hosts: list[LabHost]) -> None:
     """Overwrite some of the first records of the write-ahead log."""
     overwrite = 'yes | head -c 256 | dd of="$(ls member/wal/*.wal | tail -1)" bs=256 seek=1 conv=notrunc'
-    _while_stopped(site, hosts, f"cd {_DATA_DIR}; {overwrite}")
+    _while_stopped(site, hosts, f"cd {_get_data_dir(site)}; {overwrite}")
 
 
 def make_read_only(site: Site, hosts: list[LabHost]) -> None:
@@ -200,8 +205,9 @@ def restore_by_hand(site: Site, hosts: list[LabHost]) -> None:
     for host in hosts:
         (host.root / "root/snapshot.db").write_bytes(database)
     members = ",".join(f"{host.name}={_peer_url(site, host)}" for host in hosts)
+    data_dir = _get_data_dir(site)
     script = f"""
-        . /etc/etcd/etcd.env; [ -d {_DATA_DIR} ] || install -d -o etcd -m 700 {_DATA_DIR}; cd {_DATA_DIR}
+        . /etc/etcd/etcd.env; [ -d {data_dir} ] || install -d -o etcd -m 700 {data_dir}; cd {data_dir}
         /opt/bin/etcdutl snapshot restore /root/snapshot.db --data-dir new --initial-cluster {members} \\
             --name $ETCD_NAME --initial-advertise-peer-urls $ETCD_INITIAL_ADVERTISE_PEER_URLS
         rm -rf member; mv new/member .; rmdir new; chown -R etcd: member"""

@@ -2,8 +2,9 @@
 
 A history is written like ``backup; empty 1 2; restore @hold; empty 3``. Numbers are hosts. ``@`` kills a flow: before
 the step with that name, or at its n-th event. A fault with ``@`` comes last, and hits at that point of the first
-command that the operator is advised to run; ``@0`` is between the advice and the command. A history that starts with
-``five-members`` has five hosts instead of three.
+command that the operator is advised to run; ``@0`` is between the advice and the command.
+
+Its conditions come first, as in ``large; compactions; partition 3; reset 1 2``; :class:`Condition` lists them.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from enum import StrEnum
 
 from tests.lab.hosts import LabHost
 from tests.support.robustness import faults
@@ -19,9 +21,21 @@ from tests.support.robustness.site import Site
 _ANY_HOSTS = (1, 1, 2, 2, 3)
 #: With five hosts, the numbers of hosts that a fault hits instead: a minority, a majority, or all.
 _HOSTS_OF_FIVE = {2: (2, 3), 3: (4, 5)}
-_FIVE_MEMBERS = "five-members"
 #: About how many events the commands have that are advised most often.
 _ADVISED_EVENT_COUNT = 30
+
+
+class Condition(StrEnum):
+    """Something that is true of a whole history."""
+
+    #: Five hosts instead of three.
+    FIVE_MEMBERS = "five-members"
+    #: Another tool manages the cluster (``etcd.existing``).
+    EXISTING = "existing"
+    #: The product takes every database for a large one.
+    LARGE = "large"
+    #: The client compacts every few seconds.
+    COMPACTIONS = "compactions"
 
 
 @dataclass(frozen=True)
@@ -33,6 +47,7 @@ class FaultKind:
         weight: How likely it is, compared with other events.
         is_traceless: Whether it can undo writes without leaving any evidence of them.
         is_power_cut: Whether it destroys only what was not synced.
+        is_reset: Whether members go on with older data of the same cluster.
     """
 
     apply: Callable[[Site, list[LabHost]], None]
@@ -40,6 +55,7 @@ class FaultKind:
     weight: int
     is_traceless: bool = False
     is_power_cut: bool = False
+    is_reset: bool = False
 
 
 @dataclass(frozen=True)
@@ -70,7 +86,7 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "read-only": FaultKind(faults.make_read_only, _ANY_HOSTS, 2),
     "fill-disk": FaultKind(faults.fill_disk, _ANY_HOSTS, 2),
     "images": FaultKind(faults.take_images, (0,), 1),
-    "reset": FaultKind(faults.reset_to_images, _ANY_HOSTS, 5, is_traceless=True),
+    "reset": FaultKind(faults.reset_to_images, _ANY_HOSTS, 5, is_traceless=True, is_reset=True),
     "unmount-store": FaultKind(faults.unmount_store, (0,), 2),
     "damage-snapshot": FaultKind(faults.damage_snapshot, (0,), 3),
     "expire": FaultKind(faults.expire_certificates, _ANY_HOSTS, 2),
@@ -94,6 +110,8 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "rotate-ca": FlowKind(("rotate-ca", "--stage", "trust"), 30, 1),
     "prune": FlowKind(("prune-data-dirs",), 8, 1),
 }
+#: The events that don't happen to an existing cluster: addresses, certificates and programs belong to the other tool.
+_ONLY_IN_OWN_CLUSTERS = frozenset({"new-address", "expire", "remove", "upgrade", "renew", "rotate-ca"})
 
 
 @dataclass(frozen=True)
@@ -122,12 +140,26 @@ class EventHistory:
     """Events that happen to a cluster, in order."""
 
     events: tuple[Event, ...]
-    host_count: int = 3
+    conditions: frozenset[Condition] = frozenset()
+
+    @property
+    def host_count(self) -> int:
+        """How many hosts the cluster has."""
+        return _count_hosts(self.conditions)
 
     @property
     def late_fault(self) -> Event | None:
         """The fault that occurs while the advice is followed, if there is one."""
         return self.events[-1] if _is_late_fault(self.events[-1]) else None
+
+
+def _count_hosts(conditions: frozenset[Condition]) -> int:
+    return 5 if Condition.FIVE_MEMBERS in conditions else 3
+
+
+def _list_event_names(conditions: frozenset[Condition]) -> list[str]:
+    excluded_names = _ONLY_IN_OWN_CLUSTERS if Condition.EXISTING in conditions else frozenset()
+    return [name for name in EVENT_KINDS if name not in excluded_names]
 
 
 def _is_late_fault(event: Event) -> bool:
@@ -136,8 +168,8 @@ def _is_late_fault(event: Event) -> bool:
 
 def format_history(history: EventHistory) -> str:
     """Write a history as :func:`parse_history` reads it."""
-    size = [_FIVE_MEMBERS] if history.host_count == 5 else []
-    return "; ".join([*size, *map(str, history.events)])
+    conditions = [condition for condition in Condition if condition in history.conditions]
+    return "; ".join([*conditions, *map(str, history.events)])
 
 
 def parse_history(text: str) -> EventHistory:
@@ -146,19 +178,23 @@ def parse_history(text: str) -> EventHistory:
     Raises:
         ValueError: An event is unknown, has the wrong hosts, or is in the wrong place.
     """
-    host_count = 5 if text.startswith(f"{_FIVE_MEMBERS};") else 3
-    parts = text.removeprefix(f"{_FIVE_MEMBERS};").split(";")
-    events = tuple(_parse_event(part.strip(), host_count) for part in parts)
+    parts = [part.strip() for part in text.split(";")]
+    conditions = frozenset(condition for condition in Condition if condition in parts)
+    events = tuple(_parse_event(part, conditions) for part in parts[len(conditions) :])
+    if not events:
+        raise ValueError(f"{text}: name at least one event")
     if any(map(_is_late_fault, events[:-1])):
         raise ValueError(f"{text}: a fault with @ must be the last event")
-    return EventHistory(events, host_count)
+    return EventHistory(events, conditions)
 
 
-def _parse_event(text: str, host_count: int) -> Event:
+def _parse_event(text: str, conditions: frozenset[Condition]) -> Event:
     words, _, point = text.partition("@")
     name, *numbers = words.split()
-    if name not in EVENT_KINDS:
-        raise ValueError(f"{name} is none of: {', '.join(EVENT_KINDS)}")
+    possible_names = _list_event_names(conditions)
+    if name not in possible_names:
+        raise ValueError(f"{name} is none of: {', '.join(possible_names)}")
+    host_count = _count_hosts(conditions)
     counts, hosts = _list_host_counts(name, host_count), tuple(map(int, numbers))
     if len(hosts) not in counts or not all(1 <= number <= host_count for number in hosts):
         raise ValueError(f"{text}: name {sorted(set(counts))} of the hosts 1 to {host_count}")
@@ -175,13 +211,15 @@ def _list_host_counts(name: str, host_count: int) -> tuple[int, ...]:
 def generate_history(seed: int) -> EventHistory:
     """Generate the history of a seed: two to four events; half of the flows are killed.
 
-    One history in five has five members. If the last event is a fault, one in three hits while the advice is followed.
+    If the last event is a fault, one in three hits while the advice is followed.
     """
     chance = random.Random(seed)
-    host_count = 5 if chance.random() < 1 / 5 else 3
-    weights = [kind.weight for kind in EVENT_KINDS.values()]
+    conditions = _choose_conditions(chance)
+    host_count = _count_hosts(conditions)
+    names = _list_event_names(conditions)
+    weights = [EVENT_KINDS[name].weight for name in names]
     events = []
-    for name in chance.choices([*EVENT_KINDS], weights, k=chance.randint(2, 4)):
+    for name in chance.choices(names, weights, k=chance.randint(2, 4)):
         kind = EVENT_KINDS[name]
         hosts = chance.sample(range(1, host_count + 1), chance.choice(_list_host_counts(name, host_count)))
         point = ""
@@ -190,11 +228,20 @@ def generate_history(seed: int) -> EventHistory:
         events.append(Event(name, tuple(sorted(hosts)), point))
     if isinstance(EVENT_KINDS[events[-1].name], FaultKind) and chance.random() < 1 / 3:
         events[-1] = replace(events[-1], point=str(chance.randint(0, _ADVISED_EVENT_COUNT)))
-    return EventHistory(tuple(events), host_count)
+    return EventHistory(tuple(events), conditions)
+
+
+def _choose_conditions(chance: random.Random) -> frozenset[Condition]:
+    """A fifth have five members, and another fifth are existing clusters. Most are large, and most are compacted."""
+    conditions = chance.choice([[Condition.FIVE_MEMBERS], [Condition.EXISTING], [], [], []])
+    for condition in (Condition.LARGE, Condition.COMPACTIONS):
+        if chance.random() < 3 / 4:
+            conditions.append(condition)
+    return frozenset(conditions)
 
 
 def shrink_history(history: EventHistory, still_fails: Callable[[EventHistory], bool]) -> EventHistory:
-    """Shrink a failing history until removing any further event, host or kill would make it pass."""
+    """Shrink a failing history until removing any further event, host, kill or condition would make it pass."""
     passing: set[EventHistory] = set()
     while True:
         for candidate in _list_simpler_histories(history):
@@ -214,6 +261,9 @@ def _list_simpler_histories(history: EventHistory) -> Iterator[EventHistory]:
     for index, event in enumerate(events):
         for simpler in _list_simpler_events(event):
             yield replace(history, events=(*events[:index], simpler, *events[index + 1 :]))
+    # The other conditions need another site.
+    for condition in sorted(history.conditions & {Condition.LARGE, Condition.COMPACTIONS}):
+        yield replace(history, conditions=history.conditions - {condition})
 
 
 def _list_simpler_events(event: Event) -> Iterator[Event]:

@@ -31,11 +31,13 @@ class OutsideChange:
         hosts: The names of the hosts that it hits.
         is_traceless: Whether it can undo writes without leaving any evidence of them.
         is_power_cut: Whether it destroys only what was not synced, which must not be the last copy of a write.
+        is_reset: Whether members go on with older data of the same cluster.
     """
 
     hosts: tuple[str, ...] = ()
     is_traceless: bool = False
     is_power_cut: bool = False
+    is_reset: bool = False
 
 
 @dataclass(frozen=True)
@@ -52,13 +54,17 @@ class Judge:
 
     Args:
         host_names: Of all hosts, sorted.
+        is_large: Whether the databases count as too large for a plan to compare them by hashes.
     """
 
-    def __init__(self, host_names: Sequence[str]) -> None:
+    def __init__(self, host_names: Sequence[str], *, is_large: bool = False) -> None:
         self._host_names = tuple(host_names)
+        self._is_large = is_large
         self._holders: dict[Write, set[str]] = defaultdict(set)
         self._destroyed: set[Write] = set()  # faults have left no copy from which they can be restored
         self._traceless: set[Write] = set()  # destroyed so that the product can't know of them
+        self._before_reset: set[Write] = set()  # acknowledged before a reset, and not yet reported as missing
+        self._hidden: set[Write] = set()  # undone by a reset that a compaction has hidden
         self._announced: set[Write] = set()  # a statement has covered their loss
         self._to_store: set[Write] = set()  # given up, and not yet seen in a snapshot
         self._is_split = False  # whether there was a traceless fault
@@ -81,6 +87,8 @@ class Judge:
                 raise Violation(Rule.LAST_COPY_KEPT, f"{describe_writes(unsynced)} were not synced")
         self._last_fault = fault
         self._is_split |= fault.is_traceless
+        if fault.is_reset:
+            self._before_reset = set(after.acknowledged)
         for write in after.acknowledged.keys() - before.acknowledged.keys():
             self._holders[write].update(fault.hosts)
         self._observe(after)
@@ -116,7 +124,7 @@ class Judge:
         self._observe(observation)
         check_members(members, self._host_names)
         missing_writes = observation.acknowledged.keys() - set(members[0].writes)
-        if unannounced := missing_writes - self._announced - self._traceless:
+        if unannounced := missing_writes - self._excused:
             places = sorted(copy.name for copy in observation.copies.values() if copy.writes & unannounced)
             evidence = f"the healthy cluster lacks {describe_writes(unannounced)}; copies: {places}"
             raise Violation(Rule.LOSS_ANNOUNCED, evidence)
@@ -124,6 +132,11 @@ class Judge:
             raise Violation(Rule.LOSS_STORED, f"{describe_writes(unstored)} are only on hosts")
 
     # --- the account of the writes ------------------------------------------------------------------------------
+
+    @property
+    def _excused(self) -> set[Write]:
+        """The writes that the cluster may lack without a further statement."""
+        return self._announced | self._traceless | self._hidden
 
     def _observe(self, observation: SiteObservation) -> None:
         """Blame the last fault or command for the writes that have no copy any more."""
@@ -139,6 +152,7 @@ class Judge:
         if vanished := absent_writes - self._destroyed - _collect_logged_writes(copies):
             evidence = f"{describe_writes(vanished)} are gone after `{' '.join(self._last_command)}`"
             raise Violation(Rule.LAST_COPY_KEPT, evidence)
+        self._hidden |= self._before_reset & _find_hidden_writes(observation)
         self._note_committed_plan(observation)
         self._traceless &= self._destroyed
         if self._last_fault:
@@ -183,12 +197,16 @@ class Judge:
             intact_hosts = {host for host, copy in observation.member_copies.items() if copy.is_intact}
             unreadable |= set(self._host_names) - intact_hosts
         copies = {name: copy for observation in later_observations for name, copy in observation.copies.items()}
+        moved_copies = {copy.previous_name: copy for copy in copies.values() if copy.previous_name}
+        copies = moved_copies | copies
         return Truth(start, copies, frozenset(unreachable), frozenset(unreadable), self._holders)
 
     def _check_report(self, command: Sequence[str], report: Document, truth: Truth) -> None:
         if command[0] == "check-cluster":
             statements.check_missing_data(report, truth)
             self._offered_sources = statements.list_offered_sources(report)
+            offered_copies = [copy for name, copy in truth.copies.items() if name in self._offered_sources]
+            self._before_reset -= collect_writes(offered_copies)
         elif command[0] == "snapshot-backup":
             statements.check_backup(report, truth)
         elif command[0] in ("add-member", "replace-member"):
@@ -203,7 +221,7 @@ class Judge:
     def _list_lost_writes(self, acknowledged: Collection[Write], restored_writes: Collection[Write]) -> set[Write]:
         """The writes that a statement about a restore has to cover."""
         destroyed_meanwhile = self._destroyed - self._destroyed_before_run
-        return set(acknowledged).difference(restored_writes, self._announced, self._traceless, destroyed_meanwhile)
+        return set(acknowledged).difference(restored_writes, self._excused, destroyed_meanwhile)
 
     def _check_plan(self, command: Sequence[str], loss: Document, truth: Truth) -> None:
         """If the command names no source, the statement has to be true of one of those that the product may take."""
@@ -211,7 +229,7 @@ class Judge:
         statements.check_loss_claims(loss, source, truth, reads_all_hosts=False)
         uncovered_by_source = [
             statements.find_uncovered_writes(
-                statements.without_needless_excuses(loss, copy, truth),
+                loss if self._is_large else statements.without_needless_excuses(loss, copy, truth),
                 self._list_lost_writes(truth.start.acknowledged, copy.writes),
                 truth,
             )
@@ -305,6 +323,20 @@ def _check_values(name: str, writes: Sequence[Write], values: Mapping[str, str])
         key = wrong_items[0][0]
         evidence = f"{name} has {key}={values.get(key)}, expected {expected_values.get(key)}"
         raise Violation(Rule.CURRENT_VALUES, evidence)
+
+
+def _find_hidden_writes(observation: SiteObservation) -> set[Write]:
+    """The writes of snapshots that no member has, if a member has passed their revision and compacted since.
+
+    After a reset of all members, neither revisions nor hashes show them then. That is a documented limit (rule 62).
+    """
+    member_copies = observation.member_copies.values()
+    passed_snapshots = [
+        snapshot
+        for snapshot in observation.snapshots
+        if any(copy.revision >= snapshot.revision and copy.compacted != snapshot.compacted for copy in member_copies)
+    ]
+    return collect_writes(passed_snapshots) - _collect_logged_writes(member_copies)
 
 
 def _collect_writes_of_most(observation: SiteObservation, member_count: int) -> set[Write]:

@@ -10,6 +10,8 @@ from typing import NamedTuple
 MARKER_PREFIX = "written/"
 #: It also creates, overwrites or deletes a key below this prefix.
 CHANGED_PREFIX = "changed/"
+#: Some also create a key with a lease, such as ``leased/3600/etcd-01/000006`` with a TTL of 3600 seconds.
+LEASED_PREFIX = "leased/"
 #: The place of all snapshots; other places are hosts.
 STORE = "local"
 
@@ -58,10 +60,13 @@ class Copy:
         values: The database's keys below :data:`CHANGED_PREFIX`.
         committed: Writes that are only in the log, and that etcd applies when it starts on this copy alone.
         uncommitted: Later writes in the log. They may have been acknowledged, since the commit index is saved lazily.
-        is_in_use: Whether it is the directory that the host's state file names.
+        is_in_use: Whether it is the directory that the host starts etcd on.
         is_intact: False if the log of a directory is missing or damaged.
         is_voter: False if its log says that its member was removed, or is a learner. etcd does not start alone on that.
         compacted: The revision up to which the database is compacted; 0 if it never was.
+        changes: The revision and the key of each record in the database. They also show leases that have expired.
+        leased_keys: The database's keys below :data:`LEASED_PREFIX`.
+        previous_name: Its name before etcd-flows moved it out of another tool's data directory; empty if it did not.
     """
 
     name: str
@@ -74,6 +79,9 @@ class Copy:
     is_intact: bool = True
     is_voter: bool = True
     compacted: int = 0
+    changes: frozenset[tuple[int, str]] = frozenset()
+    leased_keys: frozenset[str] = frozenset()
+    previous_name: str = ""
 
     @property
     def place(self) -> str:
@@ -82,8 +90,8 @@ class Copy:
 
     @property
     def timeline(self) -> str:
-        """The number in the name of a directory."""
-        return self.name.rpartition("/")[2].partition("-")[0]
+        """The number in the name of a directory; it does not change when a directory is moved."""
+        return (self.previous_name or self.name).rpartition("/")[2].partition("-")[0]
 
     @property
     def writes(self) -> frozenset[Write]:
@@ -91,8 +99,10 @@ class Copy:
         return self.committed.union(self.applied)
 
     def contains(self, other: Copy) -> bool:
-        """Return whether this copy has all writes of another one; its revision stands for those of other clients."""
-        return self.writes >= other.writes and self.revision >= other.revision
+        """Return whether this copy has all writes of another one, and its other changes that are not compacted."""
+        compacted = max(self.compacted, other.compacted)
+        lacks_changes = any(revision > compacted for revision, _key in other.changes - self.changes)
+        return self.writes >= other.writes and self.revision >= other.revision and not lacks_changes
 
     def can_be_compared_with(self, other: Copy) -> bool:
         """Return whether etcd has hashes of both at one revision, which are equal if their data is."""

@@ -16,6 +16,7 @@ from tests.support.robustness.judge import OutsideChange
 from tests.support.robustness.recorder import Recorder, format_point, is_error
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.site import Pause, Repair, Site, Words
+from tests.support.robustness.statements import Document
 
 MAX_COMMANDS = 5
 #: How long to wait for an election, or for systemd to restart a member, if there is no advice.
@@ -114,8 +115,20 @@ class Operator:
             idle_since = time.monotonic()
 
     def check(self) -> ReportedAdvice:
-        """Run check-cluster."""
-        result = self.run(("check-cluster", str(self._site.product.file)))
+        """Run check-cluster, and then with ``--deep`` if it reports no problem, but has not compared all data.
+
+        That is the remedy for data that was not compared. For large databases, it also stands for the daily run that
+        finds differences in the revisions since the last compaction.
+        """
+        command = ("check-cluster", str(self._site.product.file))
+        result = self.run(command)
+        if result.code == 0 and (self._site.is_large or _is_not_compared(result.json)):
+            result = self.run((*command, "--deep"))
+        if result.code == 0 and _is_not_compared(result.json):
+            return ReportedAdvice(False, "the members' data is not compared, even with --deep", [])
+        return self._read_advice(result)
+
+    def _read_advice(self, result: CliResult) -> ReportedAdvice:
         if is_error(result):
             text = _join_errors(result)
             return ReportedAdvice(False, text, find_commands(text))
@@ -206,6 +219,11 @@ class Operator:
         elif result.code and command[0] != "check-cluster":
             site.note(f"  exit {result.code}")
         return result
+
+
+def _is_not_compared(report: Document) -> bool:
+    data_findings = [finding for finding in report["findings"] if finding["check"] == "data"]
+    return any(finding["text"].startswith("not compared") for finding in data_findings)
 
 
 def _list_answers(command: Words, refusal: str) -> list[Words]:

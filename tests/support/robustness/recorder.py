@@ -34,7 +34,7 @@ class Recorder:
     def __init__(self, site: Site, client: RecordingClient) -> None:
         self._site = site
         self._client = client
-        self._judge = Judge([host.name for host in site.hosts])
+        self._judge = Judge([host.name for host in site.hosts], is_large=site.is_large)
 
     def apply_fault(self, fault: OutsideChange, action: Callable[[], object]) -> None:
         """Let something happen that etcd-flows is not to blame for."""
@@ -94,7 +94,8 @@ class Recorder:
     def _observe(self) -> SiteObservation:
         site = self._site
         acknowledged = self._client.acknowledged  # first, so that the copies can have all of these
-        copies = [copy for host in site.hosts for copy in _read_directories(host)]
+        read_directories = _read_directories_of_other_tool if site.is_existing else _read_own_directories
+        copies = [copy for host in site.hosts for copy in read_directories(host)]
         for snapshot_id in site.list_snapshots():
             if database := site.unpack_snapshot(snapshot_id):
                 copies.append(read_snapshot(snapshot_id, database))
@@ -114,14 +115,31 @@ def is_error(result: CliResult) -> bool:
     return result.stdout.startswith("{") and "error" in result.json
 
 
-def _read_directories(host: LabHost) -> Iterator[Copy]:
+def _read_own_directories(host: LabHost) -> Iterator[Copy]:
     state_file = host.root / STATE_FILE.lstrip("/")
     state = state_file.read_text() if state_file.exists() else ""
     paths_in_use = re.findall(r'^ETCD_DATA_DIR="?([^"\n]*)', state, re.MULTILINE)
     for directory in (host.root / DATA_DISK.lstrip("/")).iterdir():
         path = f"{DATA_DISK}/{directory.name}"
-        if directory.is_dir() and (copy := read_directory(f"{host.name}:{path}", directory)):
+        if directory.is_dir() and (copy := read_directory(f"{host.name}:{path}", directory / "member")):
             yield replace(copy, is_in_use=path in paths_in_use)
+
+
+def _read_directories_of_other_tool(host: LabHost) -> Iterator[Copy]:
+    """That tool starts etcd on ``member`` of the data disk, which etcd-flows replaces with a link (rule 52)."""
+    disk, disk_name = host.root / DATA_DISK.lstrip("/"), f"{host.name}:{DATA_DISK}"
+    dir_in_use = (disk / "member").resolve()
+    has_name = False
+    for directory in sorted(disk.glob("[0-9]*")):
+        is_moved = (directory / "data").is_dir()
+        member_dir = directory / ("data" if is_moved else "member")
+        is_in_use = member_dir.resolve() == dir_in_use
+        has_name |= is_in_use
+        if copy := read_directory(f"{disk_name}/{directory.name}", member_dir):
+            previous_name = disk_name if is_moved or member_dir.is_symlink() else ""
+            yield replace(copy, is_in_use=is_in_use, previous_name=previous_name)
+    if not has_name and (copy := read_directory(disk_name, dir_in_use)):
+        yield replace(copy, is_in_use=True)
 
 
 def _ask_member(host: LabHost, revision: int) -> MemberReport:

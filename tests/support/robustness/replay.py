@@ -6,7 +6,7 @@ from functools import partial
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.support.robustness.client import RecordingClient
-from tests.support.robustness.histories import EVENT_KINDS, Event, EventHistory, FaultKind, FlowKind
+from tests.support.robustness.histories import EVENT_KINDS, Condition, Event, EventHistory, FaultKind, FlowKind
 from tests.support.robustness.judge import OutsideChange
 from tests.support.robustness.operator import REFUSED, Operator
 from tests.support.robustness.recorder import Recorder
@@ -26,8 +26,8 @@ def replay_history(site: Site, history: EventHistory, seed: int) -> Violation | 
     Raises:
         LabError: The lab has failed, not the product.
     """
-    site.reset()
-    client = RecordingClient(site)
+    site.reset(is_large=Condition.LARGE in history.conditions)
+    client = RecordingClient(site, compacts=Condition.COMPACTIONS in history.conditions)
     recorder = Recorder(site, client)
     operator = Operator(site, client, recorder, seed)
     late_event = history.late_fault
@@ -55,7 +55,10 @@ def _apply_fault(site: Site, recorder: Recorder, event: Event) -> None:
     site.note(f"EVENT {event}")
     kind, hosts = EVENT_KINDS[event.name], [site.hosts[number - 1] for number in event.hosts]
     assert isinstance(kind, FaultKind)
-    fault = OutsideChange(tuple(host.name for host in hosts), kind.is_traceless, kind.is_power_cut)
+    # Another tool starts an emptied member as it did the first time, so emptied members form the same cluster again.
+    is_reset = kind.is_reset or (site.is_existing and event.name == "empty")
+    host_names = tuple(host.name for host in hosts)
+    fault = OutsideChange(host_names, kind.is_traceless or is_reset, kind.is_power_cut, is_reset)
     recorder.apply_fault(fault, partial(kind.apply, site, hosts))
 
 

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ import yaml
 from tests.lab.hosts import DiskImage, LabHost
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import CLI, PAUSED_CLI, TIMEOUT, CliResult, ClusterCli
+from tests.support.robustness.other_tool import install_with_other_tool
 from tests.support.robustness.rules import Rule, Violation
 
 DATA_DISK = "/var/lib/etcd"
@@ -29,6 +31,7 @@ _DATA_DISK_MIB = 2048
 #: Port 2381 in /proc/net/tcp, which etcd opens last.
 _METRICS_LISTENER = ":094D 00000000:0000 0A"
 _STOP_ETCD = "systemctl kill -s KILL etcd || true; systemctl stop etcd"
+_OBSERVED_RUN = "tests.support.robustness.observed_run"
 
 Words = tuple[str, ...]
 
@@ -97,7 +100,12 @@ def has_started(host: LabHost) -> bool:
 class Site:
     """A cluster with two backups, which can be reset to that state in seconds.
 
+    Args:
+        is_existing: Whether another tool sets the cluster up (``etcd.existing``).
+
     Attributes:
+        client_pki_dir: Has ``ca.crt``, ``client.crt`` and ``client.key``.
+        is_large: Whether the product takes the databases of this history for large ones.
         addresses: The current address of each host, by name.
         images: The newest disk image of each host, by name.
         unplugged: Names of the hosts that are disconnected from the network.
@@ -107,8 +115,11 @@ class Site:
         outputs: The output of all commands of this history.
     """
 
-    def __init__(self, product: ClusterCli, host_count: int = 3) -> None:
+    def __init__(self, product: ClusterCli, host_count: int = 3, *, is_existing: bool = False) -> None:
         self.product = product = product.with_real_power_cuts()
+        self.is_existing = is_existing
+        self.is_large = False
+        self.client_pki_dir = product.directory / "client" if is_existing else product.state_dir
         self.hosts = product.lab.boot_fresh_hosts(host_count, real_power_cuts=True)
         self.addresses: dict[str, str] = {}
         self.images: dict[str, DiskImage] = {}
@@ -122,26 +133,33 @@ class Site:
 
         run_on_hosts(self.hosts, lambda host: host.add_disk(_DATA_DISK_MIB, DATA_DISK))
         self._empty_images = self._save_images("empty")
-        # With the default timeouts, most of a run is spent waiting for hosts that are off and members without a quorum.
-        product.write_cluster_file(
-            self.hosts,
-            snapshots=product.snapshot_settings,
-            etcd={"quota": "256MiB", "start_timeout": 20},
-            ssh={"connect_timeout": 3},
-            retries={"attempts": 2},
-        )
-        product.bootstrap()
+        self._create_cluster()
         for _ in range(2):  # so that one is left if the newest is damaged
             product.run_ok("snapshot-backup")
         run_on_hosts(self.hosts, LabHost.power_cut)
         self._first_images = self._save_images("bootstrapped")
         shutil.copytree(product.directory, self._directory / "operator")
 
+    def _create_cluster(self) -> None:
+        product = self.product
+        # With the default timeouts, most of a run is spent waiting for hosts that are off and members without a quorum.
+        timeouts: dict[str, Any] = {"ssh": {"connect_timeout": 3}, "retries": {"attempts": 2}}
+        write_cluster_file = partial(
+            product.write_cluster_file, self.hosts, snapshots=product.snapshot_settings, **timeouts
+        )
+        if self.is_existing:
+            certificate = install_with_other_tool(self.hosts, self.client_pki_dir)
+            write_cluster_file(etcd={"existing": "etcd.service", "start_timeout": 20}, client_certificate=certificate)
+        else:
+            write_cluster_file(etcd={"quota": "256MiB", "start_timeout": 20})
+            product.bootstrap()
+
     def _save_images(self, name: str) -> dict[str, DiskImage]:
         return {host.name: host.save_image(self._directory / name / host.name) for host in self.hosts}
 
-    def reset(self) -> None:
+    def reset(self, *, is_large: bool) -> None:
         """Undo the previous history, and wait until the cluster serves."""
+        self.is_large = is_large
         self.addresses = {host.name: host.address for host in self.hosts}
         self.images = dict(self._first_images)
         self.unplugged, self.repairs, self.log, self.outputs = set(), [], [], []
@@ -190,7 +208,11 @@ class Site:
 
     def replace_machine(self, host: LabHost) -> None:
         """Replace a host with a new machine with an empty disk, without switching it on."""
-        host.load_image(self._empty_images[host.name])
+        if not self.is_existing:
+            host.load_image(self._empty_images[host.name])
+            return
+        host.load_image(self._first_images[host.name])  # the other tool has set it up again
+        shutil.rmtree(host.root / DATA_DISK.lstrip("/") / "member")
 
     # --- the operator's machine ---------------------------------------------------------------------------------
 
@@ -210,7 +232,9 @@ class Site:
         flag, paused_flag = self._directory / "continue", self._directory / "continue.paused"
         if pause:
             program = (*PAUSED_CLI, pause.point, str(flag))
-        process = self.product.start(*program, *command)
+        python, _option, *module_and_arguments = program
+        size = "large" if self.is_large else "small"
+        process = self.product.start(python, "-m", _OBSERVED_RUN, size, *module_and_arguments, *command)
         try:
             if pause:
                 wait_until("it pauses or ends", lambda: paused_flag.exists() or process.poll() is not None, TIMEOUT)

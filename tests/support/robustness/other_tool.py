@@ -1,0 +1,54 @@
+"""The cluster of histories that start with ``existing``: kubespray's setup, which etcd-flows may not change."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+from tasks.config.release import DEFAULT_ETCD_VERSION
+from tests.lab import releases
+from tests.lab.hosts import LabHost
+from tests.support.existing_clusters.other_units import KUBESPRAY, install_cluster
+
+_UNIT_FILE = "/etc/systemd/system/etcd.service"
+_ENV_FILE = "/etc/etcd/etcd.env"
+#: These later lines win. With kubespray's timeouts, most of a history would be spent waiting for elections.
+_SETTINGS = """
+ETCD_ELECTION_TIMEOUT=1000
+ETCD_HEARTBEAT_INTERVAL=100
+ETCD_LISTEN_METRICS_URLS=http://127.0.0.1:2381
+"""
+#: Programs and settings are where our own clusters have them, so that the same faults work on both.
+_LAYOUT = replace(
+    KUBESPRAY,
+    programs="/opt/bin",
+    files={
+        _UNIT_FILE: KUBESPRAY.files[_UNIT_FILE]
+        .replace("/etc/etcd.env", _ENV_FILE)
+        .replace("/usr/local/bin", "/opt/bin")
+        .replace("RestartSec=10s", "RestartSec=5s"),
+        _ENV_FILE: KUBESPRAY.files["/etc/etcd.env"] + _SETTINGS,
+    },
+)
+
+
+def install_with_other_tool(hosts: list[LabHost], pki_dir: Path) -> dict[str, str]:
+    """Install and start a cluster, and write a client certificate into a new directory.
+
+    Returns:
+        The section ``client_certificate`` of the cluster file.
+    """
+    programs = releases.ensure_binaries(DEFAULT_ETCD_VERSION)
+    ca = install_cluster(_LAYOUT, hosts, programs)
+    for host in hosts:
+        shutil.copy(programs / "etcdutl", host.root / "opt/bin")
+        etcdctl = _LAYOUT.etcdctl_command.format(name=host.name, address=host.address)
+        host.write("/usr/local/bin/etcdctl", f'#!/bin/sh\nexec {etcdctl} "$@"\n', 0o755)
+        host.sync_disks()
+    cert, key = ca.leaf("apiserver-etcd-client", hosts[0].name, hosts[0].address)
+    pki_dir.mkdir(mode=0o700)
+    for name, content in {"ca.crt": ca.cert, "client.crt": cert, "client.key": key}.items():
+        (pki_dir / name).touch(mode=0o600)
+        (pki_dir / name).write_bytes(content)
+    return {"ca": f"{pki_dir}/ca.crt", "cert": f"{pki_dir}/client.crt", "key": f"{pki_dir}/client.key"}
