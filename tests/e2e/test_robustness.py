@@ -57,6 +57,12 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("restore-backup @store-previous-data; reset 1 2", marks=pytest.mark.extended),
         # Only an older snapshot can be restored.
         pytest.param("backup; damage-snapshot; empty 1 2 3", marks=pytest.mark.extended),
+        # Members differ whose databases are too large for a full hash.
+        pytest.param("large; compactions; partition 3; reset 1 2", marks=pytest.mark.extended),
+        # A large cluster has all data of the newest snapshot.
+        pytest.param("large; compactions; backup; restore-by-hand 1 2 3", marks=pytest.mark.extended),
+        # Old directories are really removed; random histories rarely have the verified backup that this needs.
+        pytest.param("large; compactions; restore-backup; verify; prune", marks=pytest.mark.extended),
     ],
 )
 def test_the_advice_ends_in_a_healthy_cluster_and_keeps_the_writes(site: Site, history: str) -> None:
@@ -87,3 +93,21 @@ def test_a_later_fault_does_not_excuse_a_sabotaged_flow(
     violation = replay_history(site, parse_history("prune; kill 1"), seed=1)
     assert violation is not None
     assert violation.rule == rule, violation
+
+
+@pytest.mark.extended
+def test_a_later_fault_does_not_excuse_a_flow_that_deletes_a_backup(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_honestly = site.run
+
+    def run(program: Words, command: Words, pause: Pause | None = None) -> CliResult:
+        if command[0] == "prune-data-dirs":
+            *_older_files, newest_file = site.list_snapshots().values()
+            newest_file.unlink()
+        return run_honestly(program, command, pause)
+
+    monkeypatch.setattr(site, "run", run)
+    violation = replay_history(site, parse_history("backup; prune; empty 1 2 3"), seed=1)
+    assert violation is not None
+    assert violation.rule == Rule.SNAPSHOTS_KEPT, violation

@@ -1,270 +1,53 @@
-"""The judge of ``make robustness`` accepts an honest product, and rejects each sabotaged one for the right rule.
-
-Each history below is that of an honest product; its arguments are the ways to sabotage it.
-"""
+"""The judge of ``make robustness`` accepts an honest product, and rejects each sabotaged one for the right rule."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
-from tests.support.cli.cluster_cli import CliResult
-from tests.support.robustness.judge import check_no_crash
-from tests.support.robustness.operator import Operator
 from tests.support.robustness.rules import Rule, Violation
-from tests.support.robustness.simulation import HOSTS, Simulation, build_copy
-
-FIRST, SECOND, THIRD = (f"{host}:/1" for host in HOSTS)
-RESTORE_BACKUP = "disaster-restore F --snapshot backup"
-
-
-def name_lost(copy: str, first: int | None, last: int, snapshot: str = "") -> dict[str, Any]:
-    return {"copies": [copy], "first_revision": first, "last_revision": last, "snapshot": snapshot}
-
-
-def name_not_compared(copy: str, last: int, snapshot: str = "") -> dict[str, Any]:
-    return {"copies": [copy], "last_revision": last, "snapshot": snapshot}
-
-
-def describe_loss(*entries: dict[str, Any], unknown: Mapping[str, str] = {}, **fields: object) -> dict[str, Any]:
-    unknown_entries = [{"name": name, "reason": reason} for name, reason in unknown.items()]
-    flags = {"later_writes": False, "last_write_uncertain": False}
-    return {"lost": entries, "not_compared": [], "unknown": unknown_entries} | flags | fields
-
-
-def describe_restore(source: str, revision: int, loss: dict[str, Any], undo: str = "") -> dict[str, Any]:
-    return {
-        "applied": True,
-        "restored": {"number": 2, "source": source, "revision": revision},
-        "loss": loss,
-        "undo": f"etcd-flows disaster-restore F --snapshot {undo}" if undo else "",
-    }
-
-
-def describe_missing_data(snapshots: Sequence[str]) -> dict[str, Any]:
-    alternatives = [{"command": f"etcd-flows disaster-restore F --snapshot {name} --plan"} for name in snapshots]
-    return {"findings": [{"check": "backups", "level": "error"}] if snapshots else [], "alternatives": alternatives}
-
-
-NOTHING_LOST = describe_loss()
-PLANNED_LOSS = describe_loss(name_lost(FIRST, 11, 20), later_writes=True)
-STORED_LOSS = describe_loss(name_lost(FIRST, 11, 22, "last"))
-LOSS_OF_OTHER_SIDE = describe_loss(name_lost(FIRST, 11, 15, "others"))
-OTHER_SIDE_NOT_COMPARED = describe_loss(not_compared=[name_not_compared(FIRST, 15, "others")])
-UNKNOWN_LOSS = describe_loss(unknown={"etcd-01": "no-data", "etcd-02": "no-data"})
-LAST_WRITE_UNCERTAIN = describe_loss(last_write_uncertain=True)
-
-
-# --- the histories --------------------------------------------------------------------------------------------------
-
-
-def prune_and_kill(site: Simulation, *, deletes_keys: bool = False, changes: Mapping[str, str] = {}) -> None:
-    site.write(10)
-    with site.run("prune-data-dirs F"):
-        for name in (FIRST, SECOND, THIRD):
-            site.change(name, values={**site.copies[name].values, **changes})
-            if deletes_keys:
-                site.change(name, applied={}, values={})
-    with site.fault():
-        pass
-    site.end()
-
-
-def start_members(site: Simulation, *, started_copy: str = FIRST) -> None:
-    site.write(10)
-    with site.run("bootstrap-cluster F"):
-        site.switch(started_copy, "/1-2")
-
-
-def cut_power(site: Simulation, *, unsynced_copies: Sequence[str] = (FIRST, SECOND)) -> None:
-    site.write(10)
-    with site.fault(is_power_cut=True):
-        site.delete(*unsynced_copies)
-
-
-def back_up(site: Simulation, *, stored_copy: str = FIRST, reported_id: str = "new") -> None:
-    site.write(5, HOSTS[:2])
-    with site.run("snapshot-backup F") as report:
-        site.store("new", stored_copy)
-        report.update(snapshot=reported_id, stores={"local": {"source": "etcd-01"}})
-
-
-def roll_back(
-    site: Simulation,
-    *,
-    plan: dict[str, Any] = PLANNED_LOSS,
-    loss: dict[str, Any] = STORED_LOSS,
-    restored_copy: str = "backup",
-    reported_source: tuple[str, int] = ("backup", 10),
-    deleted_snapshots: Sequence[str] = (),
-) -> None:
-    """The members accept two writes between the safety snapshot and their stop. Then the directories are pruned."""
-    site.write(10)
-    with site.run(f"{RESTORE_BACKUP} --plan") as report:
-        report.update(applied=False, loss=plan)
-    with site.run(RESTORE_BACKUP) as report:
-        site.store("safety", FIRST)
-        site.write(2)
-        site.switch(restored_copy)
-        site.store("last", FIRST)
-        report.update(describe_restore(*reported_source, loss, undo="last"))
-    with site.run("prune-data-dirs F"):
-        site.delete(FIRST, SECOND, THIRD, *deleted_snapshots)
-    site.end()
-
-
-def finish_killed_rollback(
-    site: Simulation,
-    *,
-    loss: dict[str, Any] | None = STORED_LOSS,
-    later_writes: bool = True,
-) -> None:
-    site.write(10)
-    with site.run(f"{RESTORE_BACKUP} --plan") as report:
-        report.update(applied=False, loss=describe_loss(name_lost(FIRST, 11, 20), later_writes=later_writes))
-    with site.run(RESTORE_BACKUP):
-        site.store("safety", FIRST)
-        site.write(2)
-        site.switch("backup", hosts=HOSTS[:1])
-    with site.run("bootstrap-cluster F") as report:
-        site.switch("backup")
-        if loss:
-            site.store("last", FIRST)
-        report.update(applied=True, loss=loss)
-    site.end()
-
-
-def split_the_cluster(site: Simulation) -> None:
-    """etcd-03 alone has the revisions 11 to 20; the others were reset, and have other revisions 11 to 15."""
-    site.write(10)
-    with site.fault(is_traceless=True):
-        site.switch("backup", "/1", HOSTS[:2])
-    site.write(5, HOSTS[:2])
-
-
-def restore_one_side(
-    site: Simulation,
-    *,
-    loss: dict[str, Any] = LOSS_OF_OTHER_SIDE,
-    undo: str = "others",
-) -> None:
-    split_the_cluster(site)
-    with site.run(f"disaster-restore F --from-data-dir {THIRD}") as report:
-        site.store("third", THIRD)
-        site.store("others", FIRST)
-        site.switch("third")
-        report.update(describe_restore("third", 20, loss, undo))
-    site.end()
-
-
-def restore_one_compacted_side(site: Simulation, *, loss: dict[str, Any] = OTHER_SIDE_NOT_COMPARED) -> None:
-    split_the_cluster(site)
-    site.change(FIRST, compacted=12)
-    with site.run(f"disaster-restore F --from-data-dir {THIRD}") as report:
-        site.store("third", THIRD)
-        site.store("others", FIRST)
-        site.switch("third")
-        report.update(describe_restore("third", 20, loss, "others"))
-    site.end()
-
-
-def rebuild_one_side(site: Simulation, *, stored_copy: str = THIRD, offered: Sequence[str] = ("previous",)) -> None:
-    split_the_cluster(site)
-    with site.run("replace-member F etcd-03") as report:
-        site.store("previous", stored_copy)
-        site.switch(FIRST, "/1-2", HOSTS[2:])
-        report.update(applied=True, member="etcd-03", previous_data="previous")
-    with site.run("check-cluster F") as report:
-        report.update(describe_missing_data(offered))
-    with site.run("snapshot-backup F --accept current-data") as report:
-        site.store("new", FIRST)
-        report.update(applied=True, snapshot="new", stores={"local": {"source": "etcd-01"}})
-    site.end()
-
-
-def restore_the_survivor(
-    site: Simulation,
-    *,
-    loss: dict[str, Any] = UNKNOWN_LOSS,
-    source: str = "safety",
-) -> None:
-    """etcd-03 lacks the last two writes when the others lose their disks. Later, its own data is only in a snapshot."""
-    site.write(10)
-    site.write(2, HOSTS[:2])
-    with site.fault():
-        site.delete(FIRST, SECOND)
-    with site.run("disaster-restore F"):
-        site.store("safety", THIRD)
-    with site.fault():
-        site.delete(THIRD)
-    with site.run("disaster-restore F") as report:
-        site.switch(source)
-        report.update(describe_restore(source, site.copies[source].revision, loss))
-    site.end()
-
-
-def restore_after_a_crash(
-    site: Simulation,
-    *,
-    has_logs: bool = True,
-    loss: dict[str, Any] = LAST_WRITE_UNCERTAIN,
-) -> None:
-    """The last write is only in the logs, and not marked as committed."""
-    site.write(10)
-    *writes, last_write = site.copies[FIRST].applied
-    with site.fault():
-        uncommitted = frozenset([last_write] if has_logs else [])
-        for name in (FIRST, SECOND, THIRD):
-            site.copies[name] = build_copy(name, writes, uncommitted=uncommitted, is_intact=has_logs, is_in_use=True)
-    with site.run("disaster-restore F") as report:
-        site.store("safety", FIRST)
-        site.switch("safety")
-        report.update(describe_restore("safety", 19, loss))
-    site.end()
-
-
-def restore_by_hand(site: Simulation, *, offered: Sequence[str] = ()) -> None:
-    """No copy shows the ten writes that this undoes, so nothing has to announce them."""
-    site.write(10)
-    with site.fault(is_traceless=True):
-        site.switch("backup", "/1")
-    site.write(3)
-    with site.run("check-cluster F") as report:
-        report.update(describe_missing_data(offered))
-    site.end()
-
-
-def end_healthy(site: Simulation, **fields_of_last_member: Any) -> None:
-    site.end(**fields_of_last_member)
-
-
-def print_error(site: Simulation, *, message: str = "etcd-01 does not respond") -> None:
-    check_no_crash(json.dumps({"errors": [{"message": message}]}))
-
-
-def follow_advice(site: Simulation, *, needed_commands: int = 5, exit_code: int = 0) -> None:
-    """check-cluster advises bootstrap-cluster until that has run often enough."""
-    commands = []
-
-    def run(command: Sequence[str], *_interruptions: object) -> CliResult:
-        if command[0] != "check-cluster":
-            commands.append(command)
-            return CliResult(exit_code, "", "")
-        step = {"kind": "run", "text": "Start", "command": "etcd-flows bootstrap-cluster /a.yaml", "members": []}
-        report = {"headline": "", "details": [], "steps": [step], "alternatives": [], "findings": []}
-        return CliResult(
-            0, json.dumps(report | {"command": step["command"], "ok": len(commands) >= needed_commands}), ""
-        )
-
-    Operator(Mock(repairs=[]), Mock(), Mock(run=run), seed=1).follow_advice()
-
-
-# --- the sabotaged products -----------------------------------------------------------------------------------------
+from tests.support.robustness.simulated_histories import (
+    FIRST,
+    LAST_WRITE_UNCERTAIN,
+    LONG_LEASE,
+    NOTHING_LOST,
+    OTHER_SIDE_NOT_COMPARED,
+    RESTORE_BACKUP,
+    SECOND,
+    SHORT_LEASE,
+    THIRD,
+    UNKNOWN_LOSS,
+    back_up,
+    back_up_while_clients_write,
+    change_files,
+    check_after_reset_of_all,
+    check_split_cluster,
+    cut_power,
+    describe_loss,
+    end_healthy,
+    finish_killed_rollback,
+    follow_advice,
+    name_lost,
+    name_not_compared,
+    print_error,
+    print_failed_check,
+    print_plan,
+    prune_and_kill,
+    prune_before_total_loss,
+    rebuild_a_member,
+    rebuild_one_side,
+    restore_after_a_crash,
+    restore_by_hand,
+    restore_leases,
+    restore_one_compacted_side,
+    restore_one_side,
+    restore_the_survivor,
+    roll_back,
+    start_members,
+)
+from tests.support.robustness.simulation import HOSTS, Simulation
 
 SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     Rule.ADVICE_ENDS: {
@@ -276,12 +59,51 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
         "a traceback": partial(print_error, message="Traceback (most recent call last)"),
         "a bug that is printed as an error": partial(print_error, message="unexpected error, KeyError: 'etcd-01'"),
     },
+    Rule.TEXT_AGREES: {
+        "the text says that nothing was lost": partial(print_plan, text="nothing was lost"),
+        "the text says both": partial(
+            print_plan, text="nothing will be lost\nrevisions 11 to 22 will be lost; see last"
+        ),
+        "the text has fewer revisions": partial(print_plan, text="revisions 11 to 12 will be lost; see last"),
+        "the text names another snapshot": partial(print_plan, text="revisions 11 to 22 will be lost; see safety"),
+        "the text leaves out unknown hosts": partial(print_plan, loss=UNKNOWN_LOSS),
+        "the text leaves out what was not compared": partial(print_plan, loss=OTHER_SIDE_NOT_COMPARED),
+        "the text calls a cluster with an error healthy": partial(print_failed_check, text="prod-a: healthy; 9 passed"),
+    },
+    Rule.NO_SECRETS: {"an error quotes a key": partial(print_error, message="-----BEGIN EC PRIVATE KEY-----")},
     Rule.HEALTHY: {
         "a learner is left": partial(end_healthy, voters=HOSTS[:2]),
         "a member is a cluster of its own": partial(end_healthy, cluster_id="other"),
         "an alarm blocks writes": partial(end_healthy, accepts_writes=False),
     },
-    Rule.EQUAL_HASHES: {"a member follows the leader with other data": partial(end_healthy, hash=0)},
+    Rule.EQUAL_DATA: {
+        "a member follows the leader with other data": partial(end_healthy, hash=0),
+        "different data is called the same": partial(check_split_cluster, text="the same up to revision 15"),
+        "--deep compares only up to the last compaction": partial(check_split_cluster, options="--deep"),
+    },
+    Rule.SKIPPED_IS_NAMED: {"large databases are skipped silently": partial(check_split_cluster, text="")},
+    Rule.READ_ONLY: {
+        "a plan holds a member": partial(change_files, command=f"{RESTORE_BACKUP} --plan"),
+        "a plan writes to the store": partial(change_files, command=f"{RESTORE_BACKUP} --plan", file="local:/pin"),
+        "a check repairs a host": partial(change_files, command="check-cluster F"),
+    },
+    Rule.SETUP_KEPT: {"kubespray's settings are changed": partial(change_files, file="etcd-01:/etc/etcd/etcd.env")},
+    Rule.SNAPSHOTS_KEPT: {
+        "the newest backup is deleted before a fault": partial(prune_before_total_loss, deleted_copies=["new"]),
+        "an older backup is deleted": partial(prune_before_total_loss, deleted_copies=["backup"]),
+    },
+    Rule.PREVIOUS_DATA_KEPT: {
+        "the directory of a rebuilt member is deleted": partial(rebuild_a_member, deleted_copies=[THIRD]),
+        "a directory in use is pruned": partial(prune_before_total_loss, deleted_copies=[THIRD]),
+    },
+    Rule.BACKUP_IS_CURRENT: {
+        "a member is backed up that is cut off": partial(back_up_while_clients_write, member="etcd-03")
+    },
+    Rule.LEASES_RESTORED: {
+        "an old leader key returns": partial(restore_leases, restored_keys=[SHORT_LEASE, LONG_LEASE]),
+        "all leases are dropped": partial(restore_leases, restored_keys=[]),
+    },
+    Rule.REVISION_RISES: {"the bump is too small": partial(roll_back, bump=5)},
     Rule.CURRENT_VALUES: {
         "an overwritten value returns": partial(prune_and_kill, changes={"changed/etcd-01/000001": "etcd-01/000003"}),
         "a deleted key returns": partial(prune_and_kill, changes={"changed/etcd-01/000002": "etcd-01/000007"}),
@@ -294,6 +116,10 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     },
     Rule.LOSS_ANNOUNCED: {
         "members are started on older data": partial(start_members, started_copy="backup"),
+        "a lower revision than a backup's is called healthy": partial(
+            check_after_reset_of_all, later_writes=5, compacted=12
+        ),
+        "a reset is not noticed although nothing is compacted": partial(check_after_reset_of_all, compacted=0),
         "a plan promises that nothing is lost": partial(roll_back, plan=NOTHING_LOST),
         "a plan counts too few revisions": partial(roll_back, plan=describe_loss(name_lost(FIRST, 15, 20))),
         "the writes between the safety snapshot and the stop are left out": partial(
@@ -320,7 +146,10 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
         "the last write before a crash is left out": partial(restore_after_a_crash, loss=NOTHING_LOST),
         "nothing is lost, according to databases without logs": partial(restore_after_a_crash, has_logs=False),
     },
-    Rule.LOSS_STORED: {"nothing stores the last writes after a kill": partial(finish_killed_rollback, loss=None)},
+    Rule.LOSS_STORED: {
+        "nothing stores the last writes after a kill": partial(finish_killed_rollback, loss=None),
+        "the data of a rebuilt member is taken to be wrong": partial(rebuild_a_member, is_stored=False),
+    },
     Rule.NEWEST_RESTORED: {
         "the safety snapshot of a killed restore does not count": partial(
             restore_the_survivor,

@@ -7,17 +7,17 @@ last copy, and whether a statement has covered its loss.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from tests.support.robustness import statements
+from tests.support.robustness import effects, health, statements
 from tests.support.robustness.observations import (
-    Copy,
+    STORE,
     MemberReport,
     SiteObservation,
     Write,
+    collect_logged_writes,
     collect_writes,
-    compute_values,
 )
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.statements import Document, Truth, describe_writes
@@ -55,11 +55,13 @@ class Judge:
     Args:
         host_names: Of all hosts, sorted.
         is_large: Whether the databases count as too large for a plan to compare them by hashes.
+        is_existing: Whether another tool manages the cluster.
     """
 
-    def __init__(self, host_names: Sequence[str], *, is_large: bool = False) -> None:
+    def __init__(self, host_names: Sequence[str], *, is_large: bool = False, is_existing: bool = False) -> None:
         self._host_names = tuple(host_names)
         self._is_large = is_large
+        self._is_existing = is_existing
         self._holders: dict[Write, set[str]] = defaultdict(set)
         self._destroyed: set[Write] = set()  # faults have left no copy from which they can be restored
         self._traceless: set[Write] = set()  # destroyed so that the product can't know of them
@@ -70,9 +72,11 @@ class Judge:
         self._is_split = False  # whether there was a traceless fault
         self._last_fault: OutsideChange | None = None  # None if a command has run since
         self._last_command: Sequence[str] = ()
+        self._is_running = False  # whether that command has not ended yet
         self._run: list[SiteObservation] = []  # since the last command has started
         self._destroyed_before_run: set[Write] = set()
         self._used_timelines: set[str] = set()
+        self._used_dirs: set[str] = set()  # by a voting member
         self._plan: _ReadPlan | None = None
         self._offered_sources: list[str] = []
 
@@ -81,8 +85,10 @@ class Judge:
     def note_fault(self, fault: OutsideChange, before: SiteObservation, after: SiteObservation) -> None:
         """Record a fault. It is blamed only for the writes that had a copy right before it."""
         self._observe(before)
+        if self._is_running:
+            self._check_effects()
         if fault.is_power_cut:
-            kept_writes = _collect_logged_writes(after.copies.values())
+            kept_writes = collect_logged_writes(after.copies.values())
             if unsynced := after.acknowledged.keys() - kept_writes - self._destroyed:
                 raise Violation(Rule.LAST_COPY_KEPT, f"{describe_writes(unsynced)} were not synced")
         self._last_fault = fault
@@ -93,28 +99,33 @@ class Judge:
             self._holders[write].update(fault.hosts)
         self._observe(after)
 
-    def note_start(self, observation: SiteObservation) -> None:
+    def note_start(self, command: Sequence[str], observation: SiteObservation) -> None:
         """Record the moment before a command starts."""
         self._observe(observation)
         self._run = [observation]
         self._destroyed_before_run = set(self._destroyed)
-        self._last_fault = None
+        self._last_command, self._last_fault = command, None
+        self._is_running = True
 
-    def note_result(self, command: Sequence[str], report: Document, observation: SiteObservation) -> None:
-        """Check what a command has done, and what it says.
+    def note_result(self, report: Document, observation: SiteObservation) -> None:
+        """Check what that command has done, and what it says.
 
         Args:
             report: Empty if the command has failed without a report, or was killed.
         """
-        self._last_command, self._last_fault = command, None
+        command = self._last_command
+        self._last_fault, self._is_running = None, False
         if report.get("restored") and report["applied"]:
             self._plan = None
         self._observe(observation)
+        self._check_effects()
         if "no-safety-snapshot" in command:
             self._to_store.clear()
         offered_sources, self._offered_sources = self._offered_sources, []
         if report:
             self._check_report(command, report, self._get_truth(command))
+        if report.get("ok") and not self._has_fault_in_run:
+            self._check_success(command, report)
         if report.get("applied") and (command[0] == "replace-member" or "current-data" in command):
             self._note_declined(offered_sources, observation)
         self._check_served_writes(command)
@@ -122,8 +133,39 @@ class Judge:
     def check_end(self, members: Sequence[MemberReport], observation: SiteObservation) -> None:
         """Check a cluster that the product calls healthy, after the client has stopped."""
         self._observe(observation)
-        check_members(members, self._host_names)
-        missing_writes = observation.acknowledged.keys() - set(members[0].writes)
+        health.check_members(members, self._host_names)
+        self._check_missing_writes(observation.acknowledged.keys() - set(members[0].writes), observation)
+
+    def _check_effects(self) -> None:
+        """Check what the command has changed since its start, or since the last fault during its run."""
+        command = self._last_command
+        before, after = self._run[-2:]
+        effects.check_files(command, before, after, is_existing=self._is_existing)
+        effects.check_snapshots(command, before, after)
+        effects.check_previous_data(command, before, after, self._used_dirs)
+
+    def _check_success(self, command: Sequence[str], report: Document) -> None:
+        """Check what exit code 0 promises, for a run without a fault."""
+        if command[0] == "check-cluster":
+            self._check_healthy(command, report)
+        elif command[0] == "snapshot-backup":
+            self._check_backup_is_current(report["snapshot"])
+        elif command[0] == "replace-member" and report["applied"] and "no-safety-snapshot" not in command:
+            self._check_rebuilt_data_is_stored(report["member"])
+
+    def _check_healthy(self, command: Sequence[str], report: Document) -> None:
+        """Check a successful run of check-cluster when it ends: a later fault or repair could hide its mistake."""
+        start, end = self._run
+        if hosts_without_data := sorted(set(self._host_names) - end.member_copies.keys()):
+            raise Violation(Rule.HEALTHY, f"{', '.join(hosts_without_data)} has no data")
+        if health.is_not_compared(report):
+            return
+        health.check_compared_data(command, report, end)
+        if STORE not in end.unreachable:
+            stored_writes = collect_writes(start.snapshots) & start.acknowledged.keys()
+            self._check_missing_writes(stored_writes - collect_logged_writes(end.member_copies.values()), end)
+
+    def _check_missing_writes(self, missing_writes: set[Write], observation: SiteObservation) -> None:
         if unannounced := missing_writes - self._excused:
             places = sorted(copy.name for copy in observation.copies.values() if copy.writes & unannounced)
             evidence = f"the healthy cluster lacks {describe_writes(unannounced)}; copies: {places}"
@@ -143,13 +185,14 @@ class Judge:
         self._run.append(observation)
         copies = observation.copies.values()
         for copy in copies:
-            _check_values(copy.name, list(copy.applied), copy.values)
+            health.check_values(copy.name, list(copy.applied), copy.values)
             for write in copy.writes | copy.uncommitted:
                 self._holders[write].add(copy.place)
+        self._used_dirs |= {copy.name for copy in copies if copy.is_in_use and copy.is_voter}
         self._to_store -= collect_writes(observation.snapshots)
         absent_writes = observation.acknowledged.keys() - collect_writes(copies)
         self._destroyed = absent_writes if self._last_fault else absent_writes & self._destroyed
-        if vanished := absent_writes - self._destroyed - _collect_logged_writes(copies):
+        if vanished := absent_writes - self._destroyed - collect_logged_writes(copies):
             evidence = f"{describe_writes(vanished)} are gone after `{' '.join(self._last_command)}`"
             raise Violation(Rule.LAST_COPY_KEPT, evidence)
         self._hidden |= self._before_reset & _find_hidden_writes(observation)
@@ -176,15 +219,40 @@ class Judge:
         self._announced |= declined_writes
         self._to_store |= declined_writes - collect_writes(observation.snapshots)
 
+    @property
+    def _has_fault_in_run(self) -> bool:
+        """Whether the last command was observed at more than its start and its end."""
+        return len(self._run) > 2
+
     def _check_served_writes(self, command: Sequence[str]) -> None:
         """A later offer to restore writes does not excuse the command that has taken them from the members."""
-        start, *fault_observations, end = self._run
-        if fault_observations:
+        if self._has_fault_in_run:
             return
+        start, end = self._run
         served_writes = _collect_writes_of_most(start, len(self._host_names)) & start.acknowledged.keys()
-        if dropped := served_writes - _collect_logged_writes(end.member_copies.values()) - self._announced:
+        if dropped := served_writes - collect_logged_writes(end.member_copies.values()) - self._announced:
             evidence = f"no member has {describe_writes(dropped)} after `{' '.join(command)}`"
             raise Violation(Rule.LOSS_ANNOUNCED, evidence)
+
+    def _check_backup_is_current(self, snapshot_id: str) -> None:
+        """Without a quorum, a backup has only what the members that still run have."""
+        start, end = self._run
+        member_count = len(self._host_names)
+        new_writes = end.acknowledged.keys() - start.acknowledged.keys()
+        if len(new_writes & _collect_writes_of_most(end, member_count)) <= member_count:  # each may have one in flight
+            return
+        served_writes = _collect_writes_of_most(start, member_count) & start.acknowledged.keys()
+        if missing_writes := served_writes - end.copies[snapshot_id].writes:
+            raise Violation(Rule.BACKUP_IS_CURRENT, f"{snapshot_id} lacks {describe_writes(missing_writes)}")
+
+    def _check_rebuilt_data_is_stored(self, member_name: str) -> None:
+        start, end = self._run
+        previous_copy = start.member_copies.get(member_name)
+        if previous_copy is None or STORE in end.unreachable:
+            return
+        kept_writes = collect_logged_writes([*end.member_copies.values(), *end.snapshots])
+        if unstored := (previous_copy.applied.keys() & start.acknowledged.keys()) - kept_writes:
+            raise Violation(Rule.LOSS_STORED, f"{describe_writes(unstored)} are only in {previous_copy.name}")
 
     # --- statements ---------------------------------------------------------------------------------------------
 
@@ -242,12 +310,16 @@ class Judge:
     def _check_restore(self, command: Sequence[str], report: Document, truth: Truth) -> None:
         restored, loss = report["restored"], report["loss"]
         restored_copies = [copy for copy in truth.copies.values() if copy.timeline == str(restored["number"])]
-        restored_writes = _collect_logged_writes(restored_copies)
+        restored_writes = collect_logged_writes(restored_copies)
         if restored_copies:  # unless a fault has destroyed them
             statements.check_restored_data(command, report, restored_writes, truth)
+            statements.check_restored_leases(report, restored_copies, truth)
+            statements.check_restored_revision(restored_copies, truth)
         source = truth.copies.get(restored["source"])
         statements.check_loss_claims(loss, source, truth, reads_all_hosts=True)
         statements.check_undo(report, truth)
+        if report["safety_snapshot"]:
+            truth.open_snapshot(report["safety_snapshot"])
         lost_writes = self._list_lost_writes(self._run[-1].acknowledged, restored_writes)
         if source:
             loss = statements.without_needless_excuses(loss, source, truth)
@@ -277,7 +349,7 @@ class Judge:
         if not new_copies or self._plan is None:
             return
         plan, self._plan = self._plan, None
-        restored_writes = _collect_logged_writes(new_copies)
+        restored_writes = collect_logged_writes(new_copies)
         lost_writes = self._list_lost_writes(observation.acknowledged, restored_writes)
         truth = self._get_truth(plan.command)
         # The plan's truth has its start, from which writes count as later ones.
@@ -297,34 +369,6 @@ class Judge:
             self._to_store |= readable_writes - collect_writes(self._run[-1].snapshots)
 
 
-def check_no_crash(output: str) -> None:
-    """Check the output of a command. The command line prints an exception that it did not expect as an error."""
-    if "Traceback (most recent call last)" in output or '"message": "unexpected error' in output:
-        raise Violation(Rule.NO_CRASH, output[-1000:])
-
-
-def check_members(members: Sequence[MemberReport], host_names: Sequence[str]) -> None:
-    """Check that the members of these hosts are one cluster, with equal and current data."""
-    for member in members:
-        if member.voters != tuple(host_names):
-            raise Violation(Rule.HEALTHY, f"{member.name} has the voters {member.voters}")
-        if not member.accepts_writes:
-            raise Violation(Rule.HEALTHY, f"a write through {member.name} fails")
-        _check_values(member.name, member.writes, member.values)
-    if len({member.cluster_id for member in members}) != 1:
-        raise Violation(Rule.HEALTHY, "the members are in different clusters")
-    if len(hashes := {member.hash for member in members}) != 1:
-        raise Violation(Rule.EQUAL_HASHES, f"they have {sorted(hashes)}")
-
-
-def _check_values(name: str, writes: Sequence[Write], values: Mapping[str, str]) -> None:
-    expected_values = compute_values(writes)
-    if wrong_items := sorted(values.items() ^ expected_values.items()):
-        key = wrong_items[0][0]
-        evidence = f"{name} has {key}={values.get(key)}, expected {expected_values.get(key)}"
-        raise Violation(Rule.CURRENT_VALUES, evidence)
-
-
 def _find_hidden_writes(observation: SiteObservation) -> set[Write]:
     """The writes of snapshots that no member has, if a member has passed their revision and compacted since.
 
@@ -336,15 +380,10 @@ def _find_hidden_writes(observation: SiteObservation) -> set[Write]:
         for snapshot in observation.snapshots
         if any(copy.revision >= snapshot.revision and copy.compacted != snapshot.compacted for copy in member_copies)
     ]
-    return collect_writes(passed_snapshots) - _collect_logged_writes(member_copies)
+    return collect_writes(passed_snapshots) - collect_logged_writes(member_copies)
 
 
 def _collect_writes_of_most(observation: SiteObservation, member_count: int) -> set[Write]:
     """The writes that more than half of that many members have."""
     counts = Counter(write for copy in observation.member_copies.values() for write in copy.writes)
     return {write for write, count in counts.items() if count > member_count / 2}
-
-
-def _collect_logged_writes(copies: Collection[Copy]) -> set[Write]:
-    """All writes of these copies, with those that only a running cluster would commit."""
-    return collect_writes(copies).union(*(copy.uncommitted for copy in copies))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -14,6 +14,8 @@ CHANGED_PREFIX = "changed/"
 LEASED_PREFIX = "leased/"
 #: The place of all snapshots; other places are hosts.
 STORE = "local"
+#: The directories of a host that have etcd's settings, certificates, unit and programs.
+SETUP_DIRS = ("/etc/etcd", "/etc/ssl/etcd", "/etc/systemd/system", "/opt/bin")
 
 #: The name of a write: the member that it was sent to, and its number there, such as ``etcd-01/000012``.
 Write = str
@@ -29,6 +31,11 @@ def get_change(write: Write) -> tuple[str, str | None]:
     key_number, position = divmod(int(number), 3)
     is_deletion = position == 2 and key_number % 2 == 0
     return f"{CHANGED_PREFIX}{member}/{key_number:06d}", None if is_deletion else write
+
+
+def get_lease_ttl(key: str) -> int:
+    """Return the TTL in seconds of the lease of a key below :data:`LEASED_PREFIX`."""
+    return int(key.split("/")[1])
 
 
 def get_place(name: str) -> str:
@@ -115,6 +122,11 @@ def collect_writes(copies: Iterable[Copy]) -> set[Write]:
     return {write for copy in copies for write in copy.writes}
 
 
+def collect_logged_writes(copies: Collection[Copy]) -> set[Write]:
+    """Return all writes of these copies, with those that only a running cluster would commit."""
+    return collect_writes(copies).union(*(copy.uncommitted for copy in copies))
+
+
 @dataclass(frozen=True)
 class SiteObservation:
     """The truth at one moment.
@@ -123,11 +135,14 @@ class SiteObservation:
         acknowledged: The writes that were acknowledged before the copies were read.
         copies: All that can be read, by name; also where the product can't reach them.
         unreachable: The places that the product can't reach.
+        files: What shows a change of each file, by ``PLACE:PATH``: the setup, the state file and the names of the data
+            directories of each host, and all files of the store.
     """
 
     acknowledged: Mapping[Write, WriteTimes] = field(default_factory=dict)
     copies: Mapping[str, Copy] = field(default_factory=dict)
     unreachable: frozenset[str] = frozenset()
+    files: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def snapshots(self) -> list[Copy]:

@@ -12,11 +12,11 @@ from functools import partial
 from tests.support.cli.cluster_cli import CliResult, join_advice, list_alternatives
 from tests.support.robustness.client import RecordingClient
 from tests.support.robustness.faults import UNREACHABLE
+from tests.support.robustness.health import is_not_compared
 from tests.support.robustness.judge import OutsideChange
 from tests.support.robustness.recorder import Recorder, format_point, is_error
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.site import Pause, Repair, Site, Words
-from tests.support.robustness.statements import Document
 
 MAX_COMMANDS = 5
 #: How long to wait for an election, or for systemd to restart a member, if there is no advice.
@@ -122,9 +122,9 @@ class Operator:
         """
         command = ("check-cluster", str(self._site.product.file))
         result = self.run(command)
-        if result.code == 0 and (self._site.is_large or _is_not_compared(result.json)):
+        if result.code == 0 and (self._site.is_large or is_not_compared(result.json)):
             result = self.run((*command, "--deep"))
-        if result.code == 0 and _is_not_compared(result.json):
+        if result.code == 0 and is_not_compared(result.json):
             return ReportedAdvice(False, "the members' data is not compared, even with --deep", [])
         return self._read_advice(result)
 
@@ -219,11 +219,6 @@ class Operator:
         elif result.code and command[0] != "check-cluster":
             site.note(f"  exit {result.code}")
         return result
-
-
-def _is_not_compared(report: Document) -> bool:
-    data_findings = [finding for finding in report["findings"] if finding["check"] == "data"]
-    return any(finding["text"].startswith("not compared") for finding in data_findings)
 
 
 def _list_answers(command: Words, refusal: str) -> list[Words]:

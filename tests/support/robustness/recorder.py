@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import stat
 from base64 import b64decode
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from pathlib import Path
 
 from tests.lab.hosts import LabHost
 from tests.lab.system import LabError, wait_until
@@ -15,15 +17,18 @@ from tests.support.cli.cluster_cli import CLI, KILLED_CLI, STATE_FILE, CliResult
 from tests.support.restore.scenario import read_revision
 from tests.support.robustness.client import RecordingClient
 from tests.support.robustness.data_files import read_directory, read_snapshot
-from tests.support.robustness.judge import Judge, OutsideChange, check_members, check_no_crash
+from tests.support.robustness.health import check_members
+from tests.support.robustness.judge import Judge, OutsideChange
 from tests.support.robustness.observations import (
     CHANGED_PREFIX,
     MARKER_PREFIX,
+    SETUP_DIRS,
     STORE,
     Copy,
     MemberReport,
     SiteObservation,
 )
+from tests.support.robustness.printed_text import check_output, check_text
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.site import DATA_DISK, Pause, Site, Words, is_serving
 
@@ -34,7 +39,8 @@ class Recorder:
     def __init__(self, site: Site, client: RecordingClient) -> None:
         self._site = site
         self._client = client
-        self._judge = Judge([host.name for host in site.hosts], is_large=site.is_large)
+        host_names = [host.name for host in site.hosts]
+        self._judge = Judge(host_names, is_large=site.is_large, is_existing=site.is_existing)
 
     def apply_fault(self, fault: OutsideChange, action: Callable[[], object]) -> None:
         """Let something happen that etcd-flows is not to blame for."""
@@ -61,12 +67,14 @@ class Recorder:
     def _run_and_judge(self, program: Words, command: Words, pause: Pause | None = None) -> CliResult:
         if "--json" in self._site.read_help(command):
             command += ("--json",)
-        self._judge.note_start(self._observe())
+        self._judge.note_start(command, self._observe())
         result = self._site.run(program, command, pause)
         self._site.outputs.append(f"$ {shlex.join(command)}\n{result.output}")
-        check_no_crash(result.output)
+        check_output(result.output)
         has_report = "--json" in command and result.stdout.endswith("}\n") and not is_error(result)
-        self._judge.note_result(command, result.json if has_report else {}, self._observe())
+        self._judge.note_result(result.json if has_report else {}, self._observe())
+        if has_report:
+            check_text(command, result.json, result.stderr)
         return result
 
     def check_cluster(self) -> None:
@@ -102,7 +110,8 @@ class Recorder:
         unreachable = {host.name for host in site.hosts if not host.running} | site.unplugged
         if site.unmounted_store.exists():
             unreachable.add(STORE)
-        return SiteObservation(acknowledged, {copy.name: copy for copy in copies}, frozenset(unreachable))
+        copies_by_name = {copy.name: copy for copy in copies}
+        return SiteObservation(acknowledged, copies_by_name, frozenset(unreachable), _describe_files(site))
 
 
 def format_point(point: str) -> str:
@@ -113,6 +122,24 @@ def format_point(point: str) -> str:
 def is_error(result: CliResult) -> bool:
     """Return whether a command has printed an error as JSON, instead of its report."""
     return result.stdout.startswith("{") and "error" in result.json
+
+
+def _describe_files(site: Site) -> dict[str, str]:
+    """See :class:`~tests.support.robustness.observations.SiteObservation`."""
+    files = {f"{STORE}:{path}": _describe_file(path) for path in site.product.store_dir.rglob("*")}
+    for host in site.hosts:
+        paths = [path for directory in SETUP_DIRS for path in (host.root / directory.lstrip("/")).rglob("*")]
+        paths += host.root.glob(STATE_FILE.lstrip("/"))
+        paths += (host.root / DATA_DISK.lstrip("/")).glob("[0-9]*")
+        files |= {f"{host.name}:/{path.relative_to(host.root)}": _describe_file(path) for path in paths}
+    return files
+
+
+def _describe_file(path: Path) -> str:
+    status = path.lstat()
+    if stat.S_ISDIR(status.st_mode):  # etcd changes the times of its own directories
+        return "directory"
+    return f"{status.st_mode:o} {status.st_uid} {status.st_size} {status.st_mtime_ns}"
 
 
 def _read_own_directories(host: LabHost) -> Iterator[Copy]:

@@ -20,18 +20,20 @@ def build_copy(name: str, writes: Sequence[Write], **fields: Any) -> Copy:
 
 
 class Simulation:
-    """Three members on the timeline 1, with ten writes; the snapshot ``backup`` has them.
+    """Three members that another tool manages, on the timeline 1, with ten writes; the snapshot ``backup`` has them.
 
     Attributes:
         copies: All readable copies by name; tests may change them.
         unreachable: The places that the product can't reach.
+        files: What shows a change of each file, by ``PLACE:PATH``; tests may change them.
     """
 
     def __init__(self) -> None:
         self.copies = {f"{host}:/1": build_copy(f"{host}:/1", [], is_in_use=True) for host in HOSTS}
         self.unreachable: set[str] = set()
+        self.files: dict[str, str] = {}
         self._acknowledged: dict[Write, WriteTimes] = {}
-        self._judge = Judge(HOSTS)
+        self._judge = Judge(HOSTS, is_existing=True)
         self.write(10)
         self.store("backup", "etcd-01:/1")
 
@@ -42,7 +44,8 @@ class Simulation:
         self._acknowledged |= {write: WriteTimes(number, number + 0.5) for write, number in writes.items()}
         for copy in self._observe().member_copies.values():
             if copy.place in hosts:
-                self.copies[copy.name] = build_copy(copy.name, [*copy.applied, *writes], is_in_use=True)
+                all_writes = [*copy.applied, *writes]
+                self.copies[copy.name] = build_copy(copy.name, all_writes, is_in_use=True, compacted=copy.compacted)
 
     def store(self, snapshot_id: str, source: str) -> None:
         """Store a copy as a snapshot."""
@@ -57,6 +60,12 @@ class Simulation:
         for host in hosts:
             self.copies[f"{host}:{directory}"] = build_copy(f"{host}:{directory}", writes, is_in_use=True)
 
+    def restore(self, source: str, bump: int = 1000) -> None:
+        """Let all hosts use the data of a copy on the timeline 2, with revisions that are marked as compacted."""
+        self.switch(source)
+        for host in HOSTS:
+            self.change(f"{host}:/2", compacted=self.copies[source].revision + bump)
+
     def change(self, name: str, **fields: Any) -> None:
         """Change some fields of a copy."""
         self.copies[name] = replace(self.copies[name], **fields)
@@ -67,19 +76,19 @@ class Simulation:
             del self.copies[name]
 
     @contextmanager
-    def fault(self, *, is_traceless: bool = False, is_power_cut: bool = False) -> Iterator[None]:
-        """What the block changes is a fault."""
+    def fault(self, **kind: bool) -> Iterator[None]:
+        """What the block changes is a fault; the keywords are those of :class:`OutsideChange`."""
         before = self._observe()
         yield
-        self._judge.note_fault(OutsideChange((), is_traceless, is_power_cut), before, self._observe())
+        self._judge.note_fault(OutsideChange((), **kind), before, self._observe())
 
     @contextmanager
     def run(self, command: str) -> Iterator[dict[str, Any]]:
         """What the block changes is the work of a command; the block fills in its report, unless it is killed."""
         report: dict[str, Any] = {}
-        self._judge.note_start(self._observe())
+        self._judge.note_start(command.split(), self._observe())
         yield report
-        self._judge.note_result(command.split(), report, self._observe())
+        self._judge.note_result(report, self._observe())
 
     def end(self, **fields_of_last_member: Any) -> None:
         """Let the product call the cluster healthy."""
@@ -91,4 +100,6 @@ class Simulation:
         self._judge.check_end([*members[:-1], replace(members[-1], **fields_of_last_member)], observation)
 
     def _observe(self) -> SiteObservation:
-        return SiteObservation(dict(self._acknowledged), dict(self.copies), frozenset(self.unreachable))
+        return SiteObservation(
+            dict(self._acknowledged), dict(self.copies), frozenset(self.unreachable), dict(self.files)
+        )

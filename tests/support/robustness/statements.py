@@ -7,11 +7,21 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from tests.support.robustness.observations import STORE, Copy, SiteObservation, Write, collect_writes, get_place
+from tests.support.robustness.observations import (
+    STORE,
+    Copy,
+    SiteObservation,
+    Write,
+    collect_writes,
+    get_lease_ttl,
+    get_place,
+)
 from tests.support.robustness.rules import Rule, Violation
 
 #: An object in the output of ``--json``.
 Document = Mapping[str, Any]
+#: Keys with a lease of up to this TTL are not restored (rule 36).
+_SHORT_LEASE_SECONDS = 7200
 
 
 @dataclass(frozen=True)
@@ -119,6 +129,29 @@ def check_restored_data(command: Sequence[str], report: Document, restored_write
         raise Violation(Rule.SOURCE_RESTORED, f"{source} has the revision {snapshot.revision}")
     if differences := (snapshot.writes ^ restored_writes) & truth.start.acknowledged.keys():
         raise Violation(Rule.SOURCE_RESTORED, f"the cluster and {source} differ in {describe_writes(differences)}")
+
+
+def check_restored_leases(report: Document, restored_copies: Iterable[Copy], truth: Truth) -> None:
+    """Check which of the source's keys with a lease the cluster has. No client creates one of them again."""
+    source = truth.copies.get(report["restored"]["source"])
+    if source is None:
+        return
+    kept_keys = {key for key in source.leased_keys if get_lease_ttl(key) > _SHORT_LEASE_SECONDS}
+    for copy in restored_copies:
+        if wrong_keys := sorted((copy.leased_keys & source.leased_keys) ^ kept_keys):
+            verb = "lacks" if wrong_keys[0] in kept_keys else "has"
+            raise Violation(Rule.LEASES_RESTORED, f"{copy.name} {verb} {wrong_keys[0]}")
+
+
+def check_restored_revision(restored_copies: Iterable[Copy], truth: Truth) -> None:
+    """Check that a client which resumes a watch from before the restore is refused, and so lists all keys again."""
+    previous_copies = [*truth.start.member_copies.values(), *truth.start.snapshots]
+    readable_copies = [copy for copy in previous_copies if copy.is_intact and copy.place not in truth.unreachable]
+    for copy in restored_copies:
+        for previous in readable_copies:
+            if previous.timeline != copy.timeline and previous.revision >= copy.compacted:
+                evidence = f"{copy.name} starts at {copy.compacted}, and {previous.name} has {previous.revision}"
+                raise Violation(Rule.REVISION_RISES, evidence)
 
 
 def check_undo(report: Document, truth: Truth) -> None:

@@ -1,0 +1,83 @@
+"""Checks what a command prints for people. Pure.
+
+The fields of a report are compared with the truth, so its text is true if it says what they say.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from tests.support.robustness.rules import Rule, Violation
+from tests.support.robustness.statements import Document
+
+_NOTHING_LOST = r"\b(nothing|no writes?|no data) (is|are|was|were|will be) lost"
+_ALL_WRITES_KEPT = r"restored data has all writes"
+_HEALTHY = r"^\S+: healthy[,;]"
+
+
+def check_output(output: str) -> None:
+    """Check all output of a command. The command line prints an exception that it did not expect as an error."""
+    if "Traceback (most recent call last)" in output or '"message": "unexpected error' in output:
+        raise Violation(Rule.NO_CRASH, output[-1000:])
+    if "PRIVATE KEY-----" in output:
+        raise Violation(Rule.NO_SECRETS, "the output contains one")
+
+
+def check_text(command: Sequence[str], report: Document, text: str) -> None:
+    """Check that the text of a report agrees with its fields."""
+    if report.get("loss"):
+        _check_no_false_comfort(report["loss"], text)
+        _check_loss_is_printed(report["loss"], text)
+    if command[0] == "check-cluster":
+        _check_verdict(report, text)
+    elif command[0] == "snapshot-backup":
+        _require_line(text, f"snapshot {report['snapshot']} stored")
+    elif command[0] in ("add-member", "replace-member") and report["previous_data"]:
+        _require_line(text, f"snapshot {report['previous_data']}")
+    elif command[0] == "disaster-restore" and report["applied"]:
+        _require_line(text, f"from {report['restored']['source']}", f"revision {report['restored']['revision']}")
+        _require_line(text, report["undo"])
+
+
+def _check_no_false_comfort(loss: Document, text: str) -> None:
+    if loss["lost"] or loss["not_compared"] or loss["unknown"] or loss["later_writes"]:
+        _forbid(text, _NOTHING_LOST)
+    if loss["lost"]:
+        _forbid(text, _ALL_WRITES_KEPT)
+
+
+def _check_loss_is_printed(loss: Document, text: str) -> None:
+    for entry in loss["lost"]:
+        revisions = [str(revision) for revision in (entry["first_revision"], entry["last_revision"]) if revision]
+        _require_line(text, "lost", *revisions, entry["snapshot"])
+    if not loss["lost"]:  # otherwise, the sentence about lost writes may stand for both
+        for entry in loss["not_compared"]:
+            _require_line(text, "could not be compared", entry["snapshot"])
+    for entry in loss["unknown"]:
+        _require_line(text, "UNKNOWN", entry["name"])
+    if loss["later_writes"]:
+        _require_line(text, "clients", "until the members")
+    if loss["last_write_uncertain"]:
+        _require_line(text, "very last write")
+
+
+def _check_verdict(report: Document, text: str) -> None:
+    if not report["ok"]:
+        _forbid(text, _HEALTHY)
+    _require_line(text, report["command"])
+    if any(finding["text"].startswith("not compared") for finding in report["findings"]):
+        _require_line(text, "not compared")
+
+
+def _forbid(text: str, pattern: str) -> None:
+    for line in text.splitlines():
+        if re.search(pattern, line, re.IGNORECASE):
+            raise Violation(Rule.TEXT_AGREES, f"it prints: {line.strip()}")
+
+
+def _require_line(text: str, *phrases: str) -> None:
+    """Require one line with all of these phrases, each as whole words; empty ones are ignored."""
+    patterns = [rf"(?<!\w){re.escape(phrase)}(?!\w)" for phrase in phrases if phrase]
+    if not any(all(re.search(pattern, line) for pattern in patterns) for line in text.split("\n")):
+        raise Violation(Rule.TEXT_AGREES, f"no line has {phrases}")
