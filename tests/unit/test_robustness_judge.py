@@ -40,6 +40,7 @@ from tests.support.robustness.simulated_histories import (
     rebuild_one_side,
     restore_after_a_crash,
     restore_by_hand,
+    restore_by_hand_and_compact,
     restore_leases,
     restore_one_compacted_side,
     restore_one_side,
@@ -74,6 +75,7 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     Rule.HEALTHY: {
         "a learner is left": partial(end_healthy, voters=HOSTS[:2]),
         "a member is a cluster of its own": partial(end_healthy, cluster_id="other"),
+        "a unit stays disabled": partial(end_healthy, is_enabled=False),
         "an alarm blocks writes": partial(end_healthy, accepts_writes=False),
     },
     Rule.EQUAL_DATA: {
@@ -120,6 +122,7 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
             check_after_reset_of_all, later_writes=5, compacted=12
         ),
         "a reset is not noticed although nothing is compacted": partial(check_after_reset_of_all, compacted=0),
+        "a rebuilt member's data is taken to be contained": partial(rebuild_a_member, verdict="equal"),
         "a plan promises that nothing is lost": partial(roll_back, plan=NOTHING_LOST),
         "a plan counts too few revisions": partial(roll_back, plan=describe_loss(name_lost(FIRST, 15, 20))),
         "the writes between the safety snapshot and the stop are left out": partial(
@@ -180,6 +183,8 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     },
     Rule.LOST_IS_TRUE: {
         "the snapshot that was restored by hand is called missing": partial(restore_by_hand, offered=["backup"]),
+        "what can't be compared is called missing": partial(restore_by_hand_and_compact, text="it lacks writes"),
+        "what can be compared is called uncertain": partial(restore_by_hand_and_compact, compacted=0),
         "revisions are called lost that were restored": partial(
             restore_one_side, loss=describe_loss(name_lost(FIRST, 11, 15, "others"), name_lost(THIRD, 11, 20, "third"))
         ),

@@ -27,7 +27,8 @@ def check_files(command: Sequence[str], before: SiteObservation, after: SiteObse
         _require_none(Rule.READ_ONLY, command, [*host_files, *new_snapshots])
     if is_existing:
         setup_files = [name for name in host_files if name.partition(":")[2].startswith(SETUP_DIRS)]
-        _require_none(Rule.SETUP_KEPT, command, setup_files)
+        # The unit is disabled while its member is held; it must be enabled in a healthy cluster.
+        _require_none(Rule.SETUP_KEPT, command, [name for name in setup_files if ".target.wants/" not in name])
 
 
 def check_snapshots(command: Sequence[str], before: SiteObservation, after: SiteObservation) -> None:

@@ -17,6 +17,8 @@ def check_members(members: Sequence[MemberReport], host_names: Sequence[str]) ->
             raise Violation(Rule.HEALTHY, f"{member.name} has the voters {member.voters}")
         if not member.accepts_writes:
             raise Violation(Rule.HEALTHY, f"a write through {member.name} fails")
+        if not member.is_enabled:
+            raise Violation(Rule.HEALTHY, f"{member.name} would not start after a reboot")
         check_values(member.name, member.writes, member.values)
     if len({member.cluster_id for member in members}) != 1:
         raise Violation(Rule.HEALTHY, "the members are in different clusters")

@@ -279,6 +279,8 @@ class Judge:
             statements.check_backup(report, truth)
         elif command[0] in ("add-member", "replace-member"):
             statements.check_rebuilt_member(report, truth)
+            if not self._has_fault_in_run:
+                statements.check_rebuilt_member_verdict(report, truth)
         elif command[0] == "bootstrap-cluster" and report["loss"]:
             self._check_finished_restore(report["loss"], truth)
         elif command[0] == "disaster-restore" and report["applied"]:

@@ -164,6 +164,7 @@ class MemberReport:
         hash: Of its data, at a revision that all members have.
         writes: Those whose markers it serves, oldest first.
         values: Its keys below :data:`CHANGED_PREFIX`.
+        is_enabled: Whether systemd starts it when the host boots.
     """
 
     name: str
@@ -173,3 +174,4 @@ class MemberReport:
     hash: int
     writes: tuple[Write, ...]
     values: Mapping[str, str]
+    is_enabled: bool = True

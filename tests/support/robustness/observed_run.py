@@ -12,6 +12,7 @@ from contextlib import redirect_stdout
 from unittest.mock import patch
 
 from deployments.cli.output import print_report
+from tasks.etcd import members
 from tasks.output.report import Report
 
 
@@ -20,9 +21,7 @@ def main() -> None:
     size = sys.argv.pop(1)
     module_name = sys.argv.pop(1)
     if size == "large":
-        for module in [*sys.modules.values()]:
-            if "MAX_HASHED_BYTES" in getattr(module, "__dict__", {}):
-                vars(module)["MAX_HASHED_BYTES"] = 0
+        members.MAX_HASHED_BYTES = 0
     with patch("deployments.cli.flow_runner.print_report", _print_both_forms):
         runpy.run_module(module_name, run_name="__main__", alter_sys=True)
 

@@ -46,6 +46,7 @@ def install_with_other_tool(hosts: list[LabHost], pki_dir: Path) -> dict[str, st
         etcdctl = _LAYOUT.etcdctl_command.format(name=host.name, address=host.address)
         host.write("/usr/local/bin/etcdctl", f'#!/bin/sh\nexec {etcdctl} "$@"\n', 0o755)
         host.sync_disks()
+    hosts[0].exec("etcdctl put /registry/namespaces/default in-use")
     cert, key = ca.leaf("apiserver-etcd-client", hosts[0].name, hosts[0].address)
     pki_dir.mkdir(mode=0o700)
     for name, content in {"ca.crt": ca.cert, "client.crt": cert, "client.key": key}.items():

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from tests.support.robustness.health import is_not_compared
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.statements import Document
 
@@ -33,8 +34,8 @@ def check_text(command: Sequence[str], report: Document, text: str) -> None:
         _check_verdict(report, text)
     elif command[0] == "snapshot-backup":
         _require_line(text, f"snapshot {report['snapshot']} stored")
-    elif command[0] in ("add-member", "replace-member") and report["previous_data"]:
-        _require_line(text, f"snapshot {report['previous_data']}")
+    elif command[0] in ("add-member", "replace-member"):
+        _check_previous_data(report, text)
     elif command[0] == "disaster-restore" and report["applied"]:
         _require_line(text, f"from {report['restored']['source']}", f"revision {report['restored']['revision']}")
         _require_line(text, report["undo"])
@@ -62,11 +63,19 @@ def _check_loss_is_printed(loss: Document, text: str) -> None:
         _require_line(text, "very last write")
 
 
+def _check_previous_data(report: Document, text: str) -> None:
+    _require_line(text, report["previous_data"])
+    if report["previous_data_verdict"] != "equal":
+        _forbid(text, "have all writes")
+    if report["previous_data_dir"] and report["previous_data_verdict"] != "equal":
+        _require_line(text, "had writes that the other members lack")
+
+
 def _check_verdict(report: Document, text: str) -> None:
-    if not report["ok"]:
+    if not report["ok"] or is_not_compared(report):
         _forbid(text, _HEALTHY)
     _require_line(text, report["command"])
-    if any(finding["text"].startswith("not compared") for finding in report["findings"]):
+    if is_not_compared(report):
         _require_line(text, "not compared")
 
 

@@ -182,4 +182,5 @@ def _ask_member(host: LabHost, revision: int) -> MemberReport:
         hash=response["HashKV"]["hash"],
         writes=tuple(key.removeprefix(MARKER_PREFIX) for key in values if key.startswith(MARKER_PREFIX)),
         values={key: value for key, value in values.items() if key.startswith(CHANGED_PREFIX)},
+        is_enabled=host.exec_result("systemctl is-enabled etcd").returncode == 0,
     )

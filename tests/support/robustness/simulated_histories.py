@@ -42,9 +42,10 @@ def describe_restore(source: str, revision: int, loss: dict[str, Any], undo: str
     }
 
 
-def describe_missing_data(snapshots: Sequence[str]) -> dict[str, Any]:
+def describe_missing_data(snapshots: Sequence[str], text: str = "the cluster lacks writes") -> dict[str, Any]:
+    error = {"check": "backups", "level": "error", "text": text}
     alternatives = [{"command": f"etcd-flows disaster-restore F --snapshot {name} --plan"} for name in snapshots]
-    return {"findings": [{"check": "backups", "level": "error"}] if snapshots else [], "alternatives": alternatives}
+    return {"findings": [error] if snapshots else [], "alternatives": alternatives}
 
 
 def describe_healthy_cluster(data_text: str) -> dict[str, Any]:
@@ -180,7 +181,7 @@ def rebuild_one_side(site: Simulation, *, stored_copy: str = THIRD, offered: Seq
     with site.run("replace-member F etcd-03") as report:
         site.store("previous", stored_copy)
         site.switch(FIRST, "/1-2", HOSTS[2:])
-        report.update(applied=True, member="etcd-03", previous_data="previous")
+        report.update(applied=True, member="etcd-03", previous_data="previous", previous_data_verdict="different")
     with site.run("check-cluster F") as report:
         report.update(describe_missing_data(offered))
     with site.run("snapshot-backup F --accept current-data") as report:
@@ -241,6 +242,16 @@ def restore_by_hand(site: Simulation, *, offered: Sequence[str] = ()) -> None:
     site.end()
 
 
+def restore_by_hand_and_compact(site: Simulation, *, compacted: int = 12, text: str = "it may lack writes") -> None:
+    with site.fault(is_traceless=True):
+        site.switch("backup", "/1")
+    site.write(3)
+    for name in (FIRST, SECOND, THIRD):
+        site.change(name, compacted=compacted)
+    with site.run("check-cluster F") as report:
+        report.update(describe_missing_data(["backup"], text))
+
+
 def prune_before_total_loss(site: Simulation, *, deleted_copies: Sequence[str] = ()) -> None:
     site.write(10)
     site.store("new", FIRST)
@@ -250,7 +261,9 @@ def prune_before_total_loss(site: Simulation, *, deleted_copies: Sequence[str] =
         site.delete(FIRST, SECOND, THIRD)
 
 
-def rebuild_a_member(site: Simulation, *, is_stored: bool = True, deleted_copies: Sequence[str] = ()) -> None:
+def rebuild_a_member(
+    site: Simulation, *, is_stored: bool = True, verdict: str = "different", deleted_copies: Sequence[str] = ()
+) -> None:
     split_the_cluster(site)
     with site.run("replace-member F etcd-03") as report:
         if is_stored:
@@ -258,6 +271,7 @@ def rebuild_a_member(site: Simulation, *, is_stored: bool = True, deleted_copies
         site.switch(FIRST, "/1-2", HOSTS[2:])
         site.delete(*deleted_copies)
         report.update(ok=True, applied=True, member="etcd-03", previous_data="previous" if is_stored else "")
+        report.update(previous_data_verdict=verdict)
 
 
 def back_up_while_clients_write(site: Simulation, *, member: str = "etcd-01") -> None:

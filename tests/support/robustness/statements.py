@@ -1,4 +1,4 @@
-"""Compares what one plan or report says about data with the truth. Pure; it reads ``--json``, and no sentences."""
+"""Compares what one plan or report says about data with the truth. Pure; it reads ``--json``."""
 
 from __future__ import annotations
 
@@ -46,6 +46,11 @@ class Truth:
     def reachable_copies(self) -> list[Copy]:
         """The copies that the run could read."""
         return [copy for copy in self.copies.values() if copy.place not in self.unreachable]
+
+    @property
+    def member_copies(self) -> list[Copy]:
+        """The directories that are in use after the run."""
+        return [copy for copy in self.copies.values() if copy.is_in_use]
 
     def open_snapshot(self, snapshot_id: str) -> Copy:
         """Return a snapshot that a statement names.
@@ -97,6 +102,23 @@ def check_rebuilt_member(report: Document, truth: Truth) -> None:
         _require_stored(snapshot, member_copy.writes & truth.start.acknowledged.keys(), member_copy.name)
 
 
+def check_rebuilt_member_verdict(report: Document, truth: Truth) -> None:
+    """Check what the report says about whether the other members have the writes of a member's previous data."""
+    previous_copy = truth.start.member_copies.get(report["member"])
+    other_copies = [copy for copy in truth.member_copies if copy.place != report["member"]]
+    if previous_copy is None or not other_copies:
+        return
+    previous_writes = previous_copy.applied.keys() & truth.start.acknowledged.keys()
+    missing_writes = previous_writes - collect_writes(other_copies)
+    if report["previous_data_verdict"] == "equal" and missing_writes:
+        raise Violation(Rule.LOSS_ANNOUNCED, f"the other members lack {describe_writes(missing_writes)}")
+    # The member may have acknowledged more writes during the run; its snapshot has these, too.
+    snapshot = truth.copies.get(report["previous_data"])
+    is_contained = snapshot is not None and all(copy.contains(snapshot) for copy in other_copies)
+    if report["previous_data_verdict"] == "different" and is_contained:
+        raise Violation(Rule.LOST_IS_TRUE, f"the other members have the data of {previous_copy.name}")
+
+
 def list_offered_sources(report: Document) -> list[str]:
     """Return the copies that check-cluster offers to restore as an alternative."""
     sources = [find_source(shlex.split(step["command"])) for step in report["alternatives"]]
@@ -105,11 +127,16 @@ def list_offered_sources(report: Document) -> list[str]:
 
 def check_missing_data(report: Document, truth: Truth) -> None:
     """Check that the members lack something of each snapshot that check-cluster offers as their missing data."""
-    if not any((finding["check"], finding["level"]) == ("backups", "error") for finding in report["findings"]):
+    errors = [finding for finding in report["findings"] if (finding["check"], finding["level"]) == ("backups", "error")]
+    if not errors:
         return
+    is_uncertain = all("may lack" in error["text"] for error in errors)
     member_copies = truth.start.member_copies.values()
     for snapshot in truth.start.snapshots:
         is_offered = snapshot.name in list_offered_sources(report)
+        # After a restore by hand, only hashes show that the cluster has the data, and only until a compaction.
+        if is_uncertain and any(copy.compacted != snapshot.compacted for copy in truth.member_copies):
+            continue
         if is_offered and member_copies and all(copy.contains(snapshot) for copy in member_copies):
             raise Violation(Rule.LOST_IS_TRUE, f"all members have the data of {snapshot.name}")
 
