@@ -54,7 +54,7 @@ class Judge:
 
     Args:
         host_names: Of all hosts, sorted.
-        is_large: Whether the databases count as too large for a plan to compare them by hashes.
+        is_large: Whether the databases count as too large for routine hashes, such as those of a plan.
         is_existing: Whether another tool manages the cluster.
     """
 
@@ -267,7 +267,7 @@ class Judge:
         copies = {name: copy for observation in later_observations for name, copy in observation.copies.items()}
         moved_copies = {copy.previous_name: copy for copy in copies.values() if copy.previous_name}
         copies = moved_copies | copies
-        return Truth(start, copies, frozenset(unreachable), frozenset(unreadable), self._holders)
+        return Truth(start, copies, frozenset(unreachable), frozenset(unreadable), self._holders, self._is_large)
 
     def _check_report(self, command: Sequence[str], report: Document, truth: Truth) -> None:
         if command[0] == "check-cluster":
@@ -355,7 +355,7 @@ class Judge:
         lost_writes = self._list_lost_writes(observation.acknowledged, restored_writes)
         truth = self._get_truth(plan.command)
         # The plan's truth has its start, from which writes count as later ones.
-        truth = Truth(plan.truth.start, truth.copies, truth.unreachable, truth.unreadable, self._holders)
+        truth = replace(truth, start=plan.truth.start)
         lost_writes -= statements.find_uncovered_writes(plan.loss, lost_writes, truth)
         self._give_up(plan.command, lost_writes, restored_writes, truth)
 

@@ -34,6 +34,7 @@ class Truth:
         unreachable: The places that the run could not reach at some time, or was told to give up.
         unreadable: The hosts that had no directory in use with a database and an intact log, at some time.
         holders: The places that have ever had each write.
+        is_large: Whether the databases count as too large for routine hashes (rule 15).
     """
 
     start: SiteObservation
@@ -41,6 +42,7 @@ class Truth:
     unreachable: frozenset[str]
     unreadable: frozenset[str]
     holders: Mapping[Write, Collection[str]]
+    is_large: bool
 
     @property
     def reachable_copies(self) -> list[Copy]:
@@ -222,6 +224,8 @@ def _list_copies(entry: Document, truth: Truth) -> list[Copy]:
 
 def _can_be_compared(entry: Document, source: Copy, truth: Truth) -> bool:
     copies = _list_copies(entry, truth)
+    if truth.is_large and any(copy.place == STORE for copy in copies):  # its manifest has no hash
+        return False
     return bool(copies) and all(copy.can_be_compared_with(source) for copy in copies)
 
 
