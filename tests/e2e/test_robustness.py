@@ -41,10 +41,6 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("restore-by-hand 1; power-off 2", marks=pytest.mark.extended),
         # A member has to join while the member list has an old address of another one.
         pytest.param("new-address 3; damage-database 1", marks=pytest.mark.extended),
-        # Most hosts have an older version than the cluster.
-        pytest.param("upgrade; force-new-cluster 3; reset 1 2", marks=pytest.mark.extended),
-        # The others make these hosts log a newer version than their programs have.
-        pytest.param("upgrade; reset 2 3", marks=pytest.mark.extended),
         # A restore that is refused has stopped and started a failing member, so systemd counts from 0 again.
         pytest.param("damage-log 1 2 3", marks=pytest.mark.extended),
         # Hosts that were cut off keep the lock of a run that has ended.

@@ -16,6 +16,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
+from tasks.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tests.lab import releases
 from tests.lab.lab import Lab, remove_abandoned_labs
 from tests.support.cli.cluster_cli import ROOT, ClusterCli
@@ -40,6 +41,7 @@ class _SiteKind(NamedTuple):
 
     host_count: int
     is_existing: bool
+    version: str
 
 
 def main() -> int:
@@ -86,14 +88,15 @@ def _parse_arguments() -> argparse.Namespace:
 
 
 def _get_site_kind(history: EventHistory) -> _SiteKind:
-    return _SiteKind(history.host_count, Condition.EXISTING in history.conditions)
+    version = NEWEST_ETCD_VERSIONS["3.6"] if Condition.ETCD_3_6 in history.conditions else DEFAULT_ETCD_VERSION
+    return _SiteKind(history.host_count, Condition.EXISTING in history.conditions, version)
 
 
 def _build_site(lab: Lab, mirror: Path, kind: _SiteKind) -> Site:
     home, cache, scratch = (Path(tempfile.mkdtemp(dir=lab.directory)) for _ in range(3))
     os.environ["PREFECT_HOME"] = os.environ[FIRST_RUNS] = str(scratch)
     product = ClusterCli(lab, home, mirror, cache, {"PREFECT_HOME": str(home / "prefect")})
-    return Site(product, kind.host_count, is_existing=kind.is_existing)
+    return Site(product, kind.host_count, is_existing=kind.is_existing, version=kind.version)
 
 
 def _explore(site: Site, history: EventHistory, seed: int, options: argparse.Namespace) -> bool:

@@ -32,6 +32,8 @@ class Condition(StrEnum):
     FIVE_MEMBERS = "five-members"
     #: Another tool manages the cluster (``etcd.existing``).
     EXISTING = "existing"
+    #: The cluster starts with etcd 3.6 instead of the default version, so that it can be upgraded.
+    ETCD_3_6 = "etcd-3.6"
     #: The product takes every database for a large one.
     LARGE = "large"
     #: The client compacts every few seconds.
@@ -229,6 +231,8 @@ def generate_history(seed: int) -> EventHistory:
         events.append(Event(name, tuple(sorted(hosts)), point))
     if isinstance(EVENT_KINDS[events[-1].name], FaultKind) and chance.random() < 1 / 3:
         events[-1] = replace(events[-1], point=str(chance.randint(0, _ADVISED_EVENT_COUNT)))
+    if any(event.name == "upgrade" for event in events):
+        conditions |= {Condition.ETCD_3_6}
     return EventHistory(tuple(events), conditions)
 
 

@@ -6,7 +6,6 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.config.release import DEFAULT_ETCD_VERSION
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.support.existing_clusters.other_units import KUBESPRAY, install_cluster
@@ -33,13 +32,13 @@ _LAYOUT = replace(
 )
 
 
-def install_with_other_tool(hosts: list[LabHost], pki_dir: Path) -> dict[str, str]:
+def install_with_other_tool(hosts: list[LabHost], version: str, pki_dir: Path) -> dict[str, str]:
     """Install and start a cluster, and write a client certificate into a new directory.
 
     Returns:
         The section ``client_certificate`` of the cluster file.
     """
-    programs = releases.ensure_binaries(DEFAULT_ETCD_VERSION)
+    programs = releases.ensure_binaries(version)
     ca = install_cluster(_LAYOUT, hosts, programs)
     for host in hosts:
         shutil.copy(programs / "etcdutl", host.root / "opt/bin")

@@ -20,6 +20,7 @@ from typing import Any
 
 import yaml
 
+from tasks.config.release import DEFAULT_ETCD_VERSION
 from tests.lab.hosts import DiskImage, LabHost
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import CLI, PAUSED_CLI, TIMEOUT, CliResult, ClusterCli
@@ -102,6 +103,7 @@ class Site:
 
     Args:
         is_existing: Whether another tool sets the cluster up (``etcd.existing``).
+        version: Of etcd, at the start of each history.
 
     Attributes:
         client_pki_dir: Has ``ca.crt``, ``client.crt`` and ``client.key``.
@@ -115,7 +117,14 @@ class Site:
         outputs: The output of all commands of this history.
     """
 
-    def __init__(self, product: ClusterCli, host_count: int = 3, *, is_existing: bool = False) -> None:
+    def __init__(
+        self,
+        product: ClusterCli,
+        host_count: int = 3,
+        *,
+        is_existing: bool = False,
+        version: str = DEFAULT_ETCD_VERSION,
+    ) -> None:
         self.product = product = product.with_real_power_cuts()
         self.is_existing = is_existing
         self.is_large = False
@@ -133,14 +142,14 @@ class Site:
 
         run_on_hosts(self.hosts, lambda host: host.add_disk(_DATA_DISK_MIB, DATA_DISK))
         self._empty_images = self._save_images("empty")
-        self._create_cluster()
+        self._create_cluster(version)
         for _ in range(2):  # so that one is left if the newest is damaged
             product.run_ok("snapshot-backup")
         run_on_hosts(self.hosts, LabHost.power_cut)
         self._first_images = self._save_images("bootstrapped")
         shutil.copytree(product.directory, self._directory / "operator")
 
-    def _create_cluster(self) -> None:
+    def _create_cluster(self, version: str) -> None:
         product = self.product
         # With the default timeouts, most of a run is spent waiting for hosts that are off and members without a quorum.
         timeouts: dict[str, Any] = {"ssh": {"connect_timeout": 3}, "retries": {"attempts": 2}}
@@ -148,10 +157,10 @@ class Site:
             product.write_cluster_file, self.hosts, snapshots=product.snapshot_settings, **timeouts
         )
         if self.is_existing:
-            certificate = install_with_other_tool(self.hosts, self.client_pki_dir)
+            certificate = install_with_other_tool(self.hosts, version, self.client_pki_dir)
             write_cluster_file(etcd={"existing": "etcd.service", "start_timeout": 20}, client_certificate=certificate)
         else:
-            write_cluster_file(etcd={"quota": "256MiB", "start_timeout": 20})
+            write_cluster_file(version=version, etcd={"quota": "256MiB", "start_timeout": 20})
             product.bootstrap()
 
     def _save_images(self, name: str) -> dict[str, DiskImage]:
