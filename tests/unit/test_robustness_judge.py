@@ -38,6 +38,7 @@ from tests.support.robustness.simulated_histories import (
     prune_before_total_loss,
     rebuild_a_member,
     rebuild_one_side,
+    rebuild_without_comparison,
     restore_after_a_crash,
     restore_by_hand,
     restore_by_hand_and_compact,
@@ -123,6 +124,7 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
         ),
         "a reset is not noticed although nothing is compacted": partial(check_after_reset_of_all, compacted=0),
         "a rebuilt member's data is taken to be contained": partial(rebuild_a_member, verdict="equal"),
+        "a rebuilt member is not compared although it can be": partial(rebuild_without_comparison, compacted=0),
         "a plan promises that nothing is lost": partial(roll_back, plan=NOTHING_LOST),
         "a plan counts too few revisions": partial(roll_back, plan=describe_loss(name_lost(FIRST, 15, 20))),
         "the writes between the safety snapshot and the stop are left out": partial(

@@ -40,6 +40,11 @@ def is_not_compared(report: Document) -> bool:
     return any(finding["text"].startswith("not compared") for finding in _list_data_findings(report))
 
 
+def has_skipped_backups(report: Document) -> bool:
+    """Return whether check-cluster says that it has not compared the cluster with a snapshot by hash."""
+    return any((finding["check"], finding["level"]) == ("backups", "skipped") for finding in report["findings"])
+
+
 def check_compared_data(command: Sequence[str], report: Document, observation: SiteObservation) -> None:
     """Check that the members have the same writes, up to the revision that a successful check-cluster names."""
     text = " ".join(finding["text"] for finding in _list_data_findings(report))

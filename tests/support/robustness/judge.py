@@ -161,7 +161,8 @@ class Judge:
         if health.is_not_compared(report):
             return
         health.check_compared_data(command, report, end)
-        if STORE not in end.unreachable:
+        leaves_backups_to_deep = "--deep" not in command and health.has_skipped_backups(report)
+        if STORE not in end.unreachable and not leaves_backups_to_deep:
             stored_writes = collect_writes(start.snapshots) & start.acknowledged.keys()
             self._check_missing_writes(stored_writes - collect_logged_writes(end.member_copies.values()), end)
 
@@ -279,6 +280,7 @@ class Judge:
             statements.check_backup(report, truth)
         elif command[0] in ("add-member", "replace-member"):
             statements.check_rebuilt_member(report, truth)
+            self._announced |= statements.list_uncompared_writes(report, truth)
             if not self._has_fault_in_run:
                 statements.check_rebuilt_member_verdict(report, truth)
         elif command[0] == "bootstrap-cluster" and report["loss"]:

@@ -274,6 +274,16 @@ def rebuild_a_member(
         report.update(previous_data_verdict=verdict)
 
 
+def rebuild_without_comparison(site: Simulation, *, compacted: int = 12) -> None:
+    split_the_cluster(site)
+    site.change(FIRST, compacted=compacted)
+    with site.run("replace-member F etcd-03") as report:
+        site.store("previous", THIRD)
+        site.switch(FIRST, "/1-2", HOSTS[2:])
+        report.update(applied=True, member="etcd-03", previous_data="previous", previous_data_verdict="not-compared")
+    site.end()
+
+
 def back_up_while_clients_write(site: Simulation, *, member: str = "etcd-01") -> None:
     site.write(5, HOSTS[:2])
     with site.run("snapshot-backup F") as report:

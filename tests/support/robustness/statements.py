@@ -121,6 +121,20 @@ def check_rebuilt_member_verdict(report: Document, truth: Truth) -> None:
         raise Violation(Rule.LOST_IS_TRUE, f"the other members have the data of {previous_copy.name}")
 
 
+def list_uncompared_writes(report: Document, truth: Truth) -> set[Write]:
+    """Return the writes that are covered by saying that a member's previous data is stored, but was not compared.
+
+    There are none unless a compaction has really made the comparison impossible.
+    """
+    snapshot = truth.copies.get(report["previous_data"])
+    if snapshot is None or report["previous_data_verdict"] != "not-compared":
+        return set()
+    other_copies = [copy for copy in truth.member_copies if copy.place != report["member"]]
+    if all(copy.can_be_compared_with(snapshot) for copy in other_copies):
+        return set()
+    return set(snapshot.writes) - collect_writes(other_copies)
+
+
 def list_offered_sources(report: Document) -> list[str]:
     """Return the copies that check-cluster offers to restore as an alternative."""
     sources = [find_source(shlex.split(step["command"])) for step in report["alternatives"]]
