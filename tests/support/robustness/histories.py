@@ -237,8 +237,8 @@ def generate_history(seed: int) -> EventHistory:
 
 
 def _choose_conditions(chance: random.Random) -> frozenset[Condition]:
-    """A fifth have five members, and another fifth are existing clusters. Most are large, and most are compacted."""
-    conditions = chance.choice([[Condition.FIVE_MEMBERS], [Condition.EXISTING], [], [], []])
+    """A fifth have five members, and a tenth are existing clusters. Most are large, and most are compacted."""
+    conditions = chance.choices([[Condition.FIVE_MEMBERS], [Condition.EXISTING], []], weights=[2, 1, 7])[0]
     for condition in (Condition.LARGE, Condition.COMPACTIONS):
         if chance.random() < 3 / 4:
             conditions.append(condition)
