@@ -60,6 +60,7 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False) -> Backup
     findings = [newest_backup_finding(cluster, backup)]
     for lost_keys in list_reported_lost_keys(catalogs):
         findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
+    findings += _report_uncompared_members(cluster, catalogs)
     advice = inspection.advice
     heads, continued_heads, serving, hash_findings = _compare_with_heads(inspection, catalogs, deep=deep)
     findings += hash_findings
@@ -93,6 +94,24 @@ def _read_backups(inspection: HealthInspection) -> tuple[NewestBackup | None, Se
     except EtcdFlowsError as error:
         return NewestBackup(problem=error.message), ()
     return summarize_backups(repository), repository.catalogs
+
+
+def _report_uncompared_members(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
+    """Warn about the data of rebuilt members that could not be compared, as long as their snapshots are pinned."""
+    reasons = {
+        entry.id: stored.record.reason
+        for catalog in catalogs
+        for entry in catalog.entries
+        for stored in entry.sidecars
+        if stored.record and stored.record.is_for_uncompared_data and stored.record.id in entry.verification.pins
+    }
+    findings = []
+    for snapshot_id, reason in sorted(reasons.items()):
+        comparison = format_command("restore-keys", "--from", snapshot_id, "--prefix", "", cluster=cluster)
+        unpin = format_command("snapshots unpin", snapshot_id, cluster=cluster)
+        remedy = f"to see which keys differ: {comparison}; if none is needed: {unpin}"
+        findings.append(Finding("warning", "backups", f"{reason}, and is pinned as {snapshot_id}", None, remedy))
+    return findings
 
 
 class _HeadComparison(NamedTuple):

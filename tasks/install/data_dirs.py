@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from tasks.config.cluster import Host
 from tasks.hosts.facts import HostFacts, record_copy_name
@@ -257,16 +257,19 @@ def build_state_file(
     )
 
 
-def plan_stop_and_hold(host: Host, facts: HostFacts, state: StateFile, *, is_data_given_up: bool) -> Step:
+def plan_stop_and_hold(
+    host: Host, facts: HostFacts, previous: StateFile | None, held: StateFile, *, is_data_given_up: bool
+) -> Step:
     """Stop a member, and make sure that nothing starts it.
 
     Args:
-        state: Its state file when the step runs; the plan may write one first.
+        previous: Its state file when the step runs, which the plan may write first; None if it has none.
+        held: The state file that replaces it.
         is_data_given_up: See :class:`StopAndHoldMember`.
     """
     reason = "it is running" if facts.service.running else "it must not start automatically"
-    before = facts.state if state == get_state_file(facts) else state.to_bytes().decode()
-    action = StopAndHoldMember(replace(state, held=True), before, is_data_given_up)
+    before = previous.to_bytes().decode() if previous and previous != get_state_file(facts) else facts.state
+    action = StopAndHoldMember(held, before, is_data_given_up)
     return Step(host.name, "hold", "stop and hold etcd: not even a reboot starts it", action, reason, destructive=True)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import StrEnum
 from functools import cached_property
@@ -252,10 +252,15 @@ class Restore:
         return plan_certificates(self.cluster, self.state.facts, self.authority, now=datetime.now(UTC))
 
     @cached_property
-    def first_timeline(self) -> FirstTimeline:
-        """How the current data is recorded, if another tool has created it; its number is just below the new one."""
+    def _previous_timeline(self) -> Timeline:
+        """The timeline that is replaced; if another tool has created its data, its number is just below the new one."""
         identity = ClusterIdentity(self.data.timeline_number - 1, self.data.timeline.uuid, "")
-        return plan_first_timeline(self.state, current_or_adopted_timeline(self.state, identity), identity.number)
+        return current_or_adopted_timeline(self.state, identity)
+
+    @cached_property
+    def first_timeline(self) -> FirstTimeline:
+        """How the current data is recorded, if another tool has created it."""
+        return plan_first_timeline(self.state, self._previous_timeline, self.data.timeline_number - 1)
 
     @cached_property
     def previous_state_files(self) -> dict[str, StateFile]:
@@ -263,6 +268,19 @@ class Restore:
         state_files = {name: get_state_file(facts) for name, facts in self.state.facts.items()}
         current = {name: state_file for name, state_file in state_files.items() if state_file}
         return current | self.first_timeline.state_files
+
+    @cached_property
+    def held_state_files(self) -> dict[str, StateFile]:
+        """The state file that holds each member, by name.
+
+        Another tool also keeps starting a member that has lost its data, and has never had a state file.
+        """
+        state_files = dict(self.previous_state_files)
+        for host in self.start_order:
+            facts = self.state.facts[host.name]
+            if host.existing and host.name not in state_files and (facts.service.enabled or facts.service.running):
+                state_files[host.name] = build_state_file(host, facts, self._previous_timeline)
+        return {name: replace(state_file, held=True) for name, state_file in state_files.items()}
 
     @cached_property
     def moved_dirs(self) -> dict[str, str]:

@@ -92,13 +92,12 @@ def run_hooks_before_stop(restore: Restore) -> Phase:
 
 def stop_and_hold_all_members(restore: Restore) -> Phase:
     """Stop all members in parallel. A hold keeps each from being started on its previous data, even by a reboot."""
-    state_files = restore.previous_state_files
     is_given_up = restore.request.choice.is_explicit and Override.NO_SAFETY_SNAPSHOT in restore.request.accept
-    steps = [
-        plan_stop_and_hold(host, restore.state.facts[host.name], state_files[host.name], is_data_given_up=is_given_up)
-        for host in restore.start_order
-        if host.name in state_files
-    ]
+    steps = []
+    for host in restore.start_order:
+        facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)
+        if held := restore.held_state_files.get(host.name):
+            steps.append(plan_stop_and_hold(host, facts, previous, held, is_data_given_up=is_given_up))
     return host_phase("stop-member", "stop and hold all members", steps, milestone=Milestone.STOPPED)
 
 
@@ -139,7 +138,8 @@ def switch_and_start_member(restore: Restore, host: Host) -> Phase:
 def plan_switch(restore: Restore, host: Host) -> Step:
     """The step that points a held member to the restored data, which also lifts its hold."""
     facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)
-    expected_content = replace(previous, held=True).to_bytes().decode() if previous else facts.state
+    held = restore.held_state_files.get(host.name)
+    expected_content = held.to_bytes().decode() if held else facts.state
     state_file = build_state_file(host, facts, restore.data.timeline.for_member(host.name))
     summary = f"point etcd to {restore.data.data_dir(host)}"
     if facts.data_dir.kind == "etcd":

@@ -16,7 +16,7 @@ from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import PlainAction, RunContext, Step, StoredDataDir
 from tasks.plans.phases import ClusterPhase, report_step
-from tasks.snapshots.capture.comparison import mark_split_snapshots
+from tasks.snapshots.capture.comparison import mark_split_snapshots, pin_uncompared_snapshot
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.verify.hashes import compare_with_hash
 from tasks.timelines.host_timelines import get_timeline_in_use
@@ -136,9 +136,12 @@ def store_data_of_member(
     if verdict == "not-compared" and their_hash:  # only now, since this compacts the copy
         with suppress(EtcdFlowsError):
             verdict = compare_with_hash(partial(reader.serve, copy), their_hash)
-    if verdict == "different" and is_same_cluster:  # the others will pass its revision
+    if verdict != "equal" and is_same_cluster:  # by its revision, it would soon count as contained
         with open_repository(cluster) as repository:
-            mark_split_snapshots(cluster, repository.stores, repository.catalogs, [snapshot_id])
+            if verdict == "different":
+                mark_split_snapshots(cluster, repository.stores, repository.catalogs, [snapshot_id])
+            else:
+                pin_uncompared_snapshot(cluster, repository.stores, repository.catalogs, snapshot_id, host_name)
     return StoredDataDir(snapshot_id, verdict)
 
 

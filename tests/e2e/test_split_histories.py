@@ -217,6 +217,9 @@ def test_a_member_is_stored_before_it_is_rebuilt_if_its_hash_cannot_be_compared(
     write_keys(hosts[0], "further", 6)
     etcdctl(hosts[0], "compact $(etcdctl get x -w fields | sed -n 's/^\"Revision\" : //p')")
     stored = product.run_ok("replace-member", hosts[2].name, *CONFIRM).json["previous_data"]
+    assert f"is pinned as {stored}" in str(check(cluster, "none")["findings"])
+    product.run_ok("unpin", stored, program=SNAPSHOTS)
+    assert "is pinned as" not in str(check(cluster, "none")["findings"])
     assert (
         "passed/3"
         in product.run_ok("etcdctl", stored, "--", "get", "passed/3", program=SNAPSHOTS, as_json=False).stdout

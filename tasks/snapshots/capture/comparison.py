@@ -31,6 +31,7 @@ from tasks.snapshots.catalog.sidecars import (
     make_continued_sidecar,
     make_pin_sidecar,
     make_split_sidecar,
+    make_uncompared_pin_sidecar,
     write_sidecar,
 )
 from tasks.snapshots.format.manifest import Manifest
@@ -176,6 +177,22 @@ def mark_split_snapshots(
     """
     now = datetime.now(UTC)
     _write_sidecars(cluster, stores, catalogs, snapshot_ids, lambda manifest: make_split_sidecar(manifest, now))
+
+
+def pin_uncompared_snapshot(
+    cluster: Cluster,
+    stores: Mapping[str, SnapshotStore],
+    catalogs: Sequence[Catalog],
+    snapshot_id: str,
+    member_name: str,
+) -> None:
+    """Keep the snapshot of a rebuilt member, of which it is unknown whether the cluster has all its writes.
+
+    Raises:
+        StoreError: A store did not accept the pin.
+    """
+    make_pin = partial(make_uncompared_pin_sidecar, now=datetime.now(UTC), member_name=member_name)
+    _write_sidecars(cluster, stores, catalogs, [snapshot_id], make_pin)
 
 
 def _write_sidecars(

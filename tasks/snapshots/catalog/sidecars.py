@@ -70,6 +70,7 @@ class Sidecar:
     seconds: float = 0.0
     ends: tuple[str, ...] = ()  # of an unpin: ids of the pins that it ends
     is_for_lost_keys: bool = False  # of a pin: whether a backup has set it, see tasks.snapshots.catalog.lost_keys
+    is_for_uncompared_data: bool = False  # of a pin: whether it is that of a rebuilt member whose writes may be lost
     cluster_id: str = ""  # of a `continued`: the etcd cluster that has the data
     revision: int = 0  # of a `continued`: up to this one, since changes may be stored after the snapshot
     tool_version: str = ""
@@ -120,6 +121,12 @@ def make_verification_sidecar(
 def make_pin_sidecar(manifest: Manifest, now: datetime, reason: str, *, is_for_lost_keys: bool = False) -> Sidecar:
     """Create a sidecar that keeps a snapshot, whatever the retention rules are."""
     return replace(_make_sidecar("pin", manifest, now, reason), is_for_lost_keys=is_for_lost_keys)
+
+
+def make_uncompared_pin_sidecar(manifest: Manifest, now: datetime, member_name: str) -> Sidecar:
+    """Create the pin that keeps the data of a rebuilt member; it is also the warning about it, until it is removed."""
+    reason = f"UNKNOWN whether {member_name} had writes that the cluster lacks: its data could not be compared"
+    return replace(_make_sidecar("pin", manifest, now, reason), is_for_uncompared_data=True)
 
 
 def make_split_sidecar(manifest: Manifest, now: datetime) -> Sidecar:
