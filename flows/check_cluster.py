@@ -1,7 +1,8 @@
 """check-cluster: check members, certificates, disks, backups, monitoring and drift (read-only).
 
 Manual equivalent: `etcdctl endpoint status`, `alarm list` and `endpoint hashkv`; on each host `systemctl status`, `df`
-and `openssl x509 -enddate`; list the backups; open Prometheus's targets; compare the hosts with the cluster file.
+and `openssl x509 -enddate`; list the backups; open Prometheus's targets; compare the hosts with the cluster file,
+and the leader's `/debug/vars` with `member list`.
 
 Prefect entrypoint: ``flows.check_cluster.check_cluster``
 In a checkout, also: ``flows/check_cluster.py:check_cluster``
@@ -25,6 +26,7 @@ from tasks.checks.member_health import advise_on_health_errors
 from tasks.checks.members import member_findings
 from tasks.checks.monitoring import monitoring_findings
 from tasks.checks.publishing import publish_check_failure, publish_health, publish_member_metrics
+from tasks.checks.voters import check_voters
 from tasks.config.cluster import Cluster
 
 
@@ -38,10 +40,13 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
         # Not overdue; no copy has writes that the cluster lacks.
         backups = check_backups(inspection, deep=is_deep and data.do_members_agree)
         inspection = replace(inspection, advice=backups.advice)
+        voters = check_voters(inspection)  # raft has the members of the member list
+        inspection = replace(inspection, advice=voters.advice)
         kubernetes = check_api_servers(inspection)  # with kubeadm: /readyz, and one Secret
         inspection = replace(inspection, advice=kubernetes.advice)
         findings = [
             *member_findings(inspection),  # services, disks, clocks, quorum, alarms, latency, hooks
+            *voters.findings,
             *kubernetes.findings,
             *certificate_findings(inspection),  # expiry, addresses
             *data.findings,

@@ -25,8 +25,8 @@ from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of,
 #: Entries that the leader keeps for slow followers; a follower that is further behind needs a complete snapshot
 #: (etcd's DefaultSnapshotCatchUpEntries).
 MAX_RAFT_LAG_ENTRIES = 5000
-#: The checks of this module that can fail, and the comparison of the members' data.
-_HEALTH_CHECKS = ("member", "leader", "database", "membership", "alarms", "access", "data")
+#: The checks of this module that can fail, and the comparisons of the members' data and of raft's voters.
+_HEALTH_CHECKS = ("member", "leader", "database", "membership", "alarms", "access", "data", "voters")
 #: In the status of a member that has no quorum (etcd: ErrNoLeader).
 _NO_LEADER_ERROR = "etcdserver: no leader"
 

@@ -9,6 +9,7 @@ import socket
 import ssl
 from contextlib import suppress
 from datetime import datetime
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from cryptography import x509
@@ -22,8 +23,22 @@ from tasks.etcd.health import (
 from tasks.etcd.members import MemberStatus
 from tasks.pki.client import create_tls_context
 
+if TYPE_CHECKING:
+    import httpx
+
 _TIMEOUT_SECONDS = 10.0
 _CERTIFICATE_REMEDY = "correct client_certificate in the cluster file"
+
+
+def open_endpoint_http_client(endpoint: MemberEndpoint, url: str) -> httpx.Client:
+    """An HTTP client for a URL of a member, with the endpoint's certificate. Use it as a context manager.
+
+    Raises:
+        PkiError: That certificate can't be used.
+    """
+    import httpx
+
+    return httpx.Client(base_url=url, verify=_create_tls_context(endpoint), timeout=_TIMEOUT_SECONDS, trust_env=False)
 
 
 def scrape_endpoint_metrics(endpoint: MemberEndpoint) -> MemberMetrics:
@@ -35,12 +50,7 @@ def scrape_endpoint_metrics(endpoint: MemberEndpoint) -> MemberMetrics:
     import httpx
 
     try:
-        with httpx.Client(
-            base_url=endpoint.scrape_url,
-            verify=_create_tls_context(endpoint),
-            timeout=_TIMEOUT_SECONDS,
-            trust_env=False,
-        ) as client:
+        with open_endpoint_http_client(endpoint, endpoint.scrape_url) as client:
             return scrape_member_metrics(endpoint.name, client)
     except httpx.HTTPError as error:
         raise CommandFailed(

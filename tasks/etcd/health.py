@@ -54,7 +54,7 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # SSH has verified the host
         if host.peer_scheme == "https":
-            _load_peer_key_pair(context, host)
+            load_key_pair_from_host(context, host, _peer_key_pair_script(host))
         with open_http_client_via_host(host, host.peer_url, context, 5) as client:
             return parse_member_list(host.name, read_response(client, "GET", "/members").text)
 
@@ -62,12 +62,15 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
     return min(member_lists.values(), key=count_voters, default=())
 
 
-def _load_peer_key_pair(context: ssl.SSLContext, host: Host) -> None:
-    key_pair_paths = shlex.join([f"{host.paths.pki_dir}/peer.crt", f"{host.paths.pki_dir}/peer.key"])
-    script = f"cat -- {key_pair_paths}"
+def _peer_key_pair_script(host: Host) -> str:
     if host.existing:
-        script = "etcd_find; read_etcd_key_pair ETCD_PEER"
-    with os.fdopen(os.memfd_create("peer"), "wb", buffering=0) as file:  # OpenSSL only reads files
+        return "etcd_find; read_etcd_key_pair ETCD_PEER"
+    return shlex.join(["cat", "--", f"{host.paths.pki_dir}/peer.crt", f"{host.paths.pki_dir}/peer.key"])
+
+
+def load_key_pair_from_host(context: ssl.SSLContext, host: Host, script: str) -> None:
+    """Let the context use the certificate and the key that a script prints on a host. The key stays in memory."""
+    with os.fdopen(os.memfd_create("key-pair"), "wb", buffering=0) as file:  # OpenSSL only reads files
         file.write(Shell(host).run(script, what="reading the member's certificate").stdout)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 

@@ -21,6 +21,7 @@ __all__ = [
     "direct_upgrade_error",
     "minor_version_of",
     "parse_version",
+    "rebuilds_voters_at_start",
     "version_features",
 ]
 
@@ -128,6 +129,11 @@ def minor_version_of(version: str) -> str:
     """The minor version of a version: ``3.6``; empty if the text is not a version."""
     match = _VERSION.fullmatch(version)
     return f"{match[1]}.{match[2]}" if match else ""
+
+
+def rebuilds_voters_at_start(version: str) -> bool:
+    """Whether a member takes raft's voters from its member list at each start (3.7.4: buildConfStateFromV3store)."""
+    return parse_version(version) >= (3, 7, 4)
 
 
 def direct_upgrade_error(before: str, after: str) -> str:

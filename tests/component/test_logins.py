@@ -109,6 +109,7 @@ def test_init_backup_drill_check_and_undo_work_wherever_etcdctl_does(
         findings = shell.run("check-cluster", code=0 if transport == "http" else 1)["findings"]
         failed_checks = {finding["check"] for finding in findings if finding["level"] == "error"}
         assert failed_checks <= {"certificates"}, "they are valid for a day"
+        assert [finding["level"] for finding in findings if finding["check"] == "voters"] == ["ok"]
         shell.etcd.etcdctl("del", "/app/config")
         assert "/app/config" in shell.run_text("history", "prod-a", "--prefix", "/app/").stdout
         plan = shell.run("restore-keys", "--from", "latest", "--prefix", "/app/")["plan"]

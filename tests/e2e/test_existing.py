@@ -55,6 +55,8 @@ def test_a_check_and_a_backup_write_nothing_on_the_hosts(static_pods: ExternalCl
     places = ("/etc", "/opt", "/usr/local", "/var/lib/etcd-flows")
     before = [describe_files(host, *places) for host in static_pods.hosts]
     static_pods.product.run_ok("snapshot-backup")
+    findings = static_pods.product.run("check-cluster").json["findings"]
+    assert [finding["level"] for finding in findings if finding["check"] == "voters"] == ["ok"]
     assert static_pods.product.bootstrap().json["applied"] is False
     static_pods.assert_unchanged()
     assert [describe_files(host, *places) for host in static_pods.hosts] == before

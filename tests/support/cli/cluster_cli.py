@@ -193,7 +193,8 @@ class ClusterCli:
         assert (program, file) == ("etcd-flows", str(self.file)), command
         if verb == "etcdctl":
             return self.run(verb, *words, as_json=False)
-        confirmation = () if verb == "bootstrap-cluster" or "--confirm" in words else ("--confirm", "prod-a")
+        needs_confirmation = verb not in ("bootstrap-cluster", "upgrade-cluster") and "--confirm" not in words
+        confirmation = ("--confirm", "prod-a") if needs_confirmation else ()
         return self.run(verb, *(word for word in words if word != "--plan"), *confirmation)
 
     def follow_advice(self) -> list[str]:

@@ -1,0 +1,109 @@
+"""Raft's voters compared with the member list, and the advice if they differ."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tasks.advice.model import Advice
+from tasks.checks.inspection import HealthInspection
+from tasks.checks.voters import Membership, advise_on_wrong_voters, check_voters, voters_finding
+from tasks.config.cluster import Cluster, MemberEndpoint
+from tasks.errors import CommandFailed
+from tasks.etcd.raft_status import parse_raft_member_ids
+from tests.support.members.member_facts import CLUSTER, make_cluster_state
+from tests.support.ports import free_port
+
+STATE = make_cluster_state("runs", "runs", "runs")
+ENTRIES = STATE.views["etcd-01"].members
+HEALTHY = Advice("none", "healthy")
+ENDPOINTS = replace(
+    CLUSTER,
+    hosts=(),
+    endpoints=tuple(MemberEndpoint(host.client_url, None, host.scrape_url, host.name) for host in CLUSTER.hosts),
+)
+
+
+def make_membership(raft_ids: str, member_count: int = 3) -> Membership:
+    return Membership(ENTRIES[:member_count], frozenset(raft_ids.split()))
+
+
+def make_inspection(cluster: Cluster, version: str = "3.6.17", advice: Advice = HEALTHY) -> HealthInspection:
+    views = {name: replace(view, status=replace(view.status, version=version)) for name, view in STATE.views.items()}
+    return HealthInspection(cluster, STATE if cluster.hosts else None, views, {}, {}, advice)
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "level", "text"),
+    [
+        ("a0 a1 a2", "a0 a1 a2", "ok", "raft has the 3 members of the member list"),
+        ("a0 a1 a2 f", "a0 a1 a2 f", "error", "raft still has the removed member f"),
+        ("a0 a1", "a0 a1", "error", "raft lacks the member etcd-03"),
+        ("a0 a1 f", "a0 a1 f", "error", "raft still has the removed member f, and lacks the member etcd-03"),
+        ("a0 a1", "a0 a1 a2", "ok", "raft has the 3 members of the member list"),
+        ("a0 a1", "a0 a1 f", "warning", "not compared with the member list: the members are changing"),
+        ("", "", "warning", "not compared with the member list: the leader has changed"),
+    ],
+)
+def test_only_a_lasting_difference_is_an_error(first: str, last: str, level: str, text: str) -> None:
+    finding = voters_finding(make_membership(first), make_membership(last))
+    assert finding.level == level
+    assert finding.text.endswith(text)
+
+
+def test_a_member_list_that_has_changed_between_the_readings_is_no_error() -> None:
+    assert voters_finding(make_membership("a0 a1 f", 2), make_membership("a0 a1 f", 3)).level == "warning"
+
+
+@pytest.mark.parametrize(
+    ("cluster", "version", "first_step", "command"),
+    [
+        (CLUSTER, "3.6.17", 'Set `version: "3.7.4"`', "etcd-flows upgrade-cluster"),
+        (CLUSTER.with_version("3.7.4"), "3.6.17", "Upgrade etcd", "etcd-flows upgrade-cluster"),
+        (CLUSTER, "3.7.4", "Restart the members", "etcd-flows maintain-cluster"),
+        (ENDPOINTS, "3.6.17", "Upgrade to etcd 3.7.4 with the tool", ""),
+        (ENDPOINTS, "3.7.4", "Restart the members", ""),
+    ],
+)
+def test_a_removed_voter_is_advised_a_start_with_etcd_3_7(
+    cluster: Cluster, version: str, first_step: str, command: str
+) -> None:
+    advice = advise_on_wrong_voters(make_inspection(cluster, version), make_membership("a0 a1 a2 f"))
+    assert advice
+    assert advice.steps[0].text.startswith(first_step)
+    assert advice.command.split()[:2] == command.split()
+
+
+@pytest.mark.parametrize(
+    ("cluster", "other_advice", "first_step"),
+    [
+        (CLUSTER, Advice("repair", "", members=("etcd-03",)), "Rebuild etcd-03"),
+        (ENDPOINTS, Advice("respond", "", members=("etcd-03",)), "Remove etcd-03"),
+        (CLUSTER, Advice("repair", "", members=("etcd-02",)), None),
+        (CLUSTER, Advice("respond", "", members=("etcd-03",)), None),
+        (CLUSTER, Advice("disk", "", members=("etcd-03",)), None),
+    ],
+)
+def test_a_member_that_raft_lacks_is_rebuilt_unless_there_is_another_problem(
+    cluster: Cluster, other_advice: Advice, first_step: str | None
+) -> None:
+    advice = advise_on_wrong_voters(make_inspection(cluster, advice=other_advice), make_membership("a0 a1 f"))
+    assert (advice and " ".join(advice.steps[0].text.split()[:2]).rstrip(",")) == first_step
+
+
+def test_voters_that_cannot_be_read_are_reported_as_not_compared() -> None:
+    url = f"http://127.0.0.1:{free_port()}"
+    inspection = make_inspection(replace(ENDPOINTS, endpoints=(MemberEndpoint(url, None, url, "etcd-01"),)))
+    for views, reason in ((inspection.views, f"could not read {url}/debug/vars"), ({}, "no leader responds")):
+        (finding,), advice = check_voters(replace(inspection, views=views))
+        assert (finding.level, advice) == ("warning", HEALTHY)
+        assert f"not compared with the member list: {reason}" in finding.text
+
+
+@pytest.mark.parametrize(
+    "text", ["<html>", "{}", '{"raft.status": null}', '{"raft.status": {"progress": {"$(x)": 1}}}']
+)
+def test_an_invalid_status_of_raft_is_refused(text: str) -> None:
+    with pytest.raises(CommandFailed, match="the status of its raft is damaged"):
+        parse_raft_member_ids("etcd-01", text)
