@@ -8,7 +8,8 @@ from datetime import datetime
 
 from tasks.config.cluster import Host, MemberEndpoint
 from tasks.contact import get_contact
-from tasks.errors import HostUnreachable
+from tasks.errors import HostError, HostUnreachable
+from tasks.etcd.client_port import scrape_client_port_metrics
 from tasks.etcd.connect import MemberAddress, connect_member
 from tasks.etcd.connection import MemberConnection
 from tasks.etcd.endpoints import (
@@ -63,7 +64,14 @@ def get_member_hash(member: MemberAddress, revision: int, seconds: float) -> Has
 @task("get-metrics", "metrics {member.name}", is_transient_host_error)
 def get_member_metrics(member: Host | MemberEndpoint) -> MemberMetrics:
     """Read a member's disk and network latencies, watchers and leases from its metrics; changes nothing."""
-    return scrape_endpoint_metrics(member) if isinstance(member, MemberEndpoint) else scrape_host_metrics(member)
+    if isinstance(member, MemberEndpoint):
+        return scrape_endpoint_metrics(member)
+    try:
+        return scrape_host_metrics(member)
+    except HostError:
+        if not member.existing:
+            raise
+    return scrape_client_port_metrics(member)
 
 
 @task("get-certificate-expiry", "certificates {member.name}", is_transient_host_error)

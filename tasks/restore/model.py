@@ -14,6 +14,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
+from tasks.install.data_dirs import build_state_file
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.restore.source import RestoreSource

@@ -316,6 +316,8 @@ def test_an_existing_unit_is_restored_and_repaired_without_changing_its_setup(
     assert external.value("kept") == ["before"] * 3
     external.assert_unchanged()
     unit = layout.unit
+    findings = external.product.run_ok("check-cluster").json["findings"]
+    assert "latency" in {finding["check"] for finding in findings}, "its metrics are read, on whichever port"
     hosts[1].exec(f"systemctl kill -s KILL {unit}; systemctl stop {unit}; find {layout.data} -mindepth 1 -delete")
     assert [command.split()[1] for command in external.product.follow_advice()] == ["replace-member"]
     hosts[1].power_cut()

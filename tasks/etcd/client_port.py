@@ -1,0 +1,56 @@
+"""HTTP requests to a member's client port, which also serves its metrics and ``/debug/vars``."""
+
+from __future__ import annotations
+
+import shlex
+import ssl
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING
+
+from tasks.config.cluster import Host, MemberEndpoint
+from tasks.errors import CommandFailed
+from tasks.etcd.endpoints import open_endpoint_http_client
+from tasks.etcd.health import MemberMetrics, load_key_pair_from_host, scrape_member_metrics
+from tasks.etcd.members import ETCDCTL_CERT_NAME
+from tasks.ssh.tunnel import open_http_client_via_host
+
+if TYPE_CHECKING:
+    import httpx
+
+_TIMEOUT_SECONDS = 10.0
+
+
+def open_client_port(member: Host | MemberEndpoint) -> AbstractContextManager[httpx.Client]:
+    """An HTTP client for a member's client port. Use it as a context manager.
+
+    A host is asked with the certificate that etcdctl uses there, since this machine may have none.
+    """
+    if isinstance(member, MemberEndpoint):
+        return open_endpoint_http_client(member, member.client_url)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # SSH has verified the host
+    if member.client_url.startswith("https:"):
+        load_key_pair_from_host(context, member, _client_key_pair_script(member))
+    return open_http_client_via_host(member, member.client_url, context, _TIMEOUT_SECONDS)
+
+
+def _client_key_pair_script(host: Host) -> str:
+    if host.existing:
+        return "etcd_find; read_etcd_key_pair ETCD"
+    path = f"{host.paths.pki_dir}/{ETCDCTL_CERT_NAME}"
+    return shlex.join(["cat", "--", f"{path}.crt", f"{path}.key"])
+
+
+def scrape_client_port_metrics(host: Host) -> MemberMetrics:
+    """Read the metrics of a member for which another tool has enabled no port of their own.
+
+    Raises:
+        HostError: The member does not serve them there, or its host is unreachable or does not allow forwarding.
+    """
+    import httpx
+
+    try:
+        with open_client_port(host) as client:
+            return scrape_member_metrics(host.name, client)
+    except (httpx.HTTPError, ssl.SSLError) as error:
+        raise CommandFailed(f"no metrics at {host.client_url}: {error}", host=host.name) from error
