@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -23,10 +24,13 @@ from tasks.cluster.hashes import (
 )
 from tasks.cluster.inventory import read_running_members
 from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, PkiError
 from tasks.etcd.members import HashKV, cluster_with_running_settings, count_voters, may_hash_all_data
 from tasks.findings import Finding
+from tasks.local.durable import remove_durably
+from tasks.local.state_dir import cluster_state_dir, write_file_atomically
 from tasks.next_steps import NextStep, run_step
 from tasks.run import task
 from tasks.timelines.history import search_common_revision
@@ -34,6 +38,8 @@ from tasks.timelines.loss import describe_revisions
 
 #: What is said instead of "healthy" as long as that is unknown.
 DATA_NOT_COMPARED = "serving, but the members' data was not compared"
+#: File in the state directory. While it exists, each check is a full one, so that none reports a false recovery.
+_DIFFERENCE_NOTE = "members-differ"
 _COMPARE_KEYS = "on each member, read keys whose correct values you know (with `etcdctl get`)"
 
 
@@ -74,7 +80,7 @@ def check_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
         return DataCheck(findings, replace(advice, headline=DATA_NOT_COMPARED))
     if hashes is None or not (advice.action == "none" or needs_equal_data):
         return DataCheck(findings, advice)
-    sides = _find_sides(inspection.state, hashes, deep=deep) if inspection.state else []
+    sides = _find_sides(inspection.state, hashes) if inspection.state else []
     advice = with_corrupt_alarm(inspection.views, _advise_on_different_data(inspection, findings[0], sides))
     if inspection.state:
         advice = with_required_disk_space(inspection.state, advice, advice.flows, backup_bytes=0)
@@ -131,9 +137,9 @@ class _Side(NamedTuple):
         return f"only on {names}: writes in {describe_revisions(self.common_revision + 1, self.revision)}"
 
 
-def _find_sides(state: ClusterState, hashes: HashesByMember, *, deep: bool) -> list[_Side]:
-    """Group the members by their hashes, and find out where the histories have parted, which takes many more."""
-    members = replace(read_running_members(state.cluster, state, state.views), are_hashes_required=deep)
+def _find_sides(state: ClusterState, hashes: HashesByMember) -> list[_Side]:
+    """Group the members by their hashes. Where the histories have parted takes many more, so only for small data."""
+    members = replace(read_running_members(state.cluster, state, state.views), are_hashes_required=False)
     revisions = {name: members.statuses.get(name, state.statuses[name]).revision for name in hashes}
     names_by_hash = dict[HashKV, list[str]]()
     for name in sorted(hashes, key=lambda name: (-revisions[name], name)):
@@ -172,7 +178,7 @@ def _compare_data(inspection: HealthInspection, *, deep: bool, needs_answer: boo
     db_bytes = max(status.db_bytes for status in statuses.values())
     different_compaction_hashes = None
     try:
-        if not may_hash_all_data(db_bytes, is_required=deep):
+        if not may_hash_all_data(db_bytes, is_required=deep or _have_members_differed(cluster)):
             compaction_hashes = get_compaction_hashes(members)
             if len(set(compaction_hashes.values())) > 1:  # a member's data is to be replaced if it still differs
                 different_compaction_hashes = compaction_hashes
@@ -185,10 +191,28 @@ def _compare_data(inspection: HealthInspection, *, deep: bool, needs_answer: boo
     if hashes is None:
         text = "not compared: a compaction came in between in each attempt"
         return _MemberComparison([Finding("warning", "data", text, None, format_deep_check_command(cluster))])
+    if not may_hash_all_data(db_bytes):
+        _note_whether_members_differ(cluster, hashes)
     if has_equal_hashes(hashes):
         text = f"all members have the same data at revision {hashes[names[0]].revision}"
         return _MemberComparison([Finding("ok", "data", text)])
     return _MemberComparison([_describe_difference(inspection, hashes)], hashes)
+
+
+def _have_members_differed(cluster: Cluster) -> bool:
+    """Whether the last full comparison on this machine has found a difference, which may be after the compaction."""
+    with suppress(OSError, PkiError):
+        return (cluster_state_dir(cluster) / _DIFFERENCE_NOTE).exists()
+    return False
+
+
+def _note_whether_members_differ(cluster: Cluster, hashes: HashesByMember) -> None:
+    with suppress(OSError, PkiError):  # a check also works without a state directory
+        path = cluster_state_dir(cluster) / _DIFFERENCE_NOTE
+        if has_equal_hashes(hashes):
+            remove_durably(path)
+        else:
+            write_file_atomically(path, b"", 0o600)
 
 
 def _describe_compaction_check(

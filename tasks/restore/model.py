@@ -279,7 +279,8 @@ class Restore:
         state_files = dict(self.previous_state_files)
         for host in self.start_order:
             facts = self.state.facts[host.name]
-            if host.existing and host.name not in state_files and (facts.service.enabled or facts.service.running):
+            may_start = bool(host.existing) and (facts.service.enabled or facts.service.running)
+            if may_start and host.name not in state_files and not self.request.creates_cluster:
                 state_files[host.name] = build_state_file(host, facts, self._previous_timeline)
         return {name: replace(state_file, held=True) for name, state_file in state_files.items()}
 

@@ -67,9 +67,9 @@ def _start_on_previous_data(restore: Restore, context: RunContext) -> str:
     context = context.with_only_hosts(facts)
     starts = list(_lift_holds(facts))
     can_have_quorum = restore.state.quorum is not None and len(facts) > len(host_errors)
-    hosts_to_wait_for = (
-        context.cluster.with_only_hosts(restore.state.serving_members).hosts if starts and can_have_quorum else ()
-    )
+    restarted_names = {step.host for step in starts if isinstance(step.action, StartMember)}
+    serving_names = restarted_names.intersection(restore.state.serving_members)
+    hosts_to_wait_for = context.cluster.with_only_hosts(serving_names).hosts if can_have_quorum else ()
     checks = [plan_readiness_check(context.cluster, host) for host in hosts_to_wait_for]
     rollback: list[Phase] = [
         host_phase("restart-member", "start the members", starts),

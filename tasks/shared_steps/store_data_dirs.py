@@ -10,6 +10,7 @@ from functools import partial
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
 from tasks.cluster.inventory import describe_read_data_dir, read_running_members
 from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, StoreError
 from tasks.output.progress import emit
@@ -19,8 +20,9 @@ from tasks.plans.phases import ClusterPhase, report_step
 from tasks.snapshots.capture.comparison import mark_split_snapshots, pin_uncompared_snapshot
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.verify.hashes import compare_with_hash
+from tasks.timelines.history import read_comparable_hash
 from tasks.timelines.host_timelines import get_timeline_in_use
-from tasks.timelines.inventory import DataCopy
+from tasks.timelines.inventory import DataCopy, HashVerdict
 
 
 @dataclass(frozen=True)
@@ -115,7 +117,9 @@ def store_data_of_member(
     peer_facts = {name: facts for name, facts in state.facts.items() if name not in {host_name, *diverged_members}}
     members = read_running_members(cluster, replace(state, facts=peer_facts), state.views)
     serving, data = members.serving, describe_read_data_dir(DataCopy(host_name, "directory", "", 0, 0, 0.0), copy)
-    their_hash = members.read_hash(serving.host, data.hash.revision) if serving and data.hash else None
+    their_hash = None
+    if serving and data.hash:
+        their_hash = read_comparable_hash(partial(members.read_hash, serving.host), data.hash.revision, data.hash)
     verdict = data.hash.compare(their_hash) if data.hash else "not-compared"
     is_same_cluster = serving is not None and _is_of_cluster(state, copy, serving)
     # A restore by hand that nobody has written to: with its other cluster id, a snapshot would seem to be a head.
@@ -136,13 +140,20 @@ def store_data_of_member(
     if verdict == "not-compared" and their_hash:  # only now, since this compacts the copy
         with suppress(EtcdFlowsError):
             verdict = compare_with_hash(partial(reader.serve, copy), their_hash)
-    if verdict != "equal" and is_same_cluster:  # by its revision, it would soon count as contained
-        with open_repository(cluster) as repository:
-            if verdict == "different":
-                mark_split_snapshots(cluster, repository.stores, repository.catalogs, [snapshot_id])
-            else:
-                pin_uncompared_snapshot(cluster, repository.stores, repository.catalogs, snapshot_id, host_name)
+    if is_same_cluster:
+        _record_verdict(cluster, snapshot_id, host_name, verdict)
     return StoredDataDir(snapshot_id, verdict)
+
+
+def _record_verdict(cluster: Cluster, snapshot_id: str, host_name: str, verdict: HashVerdict) -> None:
+    """Mark a snapshot that the cluster does not, or may not, contain: by its revision, it would soon seem to."""
+    if verdict == "equal":
+        return
+    with open_repository(cluster) as repository:
+        if verdict == "different":
+            mark_split_snapshots(cluster, repository.stores, repository.catalogs, [snapshot_id])
+        else:
+            pin_uncompared_snapshot(cluster, repository.stores, repository.catalogs, snapshot_id, host_name)
 
 
 def _is_of_cluster(state: ClusterState, copy: DataDirCopy, serving: DataCopy) -> bool:

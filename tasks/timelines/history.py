@@ -24,6 +24,20 @@ class CommonRevision(NamedTuple):
     is_assumed: bool = False
 
 
+def read_comparable_hash(read_hash: HashReader, revision: int, own_hash: DataHash | None) -> DataHash | None:
+    """Read another copy's hash at a revision, in the form that ``own_hash`` has if there is a choice.
+
+    For the revision of its last compaction, a member answers with the hash from before that. An idle cluster stays at
+    that revision, and 0 asks for a new hash of it (source: hashStorage.HashByRev).
+    """
+    other_hash = read_hash(revision)
+    if own_hash and other_hash and other_hash.compact_revision < own_hash.compact_revision == revision:
+        newest_hash = read_hash(0)
+        if newest_hash and newest_hash.revision == revision:
+            return newest_hash
+    return other_hash
+
+
 def search_common_revision(read_hash: HashReader, read_other_hash: HashReader, highest: int) -> int | None:
     """Find the last revision, up to ``highest``, at which two copies have the same hash.
 

@@ -337,6 +337,27 @@ def test_an_existing_unit_is_restored_and_repaired_without_changing_its_setup(
     assert f"set `existing: {unit}`" in refusal["remedy"], refusal
 
 
+@pytest.mark.extended  # a cluster of its own
+def test_a_restore_also_stops_members_that_their_unit_keeps_starting_without_data(
+    lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
+) -> None:
+    hosts, layout = lab.boot_fresh_hosts(3), other_units.KUBESPRAY
+    other_units.install_cluster(layout, hosts, etcd_binaries(NEWEST_ETCD_VERSIONS["3.6"]))
+    external = ExternalCluster.discover(make_product(), hosts, layout.etcdctl_command, *layout.setup)
+    external.etcdctl(hosts[0], "put kept before")
+    for host in hosts[:2]:
+        host.exec(f"systemctl kill -s KILL {layout.unit}; systemctl stop {layout.unit}")
+        host.exec(f"find {layout.data} -mindepth 1 -delete")
+    restore = ("disaster-restore", "--from-data-dir", f"{hosts[2].name}:{layout.data}", "--accept", "old-members-off")
+    phases = external.product.run_ok(*restore, "--plan").json["plan"]["phases"]
+    assert [len(phase["steps"]) for phase in phases if phase["task"] == "stop-member"] == [3]
+    for host in hosts[:2]:
+        host.exec(f"systemctl start --no-block {layout.unit}")
+    external.product.run_ok(*restore, "--confirm", "prod-a")
+    assert external.value("kept") == ["before"] * 3
+    external.assert_unchanged()
+
+
 @pytest.mark.extended  # like the check of static pods
 def test_nothing_is_planned_for_a_unit_that_init_describes(
     lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]

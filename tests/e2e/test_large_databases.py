@@ -95,7 +95,6 @@ def test_a_changed_value_is_never_called_healthy(cluster: RunningCluster) -> Non
     assert "healthy" not in output
     assert "the members' data was not compared" in output
     assert "--deep" in output
-    assert check(cluster, "replace", "--deep")["members"] == [hosts[1].name]
 
     compact(hosts)
     wait_until("all have compacted", lambda: product.run("check-cluster").json["action"] == "replace", 60)
@@ -108,7 +107,8 @@ def test_a_changed_value_is_never_called_healthy(cluster: RunningCluster) -> Non
 
 def test_the_writes_of_a_member_that_was_rebuilt_are_reported_as_missing(cluster: RunningCluster) -> None:
     split_data(cluster.hosts, "rebuilt")
-    stored = run_printed_command(cluster, check(cluster, "replace", "--deep")["command"]).json["previous_data"]
+    assert check(cluster, "replace", "--deep")["members"] == [cluster.hosts[2].name]
+    stored = run_printed_command(cluster, check(cluster, "replace")["command"]).json["previous_data"]
     assert len(list_keys_in_snapshot(cluster, stored, "third-rebuilt")) == 10
     compact(cluster.hosts)
     assert stored in check(cluster, "choose")["headline"]

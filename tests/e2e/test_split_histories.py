@@ -226,6 +226,16 @@ def test_a_member_is_stored_before_it_is_rebuilt_if_its_hash_cannot_be_compared(
     )
 
 
+def test_a_member_of_an_idle_cluster_is_compared_although_its_revision_is_that_of_the_compaction(
+    cluster: RunningCluster,
+) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    write_keys(hosts[0], "idle", 1)
+    etcdctl(hosts[2], f"compact {read_revision(hosts[0])} --physical")
+    hosts[2].exec("systemctl stop etcd")
+    assert product.run_ok("replace-member", hosts[2].name, *CONFIRM).json["previous_data_verdict"] == "equal"
+
+
 def test_members_that_serve_together_with_different_data_are_all_stored(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
     backup = product.run_ok("snapshot-backup").json["snapshot"]

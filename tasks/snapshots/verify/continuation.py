@@ -22,7 +22,7 @@ from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.verify.hashes import compare_with_hash, open_hash_reader, serve_database
 from tasks.snapshots.verify.temporary_member import local_scratch_directory
-from tasks.timelines.history import HashReader
+from tasks.timelines.history import HashReader, read_comparable_hash
 from tasks.timelines.inventory import DataCopy, HashVerdict
 
 
@@ -68,7 +68,7 @@ def compare_with_snapshot(
     Raises:
         EtcdFlowsError: The snapshot is needed, but can't be fetched, decrypted or opened.
     """
-    cluster_hash = read_hash(snapshot.revision)
+    cluster_hash = read_comparable_hash(read_hash, snapshot.revision, snapshot.hash)
     if cluster_hash is None:
         return "not-compared"
     verdict = cluster_hash.compare(snapshot.hash)
