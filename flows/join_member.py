@@ -100,10 +100,11 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
         *phases.with_quorum_check(join, phases.add_learner(join)),
         phases.start_learner(join),
     ]
+    title = "the other members keep running" if join.quorum.has_any_corrupt_alarm else "the other members keep serving"
     stage = Stage(
         *join.first_timeline_phases,
         *([phases.compare_other_members(join)] if join.is_learner_running else remove_previous_member),
-        phases.clear_corrupt_alarm(join),  # before the copy, which takes minutes: until now, no client can write
+        phases.clear_corrupt_alarm(join),  # before the copy, which takes minutes: during the alarm, no client can write
         phases.move_leadership_from_diverged_members(join),
         *([] if join.is_learner_running else start_as_learner),
         phases.wait_until_caught_up(join),
@@ -111,9 +112,7 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
         *phases.with_quorum_check(join, phases.promote_learner(join)),
         phases.compare_all_members(join),
         phases.verify_member_serves(join),
-        title="the other members keep running"
-        if join.quorum.has_any_corrupt_alarm
-        else "the other members keep serving",
+        title=title,
         on_failure=phases.stop_with_resume_command(join),
     )
     parts: list[Stage | Phase] = [stage, phases.verify_kubernetes(join)]

@@ -34,6 +34,12 @@ def open_client_port(member: Host | MemberEndpoint) -> AbstractContextManager[ht
     return open_http_client_via_host(member, member.client_url, context, _TIMEOUT_SECONDS)
 
 
+def client_port_error(member: Host | MemberEndpoint, path: str, reason: str) -> CommandFailed:
+    """Return the error for a page that could not be read."""
+    remedy = "make sure that the member is running, and that this port serves HTTP requests, not only gRPC"
+    return CommandFailed(f"could not read {member.client_url}{path}: {reason}", host=member.name, remedy=remedy)
+
+
 def _client_key_pair_script(host: Host) -> str:
     if host.existing:
         return "etcd_find; read_etcd_key_pair ETCD"
@@ -53,4 +59,4 @@ def scrape_client_port_metrics(host: Host) -> MemberMetrics:
         with open_client_port(host) as client:
             return scrape_member_metrics(host.name, client)
     except (httpx.HTTPError, ssl.SSLError) as error:
-        raise CommandFailed(f"no metrics at {host.client_url}: {error}", host=host.name) from error
+        raise client_port_error(host, "/metrics", str(error)) from error

@@ -9,8 +9,7 @@ from pydantic_core import from_json
 
 from tasks.bounded_http import read_response
 from tasks.config.cluster import Host, MemberEndpoint
-from tasks.errors import CommandFailed
-from tasks.etcd.client_port import open_client_port
+from tasks.etcd.client_port import client_port_error, open_client_port
 from tasks.untrusted_input import HexId, build_validated, translate_parse_errors
 
 _PATH = "/debug/vars"
@@ -36,10 +35,9 @@ def read_raft_member_ids(member: Host | MemberEndpoint) -> frozenset[str]:
         with open_client_port(member) as client:
             response = read_response(client, "GET", _PATH)
     except (httpx.HTTPError, ssl.SSLError) as error:
-        raise CommandFailed(f"could not read {member.client_url}{_PATH}: {error}", host=member.name) from error
+        raise client_port_error(member, _PATH, str(error)) from error
     if not response.is_success:
-        message = f"could not read {member.client_url}{_PATH}: HTTP status {response.status_code}"
-        raise CommandFailed(message, host=member.name)
+        raise client_port_error(member, _PATH, f"HTTP status {response.status_code}")
     return parse_raft_member_ids(member.name, response.text)
 
 

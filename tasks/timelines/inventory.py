@@ -275,7 +275,7 @@ def _find_copies_of_earlier_logs(copies: Iterable[DataCopy]) -> set[DataCopy]:
     for copy in _most_recent_first(copies):
         if copy.raft_index > lowest_later_index and copy.is_stored:
             earlier_copies.add(copy)
-        elif copy.cluster_revision is not None:
+        elif copy.kind == "backup" or copy.cluster_revision is not None:
             lowest_later_index = min(lowest_later_index, copy.raft_index)
     return earlier_copies
 

@@ -12,7 +12,7 @@ import pytest
 from tasks.errors import SnapshotError
 from tasks.etcd.client import EtcdClient
 from tasks.releases.etcd_tools import LocalEtcdBinaries
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.snapshots.verify.temporary_member import (
     inspect_snapshot_file,
     local_scratch_directory,
@@ -76,7 +76,7 @@ def test_damage_is_noticed(make_members: Make, tmp_path: Path) -> None:
     with member.client() as client:
         write_sample_keys(client)
         snapshot = save_snapshot(client, tmp_path / "whole.db").read_bytes()
-    tools, db = etcd_tools(NEWEST_ETCD_VERSIONS["3.6"]), tmp_path / "damaged.db"
+    tools, db = etcd_tools(DEFAULT_ETCD_VERSION), tmp_path / "damaged.db"
     damaged_bytes = bytearray(snapshot)
     damaged_bytes[len(snapshot) // 2] ^= 1
     for content in (
@@ -104,11 +104,10 @@ def test_a_raw_copy_without_checksum_can_be_opened(make_members: Make, tmp_path:
     member.process.wait()
     raw = Path(member.host.paths.data_dir) / "member" / "snap" / "db"
     with local_scratch_directory(tmp_path) as scratch_dir, pytest.raises(SnapshotError, match="hash"):
-        inspect_snapshot_file(raw, etcd_tools(NEWEST_ETCD_VERSIONS["3.6"]), scratch_dir)
+        inspect_snapshot_file(raw, etcd_tools(DEFAULT_ETCD_VERSION), scratch_dir)
     with local_scratch_directory(tmp_path) as scratch_dir:
         assert (
-            inspect_snapshot_file(raw, etcd_tools(NEWEST_ETCD_VERSIONS["3.6"]), scratch_dir, skip_hash_check=True).keys
-            == keys
+            inspect_snapshot_file(raw, etcd_tools(DEFAULT_ETCD_VERSION), scratch_dir, skip_hash_check=True).keys == keys
         )
 
 
@@ -130,7 +129,7 @@ def test_nothing_stays_when_the_worker_is_killed(make_members: Make, tmp_path: P
     with member.client() as client:
         write_sample_keys(client)
         db = save_snapshot(client, tmp_path / "whole.db")
-    argv = [sys.executable, "-c", HELD, str(db), str(tmp_path), NEWEST_ETCD_VERSIONS["3.6"]]
+    argv = [sys.executable, "-c", HELD, str(db), str(tmp_path), DEFAULT_ETCD_VERSION]
     worker = subprocess.Popen(argv, stdout=subprocess.PIPE, cwd=Path(__file__).parents[3])
     assert worker.stdout is not None
     assert worker.stdout.readline() == b"7\n"
@@ -164,7 +163,7 @@ def test_root_runs_no_program_of_etcd_itself(
     with member.client() as client:
         db = save_snapshot(client, tmp_path / "whole.db")
     db.chmod(0o600)
-    tools = etcd_tools(NEWEST_ETCD_VERSIONS["3.6"])
+    tools = etcd_tools(DEFAULT_ETCD_VERSION)
     with local_scratch_directory(tmp_path) as scratch_dir, serve_snapshot_temporarily(db, tools, scratch_dir):
         assert set(processes_using(scratch_dir / "member").values()) == {UNPRIVILEGED_ID}
     assert db.stat().st_mode & 0o777 == 0o600
