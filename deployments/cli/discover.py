@@ -8,9 +8,8 @@ from urllib.parse import urlsplit
 from tasks.config.cluster import Host
 from tasks.hosts.facts import EtcdEnvironment
 from tasks.hosts.gather import read_static_pods
-from tasks.hosts.services import is_service_name
-from tasks.hosts.static_pods import find_pod_by_manifest
-from tasks.install.identity import KUBEADM_MANIFEST_PATH
+from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH, find_pod_by_manifest
+from tasks.hosts.systemd_units import is_service_name
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import open_shell
 from tasks.untrusted_input import build_validated, translate_parse_errors
@@ -114,13 +113,18 @@ def parse_discovered_etcd(output: str) -> DiscoveredEtcd | None:
     return build_validated(DiscoveredEtcd, control_group=group, manifest=manifest, settings=values)
 
 
+def _assume_static_pod(host: Host) -> Host:
+    """The kind is not known yet. ``discover.sh`` needs the shell functions of this one, and extends them to all."""
+    return replace(host, existing=KUBEADM_MANIFEST_PATH, service="static-pod")
+
+
 def discover_etcd(host: Host) -> DiscoveredEtcd | None:
     """The etcd that serves port 2379 of a host; None if there is none, or if etcd-flows has set it up.
 
     Raises:
         HostError: The host can't be reached, or refuses the login.
     """
-    with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH, service="static-pod")) as shell:
+    with open_shell(_assume_static_pod(host)) as shell:
         output = shell.run(_FIND_ETCD_SCRIPT + _DISCOVER_SCRIPT, what="looking for etcd").text
         with translate_parse_errors(host.name):
             etcd = parse_discovered_etcd(output)
@@ -137,7 +141,7 @@ def fetch_existing_client_cert(host: Host) -> tuple[str, ...]:
 
     Empty if there is none that etcd's user may read: that user chooses where we look.
     """
-    with open_shell(replace(host, existing=KUBEADM_MANIFEST_PATH)) as shell:
+    with open_shell(_assume_static_pod(host)) as shell:
         output = shell.run(
             _FIND_ETCD_SCRIPT + _CLIENT_CERTIFICATE_SCRIPT, check=False, what="reading its client certificate"
         ).text

@@ -1,6 +1,7 @@
 # shellcheck shell=sh
-# Finds an etcd whose unit or manifest is not known yet, with the functions of tasks/ssh/existing.sh: one that root has
-# started, in a static pod, as a service of the system, in a container of Docker or Podman, or by hand.
+# Finds an etcd whose unit or manifest is not known yet, with the functions of tasks/hosts/kinds/static_pod.sh and
+# other_setup.sh: one that root has started, in a static pod, as a service of the system, in a container of Docker or
+# Podman, or by hand.
 : "${etcd_pid=0}"
 
 # Whether root has defined a service to run etcd. Any other service may start a program with that name, too.
@@ -9,7 +10,7 @@ is_etcd_unit() {
   systemctl show -p ExecStart --value -- "$1" | grep -qE '[/ =]etcd([ ;]|$)'
 }
 
-# Replaces the function of existing.sh. A process in a service's control group can't leave it.
+# Replaces the function of static_pod.sh. A process in a service's control group can't leave it.
 etcd_user() {
   group=$(read_control_group "$etcd_pid")
   case $group in *.service) unit_user "${group##*/}" ;; esac

@@ -10,10 +10,11 @@ from tasks.errors import CommandFailed
 from tasks.etcd.errors import auth_remedy_or
 from tasks.etcd.etcdctl import etcdctl_function
 from tasks.etcd.members import last_error_line
+from tasks.hosts.kinds import get_host_kind
 from tasks.install import host_steps
 from tasks.install.actions import StartMember, WriteConfig
 from tasks.install.binaries import InstallRelease
-from tasks.install.config import member_config_dirs, render_config_files
+from tasks.install.config import render_config_files
 from tasks.install.previous_setup import (
     DisablePreviousUnit,
     SavePreviousSetup,
@@ -129,7 +130,8 @@ def _plan_unit_switch(adoption: Adoption, host: Host) -> tuple[Step, ...]:
     changes = tuple(f"- {path}" for path in drop_ins if path.startswith(unit_drop_in_dirs(host, setup.unit)))
     summary = f"stop and disable {setup.unit}"
     stop = Step(host.name, "stop", summary, DisablePreviousUnit(), changes=changes, destructive=True)
-    write_config = WriteConfig(member_config_dirs(host), render_config_files(_without_peer_restriction(cluster), host))
+    config_files = render_config_files(_without_peer_restriction(cluster), host)
+    write_config = WriteConfig(get_host_kind(host).config_dirs, config_files)
     start = StartMember(restart=False, data_dir=host.paths.data_dir, new_owner=f"{user}:{user}")
     return (
         plan_on_previous_setup(setup, stop),

@@ -29,6 +29,7 @@ from tasks.etcd.errors import auth_remedy
 from tasks.host_names import format_host_names
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
+from tasks.hosts.kinds import get_host_kind
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import resolve_etcd_version, with_installed_version
 from tasks.install.config import check_extra_settings, render_etcd_env
@@ -36,6 +37,7 @@ from tasks.install.previous_setup import (
     PreviousSetup,
     cluster_with_previous_units,
     has_managed_config,
+    has_previous_unit,
     read_previous_setup,
 )
 from tasks.output.progress import emit
@@ -133,7 +135,7 @@ def find_previous_units(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dic
     units, errors = dict[str, str](), list[EtcdFlowsError]()
     for host in cluster.hosts:
         host_facts = facts[host.name]
-        if has_managed_config(host, host_facts) or host.service != "systemd":
+        if has_managed_config(host, host_facts) or not get_host_kind(host).unit_file:
             continue
         processes = host_facts.data_dir.users
         if setup := read_previous_setup(host, host_facts):
@@ -166,7 +168,7 @@ def prepare_adoption(
         Refused: A member is not healthy, its CA is not available, or its clients would lose something.
     """
     cluster, managed_facts, running = state
-    unmanaged_hosts = [host for host in running.cluster.hosts if host.existing]
+    unmanaged_hosts = [host for host in running.cluster.hosts if has_previous_unit(host)]
     saved_setups = {
         host.name: setup for host in cluster.hosts if (setup := read_previous_setup(host, managed_facts[host.name]))
     }
@@ -188,7 +190,9 @@ def prepare_adoption(
     unfinished_hosts.sort(key=lambda host: host.name in running.statuses and running.statuses[host.name].is_leader)
     interrupted_hosts = [host for host in unfinished_hosts if _is_stopped_or_unhealthy(running, host)]
     hosts_to_switch = [
-        host for host in unfinished_hosts if host not in interrupted_hosts and running.cluster.host(host.name).existing
+        host
+        for host in unfinished_hosts
+        if host not in interrupted_hosts and has_previous_unit(running.cluster.host(host.name))
     ]
     data_dir_phases, timelines_after = list[Phase](), running.observed
     if hosts_to_switch:
@@ -240,7 +244,7 @@ def list_adoption_notes(adoption: Adoption) -> Iterator[str]:
     yield "data, member ids and the CA stay the same, so clients keep their certificates"
     host_names_by_change = dict[str, list[str]]()
     for host in running.cluster.hosts:
-        if host.existing:
+        if has_previous_unit(host):
             for change in _list_setting_changes(cluster, host, running.facts[host.name]):
                 host_names_by_change.setdefault(change, []).append(host.name)
     for change, host_names in host_names_by_change.items():

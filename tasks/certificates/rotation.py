@@ -18,9 +18,10 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
+from tasks.hosts.static_pods import KUBE_APISERVER_CERT_PATH
 from tasks.install import host_steps
 from tasks.output.progress import emit
-from tasks.pki.renewal import KUBE_APISERVER_CERT_PATH, host_cert_path
+from tasks.pki.renewal import host_cert_path
 from tasks.plans.model import Phase, Step
 from tasks.plans.phases import host_phase
 from tasks.shared_steps.rolling import plan_rolling_restart, unlisted_member_errors

@@ -23,6 +23,7 @@ from tasks.config.commands import format_command
 from tasks.config.etcd import PkiSettings
 from tasks.errors import PkiError, Refused
 from tasks.hosts.facts import HostFacts
+from tasks.hosts.kinds import get_host_kind
 from tasks.local import state_dir
 from tasks.local.durable import remove_durably, rename_durably
 from tasks.pki.authority import CertificateAuthority, check_ca_can_sign, load_ca, read_ca_passphrase
@@ -38,7 +39,7 @@ from tasks.pki.certificates import (
     parse_pem_certificates,
     private_key_to_pem,
 )
-from tasks.pki.renewal import KUBE_APISERVER_CERT_PATH, host_cert_path, loaded_ca_checksum_path
+from tasks.pki.renewal import host_cert_path, loaded_ca_checksum_path
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.run import task
 from tasks.ssh.shell import FileWrite, Shell
@@ -231,8 +232,8 @@ def apiserver_hosts_on_old_ca(
     """Hosts whose kube-apiserver has a client certificate of the previous CA, as far as the hosts show it."""
     host_names = []
     for host in cluster.hosts:
-        content = facts[host.name].files[KUBE_APISERVER_CERT_PATH].content if host.service == "systemd" else None
-        if content and is_issued_by(parse_pem_certificates(content)[0], (previous_ca,)):
+        contents = (facts[host.name].file(path).content for path in get_host_kind(host).neighbor_certificate_paths)
+        if any(content and is_issued_by(parse_pem_certificates(content)[0], (previous_ca,)) for content in contents):
             host_names.append(host.name)
     return host_names
 

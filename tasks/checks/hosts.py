@@ -10,7 +10,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.etcd.health import DISK_FREE_ERROR_BYTES, DISK_FREE_WARNING_BYTES
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
-from tasks.hosts.services import see_log_remedy
+from tasks.hosts.kinds import get_host_kind, see_log_remedy
 from tasks.install.host_steps import has_force_new_cluster
 
 #: Seconds above which etcd's own peer prober warns about clock drift (rafthttp's probing monitor).
@@ -48,7 +48,7 @@ def _service_finding(host: Host, facts: HostFacts) -> Finding:
     if not service.enabled:
         remedy = f"to enable it: {format_command('bootstrap-cluster')}"
         return Finding("warning", "service", "etcd is running, but will not start at boot", host.name, remedy)
-    boot = " and starts at boot" if host.service == "systemd" else ""
+    boot = get_host_kind(host).enabled_note
     return Finding("ok", "service", f"etcd is running (pid {service.main_pid}){boot}", host.name)
 
 

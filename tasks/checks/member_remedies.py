@@ -10,7 +10,7 @@ from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
 from tasks.etcd.errors import auth_remedy_or
 from tasks.etcd.members import MemberListEntry
-from tasks.hosts.services import see_log_remedy
+from tasks.hosts.kinds import see_log_remedy
 
 
 def see_log(cluster: Cluster, name: str) -> str:

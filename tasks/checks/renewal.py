@@ -46,7 +46,7 @@ def advise_renewal(cluster: Cluster, cert_name: str, rotation_stage: str) -> Ren
 
 def describe_external_renewal(cluster: Cluster, *, is_ca_expired: bool) -> str:
     """Say how to replace the certificates of members that another tool manages; no flow does that."""
-    if cluster.hosts[0].service == "static-pod" and not is_ca_expired:  # kubeadm renews no CA
+    if cluster.hosts[0].is_kubeadm_node and not is_ca_expired:  # kubeadm renews no CA
         step = "Run `kubeadm certs renew all` on each of these hosts"
     else:
         step = f"Replace {'the CA and all certificates' if is_ca_expired else 'them'} with the tool that manages etcd"

@@ -18,6 +18,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.members import match_hosts_to_members
 from tasks.hosts.facts import HostFacts
+from tasks.hosts.kinds import get_host_kind
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import plan_install_etcd, with_installed_version, with_member_version
 from tasks.pki.plan import plan_certificates
@@ -39,8 +40,8 @@ def find_hosts_with_drift(
         names: Of the hosts to consider.
     """
     cluster = with_installed_version(cluster, facts)  # only upgrade-cluster installs the cluster file's
-    hosts = cluster.with_only_hosts(names).hosts
-    return frozenset(host.name for host in hosts if not host.existing and _has_drift(cluster, host, facts, now))
+    hosts = [host for host in cluster.with_only_hosts(names).hosts if get_host_kind(host).permits_setup_changes]
+    return frozenset(host.name for host in hosts if _has_drift(cluster, host, facts, now))
 
 
 def _has_drift(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts], now: datetime) -> bool:
@@ -102,7 +103,7 @@ def have_all_addresses_changed(state: ClusterState) -> bool:
         urls = tuple(settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS", host.peer_url).split(","))
         if host.name in entries:
             urls = entries[host.name].peer_urls
-        moved.append(not host.existing and host.peer_url not in urls)
+        moved.append(get_host_kind(host).permits_setup_changes and host.peer_url not in urls)
     return bool(moved) and all(moved)
 
 
@@ -190,8 +191,7 @@ def has_never_served(host: Host, facts: HostFacts) -> bool:
     directory = facts.data_dir.in_use
     if directory is None or not directory.start_empty:
         return False
-    # Only our own unit keeps the permit to start without data exactly until the member is ready.
-    return not directory.log or (host.service == "systemd" and not host.existing)
+    return not directory.log or get_host_kind(host).keeps_start_permit_until_ready
 
 
 def usable_timelines(state: ClusterState) -> rules.ObservedTimelines:

@@ -116,7 +116,8 @@ class Host:
     metrics_port: int
     labels: tuple[tuple[str, str], ...]  # for example site and rack; shown in reports and used for placement
     connection: Literal["ssh", "local"]  # ``ssh``, or ``local`` for the machine the worker runs on
-    # What keeps the process running: ``systemd``, the kubelet or, for demos without root, ``supervisor``.
+    # What keeps the process running: ``systemd``, the kubelet or, for demos without root, ``supervisor``. With
+    # ``existing``, it selects the kind of host: ask that what to do, see :mod:`tasks.hosts.kinds`.
     service: Literal["systemd", "static-pod", "supervisor"]
     ssh: SshSettings
     paths: HostPaths
@@ -147,9 +148,9 @@ class Host:
         return "127.0.0.1"
 
     @property
-    def unit(self) -> str:
-        """Name of the systemd unit that runs etcd."""
-        return self.existing if self.existing and self.service == "systemd" else "etcd.service"
+    def is_kubeadm_node(self) -> bool:
+        """Whether kubeadm has set up this host, so that Kubernetes' control plane may run next to the member."""
+        return self.service == "static-pod"
 
     @property
     def metrics_url(self) -> str:
@@ -289,10 +290,6 @@ class Cluster:
         """``name=peer-url`` of all members, in the format of ETCD_INITIAL_CLUSTER."""
         return ",".join(f"{host.name}={host.peer_url}" for host in self.hosts)
 
-    def data_owner(self, host: Host) -> str:
-        """Return the owner of a member's data directory; empty for the user that runs the commands on the host."""
-        return "" if host.service == "supervisor" else self.etcd.user
-
     @property
     def cli_argument(self) -> str:
         """The argument that names this cluster in commands: its file's path, valid on this machine, else its name."""
@@ -344,7 +341,7 @@ class Cluster:
             f"{command} changes programs, settings or certificates of etcd, which another tool manages here "
             f"(etcd.existing: {self.etcd.existing})",
             remedy="use that tool; etcd-flows backs up, checks, repairs and restores such a cluster"
-            if self.hosts[0].service == "static-pod"
+            if self.hosts[0].is_kubeadm_node
             else "use that tool. To take full control instead, remove `existing` from the cluster file, and run: "
             + format_command("adopt-cluster", "--plan", cluster=self),
         )

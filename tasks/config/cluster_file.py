@@ -278,7 +278,7 @@ class ClusterResolver:
         )
 
 
-#: Puts back the manifests that ``stop_control_plane`` has put aside, see ``existing.sh``.
+#: Puts back the manifests that ``stop_control_plane`` has put aside, see ``tasks/hosts/kinds/static_pod.sh``.
 _START_API_SERVER = "pod_back kube-apiserver.yaml"
 _START_CONTROLLERS = "pod_back kube-controller-manager.yaml; pod_back kube-scheduler.yaml"
 
@@ -286,7 +286,7 @@ _START_CONTROLLERS = "pod_back kube-controller-manager.yaml; pod_back kube-sched
 def _static_pod_hooks(name: str, command: str, hosts: Iterable[Host]) -> Iterator[RestoreHook]:
     """Hooks that stop or start Kubernetes on the hosts of kubeadm's members."""
     for host in hosts:
-        if host.service == "static-pod":
+        if host.is_kubeadm_node:
             yield RestoreHook(f"{name}-{host.name}", host, command, timeout=120.0)
 
 

@@ -20,8 +20,8 @@ from tasks.config.yaml_reader import format_yaml_value
 from tasks.control_plane.record import ControlPlaneRecord, find_unfinished_nodes
 from tasks.errors import InputError, Refused, raise_if_errors
 from tasks.hosts.control_plane_files import ControlPlaneFiles
+from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.gather import FactLines
 from tasks.hosts.node_files import (
     choose_endpoint,
     get_stored_endpoint,
@@ -79,7 +79,7 @@ class LostControlPlane:
 
 def is_control_plane_lost(state: ClusterState) -> bool:
     """Whether the cluster is kubeadm's, and no host has data that was in use."""
-    return state.cluster.hosts[0].service == "static-pod" and not state.has_used_data
+    return state.cluster.hosts[0].is_kubeadm_node and not state.has_used_data
 
 
 def check_endpoint_can_be_set(state: ClusterState, endpoint: str) -> None:

@@ -55,7 +55,7 @@ def find_unfinished_nodes(state: ClusterState) -> dict[str, ControlPlaneRecord]:
     records = {}
     for host in state.cluster.with_only_hosts(state.facts).hosts:
         path = control_plane_record_path(host)
-        if host.service == "static-pod" and (content := state.facts[host.name].file(path).content):
+        if host.is_kubeadm_node and (content := state.facts[host.name].file(path).content):
             with translate_parse_errors(host.name, path):
                 records[host.name] = _FORMAT.from_json(content)
     return records

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import ssl
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
@@ -11,7 +10,7 @@ from tasks.config.cluster import Host, MemberEndpoint
 from tasks.errors import CommandFailed
 from tasks.etcd.endpoints import open_endpoint_http_client
 from tasks.etcd.health import MemberMetrics, load_key_pair_from_host, scrape_member_metrics
-from tasks.etcd.members import ETCDCTL_CERT_NAME
+from tasks.hosts.kinds import get_host_kind
 from tasks.ssh.tunnel import open_http_client_via_host
 
 if TYPE_CHECKING:
@@ -30,7 +29,7 @@ def open_client_port(member: Host | MemberEndpoint) -> AbstractContextManager[ht
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # SSH has verified the host
     if member.client_url.startswith("https:"):
-        load_key_pair_from_host(context, member, _client_key_pair_script(member))
+        load_key_pair_from_host(context, member, get_host_kind(member).read_key_pair_script("client"))
     return open_http_client_via_host(member, member.client_url, context, _TIMEOUT_SECONDS)
 
 
@@ -38,13 +37,6 @@ def client_port_error(member: Host | MemberEndpoint, path: str, reason: str) -> 
     """Return the error for a page that could not be read."""
     remedy = "make sure that the member is running, and that this port serves HTTP requests, not only gRPC"
     return CommandFailed(f"could not read {member.client_url}{path}: {reason}", host=member.name, remedy=remedy)
-
-
-def _client_key_pair_script(host: Host) -> str:
-    if host.existing:
-        return "etcd_find; read_etcd_key_pair ETCD"
-    path = f"{host.paths.pki_dir}/{ETCDCTL_CERT_NAME}"
-    return shlex.join(["cat", "--", f"{path}.crt", f"{path}.key"])
 
 
 def scrape_client_port_metrics(host: Host) -> MemberMetrics:

@@ -27,7 +27,6 @@ from tasks.etcd.connection import (
 )
 from tasks.etcd.errors import EtcdctlUnusable, HistoryCompacted, QuorumMissing, error_from_refusal
 from tasks.etcd.members import (
-    ETCDCTL_CERT_NAME,
     Alarm,
     ClusterView,
     HashKV,
@@ -42,7 +41,8 @@ from tasks.etcd.members import (
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactQuery, read_host_facts
 from tasks.hosts.json_records import parse_json_object
-from tasks.hosts.services import describe_log_location
+from tasks.hosts.kinds import describe_log_location, get_host_kind
+from tasks.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 from tasks.output.units import format_size
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import ScriptOutput, Shell
@@ -207,7 +207,8 @@ class EtcdctlConnection(MemberConnection):
     def _request_error(self, what: str, output: ScriptOutput) -> HostError:
         host, response = self._host, output.stderr or output.text
         # In its own setup, bootstrap-cluster installs a missing program.
-        if output.code == _REFUSED_EXIT_CODE or (output.code == _NOT_FOUND_EXIT_CODE and host.existing):
+        stays_missing = output.code == _NOT_FOUND_EXIT_CODE and not get_host_kind(host).permits_setup_changes
+        if output.code == _REFUSED_EXIT_CODE or stays_missing:
             reasons = dict.fromkeys(last_error_line(line) for line in response.splitlines() if line.strip())
             remedy = "correct what is reported about etcdctl; etcd needs no restart"
             return EtcdctlUnusable(f"etcdctl can't be run: {'; '.join(reasons)}", host=host.name, remedy=remedy)
@@ -225,7 +226,7 @@ class EtcdctlConnection(MemberConnection):
 
 def shell_for_running_member(shell: Shell) -> Shell:
     """The shell for requests to its member, which may still run with the cluster file's previous settings."""
-    if shell.host.existing:  # its settings are not from the cluster file
+    if not get_host_kind(shell.host).permits_setup_changes:  # its settings are not from the cluster file
         return shell
     try:
         return Shell(with_running_settings(shell.host, read_member_facts(shell)), shell.guard)
@@ -241,16 +242,8 @@ def read_member_facts(shell: Shell) -> HostFacts:
 
 def etcdctl_command_line(host: Host, *, timeout: float = 5.0) -> str:
     """Program and options of etcdctl for this member's own endpoint, with its client certificate."""
-    pki = host.paths.pki_dir
-    tls_flags = (
-        f"--cacert={pki}/ca.crt",
-        f"--cert={pki}/{ETCDCTL_CERT_NAME}.crt",
-        f"--key={pki}/{ETCDCTL_CERT_NAME}.key",
-    )
     words = [
-        "member_etcdctl" if host.existing else f"{host.paths.install_dir}/etcdctl",  # see existing.sh
-        f"--endpoints={host.client_url}",
-        *(() if host.existing else tls_flags),
+        *get_host_kind(host).etcdctl_words(),
         f"--command-timeout={timeout:g}s",
         f"--dial-timeout={timeout:g}s",
     ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import shlex
 import ssl
 import time
 from collections import defaultdict
@@ -21,7 +20,7 @@ from tasks.etcd.members import (
     count_voters,
     parse_member_list,
 )
-from tasks.hosts.services import see_log_remedy
+from tasks.hosts.kinds import get_host_kind, see_log_remedy
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.ssh.shell import Shell
 from tasks.ssh.tunnel import open_http_client_via_host
@@ -54,18 +53,12 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # SSH has verified the host
         if host.peer_scheme == "https":
-            load_key_pair_from_host(context, host, _peer_key_pair_script(host))
+            load_key_pair_from_host(context, host, get_host_kind(host).read_key_pair_script("peer"))
         with open_http_client_via_host(host, host.peer_url, context, 5) as client:
             return parse_member_list(host.name, read_response(client, "GET", "/members").text)
 
     member_lists, _ = run_on_hosts(hosts, in_thread(list_members))
     return min(member_lists.values(), key=count_voters, default=())
-
-
-def _peer_key_pair_script(host: Host) -> str:
-    if host.existing:
-        return "etcd_find; read_etcd_key_pair ETCD_PEER"
-    return shlex.join(["cat", "--", f"{host.paths.pki_dir}/peer.crt", f"{host.paths.pki_dir}/peer.key"])
 
 
 def load_key_pair_from_host(context: ssl.SSLContext, host: Host, script: str) -> None:

@@ -15,6 +15,8 @@ from tasks.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.etcd.errors import is_auth_error
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 from tasks.untrusted_input import (
     ForeignText,
     HexId,
@@ -25,9 +27,6 @@ from tasks.untrusted_input import (
     defuse_foreign_text,
     translate_parse_errors,
 )
-
-#: Name of the client certificate for requests to members on their hosts.
-ETCDCTL_CERT_NAME = "etcdctl-etcd-client"
 
 
 class Alarm(NamedTuple):
@@ -177,7 +176,7 @@ def with_running_settings(host: Host, facts: HostFacts) -> Host:
     Uses loopback if the client address has changed, and the member's own certificates and programs until there are new
     ones.
     """
-    if host.existing:
+    if not get_host_kind(host).permits_setup_changes:
         return host
     environ, paths = facts.service.environ or {}, host.paths
     client_cert = facts.files.get(f"{paths.pki_dir}/{ETCDCTL_CERT_NAME}.crt")

@@ -23,6 +23,7 @@ from tasks.etcd.members import (
     HashKV,
     MemberStatus,
 )
+from tasks.hosts.kinds import get_host_kind
 from tasks.run import task
 from tasks.ssh.errors import is_transient_host_error
 
@@ -69,7 +70,7 @@ def get_member_metrics(member: Host | MemberEndpoint) -> MemberMetrics:
     try:
         return scrape_host_metrics(member)
     except HostError:
-        if not member.existing:
+        if get_host_kind(member).guarantees_metrics_port:
             raise
     return scrape_client_port_metrics(member)
 

@@ -1,1 +1,1 @@
-"""A single host: its observed facts, its lock, its service manager and its logs."""
+"""A single host: its observed facts, its lock, its kind and its logs."""

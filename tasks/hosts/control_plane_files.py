@@ -20,7 +20,7 @@ from pydantic_core import from_json
 
 from tasks.config.cluster import bracket_ipv6
 from tasks.errors import CommandFailed
-from tasks.hosts.gather import FactLines
+from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.static_pods import API_SERVER_POD, CONTROL_PLANE_PODS, StaticPod, parse_static_pod
 from tasks.ssh.shell import Shell
 from tasks.untrusted_input import translate_parse_errors

@@ -6,24 +6,20 @@ host would look empty otherwise.
 
 from __future__ import annotations
 
-import base64
 import hashlib
-import math
-import posixpath
 import re
 import shlex
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import partial
-from typing import Literal
 
 from tasks.config.cluster import Host
 from tasks.config.release import RELEASE_ARCH_BY_MACHINE
-from tasks.errors import AccessDenied, replace_control_chars
+from tasks.errors import AccessDenied
+from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact, record_copy_name
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.base import HostKind
 from tasks.hosts.log_header import parse_log_header
-from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure
-from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, supervisorctl_command
 from tasks.hosts.static_pods import StaticPod, parse_static_pod
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
@@ -49,14 +45,10 @@ class FactQuery:
     data_dir: str
     etcd: str
     user: str
-    service: Literal["systemd", "static-pod", "supervisor"]
-    # For ``service: supervisor``: its configuration, the directory of the logs, then the words of ``supervisorctl``.
-    supervisor: tuple[str, ...] = ("", "", "supervisorctl")
+    kind: HostKind
     state: str = ""  # the state file
     record_copies: str = ""  # the directory with root's copies of records
     programs: str = ""  # file with the checksums of installed programs
-    unit: str = SYSTEMD_UNIT
-    existing: bool = False  # whether another tool has set up etcd: its settings say where certificates are
 
     def __post_init__(self) -> None:
         for path in self.contents:
@@ -76,13 +68,10 @@ class FactQuery:
             host.paths.data_dir,
             f"{host.paths.install_dir}/etcd",
             user,
-            host.service,
-            (supervisor_config_path(host), f"{host.paths.prefix}/var/log", *supervisorctl_command(host)),
+            get_host_kind(host),
             host.paths.state_file,
             host.paths.timelines_dir,
             host.paths.checksums_file,
-            host.unit,
-            bool(host.existing),
         )
 
     @property
@@ -91,42 +80,30 @@ class FactQuery:
         return tuple(sorted(self.stat | self.contents))
 
 
-#: Settings that name a certificate, by the name that it has on our own hosts.
-_SETTING_BY_CERTIFICATE = {
-    "ca.crt": "ETCD_TRUSTED_CA_FILE",
-    "server.crt": "ETCD_CERT_FILE",
-    "peer.crt": "ETCD_PEER_CERT_FILE",
-}
-
-
 def build_facts_script(query: FactQuery) -> str:
     """The complete script for one query."""
-    calls = ["etcd_find"] if query.existing else []
-    calls += [
+    kind = query.kind
+    calls = [
         "report_host",
-        f"report_tools {_REQUIRED_PROGRAMS}{' systemctl useradd' if query.service == 'systemd' else ''}",
+        " ".join(["report_tools", _REQUIRED_PROGRAMS, *kind.required_programs]),
         f"report_programs {shlex.quote(query.programs)}",
     ]
     for number, path in enumerate(query.paths):
-        path_words = shlex.quote(path)
-        setting = _SETTING_BY_CERTIFICATE.get(posixpath.basename(path))
-        if query.existing and setting:
-            path_words = f'"$(etcd_file {setting} {path_words})" read_as_member'
-        calls.append(f"report_file {number} {'content' if path in query.contents else 'stat'} {path_words}")
-    calls += [*_list_data_calls(query), "report_data_disk"]
-    calls.append(f"report_data_users {shlex.quote(query.data_dir)}")
-    if query.existing:
-        calls.append('blob etcd "$(etcd_version)"')
-    else:
-        calls.append(f"report_etcd {shlex.join([query.etcd, query.user if query.service == 'systemd' else ''])}")
-    calls.append(f"report_user {shlex.quote(query.user)}")
-    if query.service == "systemd":
-        calls.append(f"{REPORT_FUNCTIONS}report_systemd {query.unit}")
-    elif query.service == "static-pod":
-        calls += ["report_pod", "report_manifests"]
-    else:
-        calls.append(f"{REPORT_FUNCTIONS}report_supervisor etcd {shlex.join(query.supervisor)}")
-    return "\n".join([_FUNCTIONS, *calls, "clock end", ""])
+        wanted = "content" if path in query.contents else "stat"
+        calls.append(f"report_file {number} {wanted} {kind.format_file_source(path)}")
+    calls += [
+        *_list_data_calls(query),
+        "report_data_disk",
+        f"report_data_users {shlex.quote(query.data_dir)}",
+        kind.report_version_script(query.etcd, query.user),
+        f"report_user {shlex.quote(query.user)}",
+        kind.report_service_script(),
+    ]
+    return _join_calls(kind, calls)
+
+
+def _join_calls(kind: HostKind, calls: Iterable[str]) -> str:
+    return f"{_FUNCTIONS}\n{kind.find_member_script()}" + "\n".join([*calls, "clock end", ""])
 
 
 def _list_data_calls(query: FactQuery) -> list[str]:
@@ -134,20 +111,6 @@ def _list_data_calls(query: FactQuery) -> list[str]:
         f"report_data_dir {shlex.join([query.data_dir, query.state])}",
         f"report_record_copies {shlex.quote(query.record_copies)}",
     ]
-
-
-_ACTIVE_STATE_BY_SUPERVISOR_STATE = {
-    "RUNNING": "active",
-    "STARTING": "activating",
-    "BACKOFF": "activating",
-    "STOPPING": "deactivating",
-    "EXITED": "activating",  # autorestart=true
-    "FATAL": "failed",
-}
-
-
-#: By systemd's ExecMainCode, which is si_code of waitid(2).
-_PROCESS_ENDINGS = {"1": "exited", "2": "killed", "3": "exited"}
 
 
 def read_host_facts(shell: Shell, query: FactQuery) -> HostFacts:
@@ -168,67 +131,17 @@ def read_data_facts(shell: Shell, query: FactQuery) -> HostFacts:
     Args:
         query: Without paths. For the errors, see :func:`read_host_facts`.
     """
-    calls = ["etcd_find"] if query.existing else []
-    script = "\n".join([_FUNCTIONS, *calls, *_list_data_calls(query), "clock end", ""])
+    script = _join_calls(query.kind, _list_data_calls(query))
     return parse_host_facts(query, shell.run(script, what="checking the data directory").stdout)
 
 
 def read_static_pods(shell: Shell) -> tuple[StaticPod, ...]:
-    """Read the manifests of etcd and Kubernetes; none unless etcd runs as a static pod. See :func:`read_host_facts`."""
-    if shell.host.service != "static-pod":
+    """Read the manifests of etcd and Kubernetes; none unless it is a node of kubeadm. See :func:`read_host_facts`."""
+    if not shell.host.is_kubeadm_node:
         return ()
     output = shell.run(f"{_FUNCTIONS}\nreport_manifests\n", what="reading the manifests of static pods")
     with translate_parse_errors(shell.host.name):
         return _parse_manifests(FactLines(output.stdout))
-
-
-class FactLines:
-    """Output of a script that collects facts: each line has a key and fields, separated by tabs.
-
-    To be used in a block of :func:`tasks.untrusted_input.translate_parse_errors`.
-    """
-
-    def __init__(self, stdout: bytes) -> None:
-        self._rows: dict[str, list[list[str]]] = {}
-        for line in stdout.decode("ascii", errors="replace").splitlines():
-            key, *fields = replace_control_chars(line).split("\t")
-            self._rows.setdefault(key, []).append(fields)
-
-    def rows(self, key: str, fields: int | None = None) -> list[list[str]]:
-        """The fields of all lines with that key.
-
-        Raises:
-            ValueError: A line has a different number of fields.
-        """
-        rows = self._rows.get(key, [])
-        if fields is not None and any(len(row) != fields for row in rows):
-            raise ValueError(f"not {fields} fields: {key}")
-        return rows
-
-    def first(self, key: str) -> str | None:
-        """The only field of the first line with that key; None if there is no line."""
-        rows = self.rows(key, 1)
-        return rows[0][0].strip() if rows else None
-
-    def first_number(self, key: str) -> float | None:
-        """As :meth:`first`, as a number; None also if it is not a number."""
-        try:
-            number = float(self.first(key) or "")
-        except ValueError:
-            return None
-        return number if math.isfinite(number) else None
-
-    def first_text(self, key: str) -> str:
-        """As :meth:`first`, decoded; empty if there is none."""
-        return self.decode_text(self.first(key) or "")
-
-    def decode_text(self, field: str) -> str:
-        """Decode a field that may contain any text; control characters are replaced."""
-        return replace_control_chars(self.decode_bytes(field).decode(errors="replace"))
-
-    def decode_bytes(self, field: str) -> bytes:
-        """Decode a field: base64, or plain text after ``=``."""
-        return field[1:].encode() if field.startswith("=") else base64.b64decode(field, validate=True)
 
 
 def parse_host_facts(query: FactQuery, stdout: bytes, *, began: float = 0.0, ended: float = 0.0) -> HostFacts:
@@ -374,12 +287,7 @@ def _parse_service(query: FactQuery, lines: FactLines) -> ServiceFact:
     environ = None
     if lines.first("service_environ") is not None:
         environ = dict(pair.partition("=")[::2] for pair in lines.first_text("service_environ").splitlines())
-    parsers: dict[str, Callable[[FactLines], ServiceFact]] = {
-        "systemd": partial(_parse_systemd_service, existing=query.existing),
-        "static-pod": _parse_static_pod,
-        "supervisor": _parse_supervisor_service,
-    }
-    service = parsers[query.service](lines)
+    service = query.kind.parse_service(lines)
     program = lines.first_text("service_program")
     replaced = None
     if program:
@@ -394,55 +302,6 @@ def _runs_previous_version(running: str, installed: str) -> bool:
     return running != installed and re.search(r"/etcd-v[^/]+/etcd$", running) is not None
 
 
-def _parse_systemd_service(lines: FactLines, *, existing: bool) -> ServiceFact:
-    states = dict(line.partition("=")[::2] for line in lines.first_text("service_systemd").splitlines())
-    if states.get("LoadState", "not-found") == "not-found":
-        return ServiceFact(known=False)
-    exits = _exits_by_itself(states, existing=existing)
-    failure = "etcd has ended by itself, as a member does that the others have removed" if exits else ""
-    if report := lines.first_text("service_failure"):
-        failure = explain_service_failure(report)
-    return ServiceFact(
-        known=True,
-        active=states.get("ActiveState", "inactive"),
-        enabled=states.get("UnitFileState", "").startswith("enabled"),
-        main_pid=int(states.get("MainPID") or 0),
-        stale=states.get("NeedDaemonReload") == "yes",
-        unit_settings=tuple(re.findall(r"\b(ETCD_[A-Z0-9_]+)=", states.get("Environment", ""))),
-        drop_ins=tuple(states.get("DropInPaths", "").split()),
-        failure=failure,
-        exits=exits,
-    )
-
-
-def _exits_by_itself(states: Mapping[str, str], *, existing: bool) -> bool:
-    """Whether etcd ends by itself whenever it is started, from the properties of its unit.
-
-    Args:
-        existing: Whether the unit is another tool's. It may run a wrapper, which also exits when etcd is stopped.
-    """
-    if int(states.get("MainPID") or 0):
-        return False
-    ending = _PROCESS_ENDINGS.get(states.get("ExecMainCode", ""), "not started")
-    restarts = int(states.get("NRestarts") or 0)
-    if states.get("ActiveState") == "activating":
-        # "not started" is also the moment in which systemd restarts a process that was killed once.
-        return (ending == "exited" and restarts >= 1) or (ending == "not started" and restarts >= 2)
-    # A member that the others have removed exits with status 0, and is not restarted; one that is stopped kills itself.
-    return not existing and ending == "exited" and states.get("ExecMainStatus") == "0"
-
-
-def _parse_static_pod(lines: FactLines) -> ServiceFact:
-    if lines.first("service_pod") is None:  # only the data was observed
-        return ServiceFact(known=False)
-    active, pid, _ = lines.first_text("service_pod").split()
-    if active == "absent":
-        return ServiceFact(known=False)
-    log = lines.first_text("service_failure")
-    failure = explain_service_failure(log) if active == "activating" and log else ""
-    return ServiceFact(known=True, active=active, enabled=active != "inactive", main_pid=int(pid), failure=failure)
-
-
 def _parse_manifests(lines: FactLines) -> tuple[StaticPod, ...]:
     pods = (
         parse_static_pod(
@@ -451,20 +310,3 @@ def _parse_manifests(lines: FactLines) -> tuple[StaticPod, ...]:
         for aside, path, content in lines.rows("manifest", 3)[:_MAX_MANIFESTS]
     )
     return tuple(pod for pod in pods if pod)
-
-
-def _parse_supervisor_service(lines: FactLines) -> ServiceFact:
-    if lines.first("service_supervisor") in (None, "none"):
-        return ServiceFact(known=False)
-    status = lines.first_text("service_supervisor").split()
-    state = status[1] if len(status) > 1 and status[0] == "etcd" else "STOPPED"
-    pid = re.search(r" pid (\d+)", lines.first_text("service_supervisor"))
-    report = lines.first_text("service_failure")
-    return ServiceFact(
-        known=True,
-        active=_ACTIVE_STATE_BY_SUPERVISOR_STATE.get(state, "inactive"),
-        enabled=True,  # autostart=true
-        main_pid=int(pid[1]) if pid else 0,
-        failure=explain_service_failure(report) if report else "",
-        exits=lines.first("service_exits") == "yes",
-    )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
@@ -20,6 +19,7 @@ from tasks.hosts.control_plane_files import (
     manifest_path,
     parse_kubernetes_yaml,
 )
+from tasks.hosts.kinds.static_pod import StaticPodHost
 from tasks.hosts.static_pods import API_SERVER_POD
 from tasks.ssh.shell import FileWrite
 
@@ -96,7 +96,7 @@ def render_manifests(stored: ControlPlaneFiles, cluster: Cluster, host: Host) ->
             _configure_etcd(manifest, cluster, host)
         elif name == API_SERVER_POD:
             _set_flags(manifest, {"etcd-servers": f"https://127.0.0.1:{host.client_port}"})
-        path = f"{posixpath.dirname(host.existing)}-stopped/{name}.yaml"
+        path = f"{StaticPodHost(host).stopped_manifests_dir}/{name}.yaml"
         yield FileWrite(path, yaml.safe_dump(manifest).encode(), 0o600)
 
 

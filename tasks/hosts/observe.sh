@@ -1,6 +1,7 @@
 # shellcheck shell=sh
 # Collects the facts of a host and changes nothing. POSIX sh and coreutils only. Prints one fact per line, fields
 # separated by tabs; fields that may contain any byte are in base64. tasks/hosts/gather.py appends calls of report_*.
+# How the service of etcd is reported depends on the kind of host; see kinds/.
 
 clock() { printf '%s\t%s\n' "$1" "$(date +%s.%N)"; }
 
@@ -201,7 +202,7 @@ report_data_users() {
 # Another tool may have given settings as flags, and its data directory contains those of all timelines.
 report_settings() {
   if [ -z "${etcd_base-}" ]; then tr '\000' '\n' <"/proc/$1/environ"; return 0; fi
-  # shellcheck disable=SC2154 # set in existing.sh
+  # shellcheck disable=SC2154 # set in kinds/other_setup.sh
   printf '%s\n' "$etcd_used"
   dir=$(etcd_setting ETCD_DATA_DIR)  # a pod may see it under another path
   if [ "$dir" = "$etcd_base" ] || [ "/proc/$1/root$dir" -ef "$etcd_base" ]; then echo "ETCD_DATA_DIR=$(etcd_directory)"; fi
@@ -242,123 +243,6 @@ ends_soon() {
 report_force_new_cluster() {
   grep -ilsE -e '^[^#]*(-force-new-cluster([^=]|$)|force.new.cluster=.?(t|1))' -- "$@" </dev/null |
     while IFS= read -r path; do blob service_forces "$path"; done
-}
-
-# Arguments: a unit and its process. If systemd has restarted it, waits until it is ready, has ended, or is 20 seconds
-# old: a member that can't follow the others may run until a leader reaches it.
-await_restarted_process() {
-  while is_young "$2" 20; do
-    progress=$(systemctl show -p ActiveState -p NRestarts -- "$1" 2>/dev/null) || return 0
-    case $progress in *NRestarts=[1-9]*) ;; *) return 0 ;; esac
-    case $progress in *ActiveState=activating*) sleep 0.5 ;; *) return 0 ;; esac
-  done
-}
-
-# Sets $states to the properties of a unit, and $pid to its process.
-read_unit() {
-  states=$(systemctl show -p LoadState -p ActiveState -p SubState -p UnitFileState -p MainPID -p NeedDaemonReload \
-    -p Environment -p DropInPaths -p NRestarts -p ExecMainCode -p ExecMainStatus -p FragmentPath -p EnvironmentFiles \
-    -- "$1" 2>/dev/null) || return 1
-  pid=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do [ "$name" != MainPID ] || echo "$value"; done)
-  # A unit in a crash loop has a process for a moment of each round. It is reported as between two rounds, whenever it
-  # is observed: otherwise a plan would change from one second to the next.
-  case $states in
-    *NRestarts=[1-9]* | *ActiveState=activating*)
-      [ "${pid:-0}" != 0 ] || return 0
-      await_restarted_process "$1" "$pid"
-      if ends_soon "$pid"; then
-        ending=1 # it has exited, unless it was killed, such as for lack of memory
-        [ "$(systemctl show -p ExecMainCode -- "$1" 2>/dev/null)" != ExecMainCode=2 ] || ending=2
-        pid=0 states=$(printf '%s\n' "$states" | while IFS='=' read -r name value; do
-          case $name in MainPID) value=0 ;; ActiveState) value=activating ;; ExecMainCode) value=$ending ;; esac
-          printf '%s=%s\n' "$name" "$value"
-        done)
-      fi
-      ;;
-  esac
-}
-
-# Whether only the unit's next start will show if etcd stays up: that start is being prepared, or etcd has exited for
-# the first time. systemd counts from 0 again after each start by hand, also after ours.
-awaits_start() {
-  [ "${pid:-0}" = 0 ] || return 1
-  case $states in *SubState=start-pre*) return 0 ;; esac
-  case $states in *ExecMainCode=[13]*) ;; *) return 1 ;; esac # it has exited, or dumped core
-  for property in ActiveState=activating NRestarts=0; do
-    case $states in *"$property"*) ;; *) return 1 ;; esac
-  done
-}
-
-report_systemd() {
-  read_unit "$1" || return 0
-  half_seconds=0
-  while awaits_start && [ "$half_seconds" -lt 14 ]; do # our unit is restarted after five seconds
-    sleep 0.5
-    half_seconds=$((half_seconds + 1))
-    read_unit "$1" || return 0
-  done
-  blob service_systemd "$states"
-  [ "${pid:-0}" = 0 ] || report_process "$pid"
-  # shellcheck disable=SC2046 # paths, separated by spaces; systemd may not have read a drop-in yet
-  report_force_new_cluster "/etc/systemd/system/$1.d"/*.conf \
-    $(printf '%s\n' "$states" | sed -nE 's/^(FragmentPath|DropInPaths|EnvironmentFiles)=([^(]*).*/\2/p')
-  case $states in
-    *LoadState=not-found* | *ActiveState=active* | *LoadState=loaded*ActiveState=inactive*) ;;
-    *) blob service_failure "$(unit_report "$1")" ;;
-  esac
-}
-
-report_pod() {
-  states=$(pod_status)
-  # As for a unit: a pod in a crash loop is reported as between two rounds.
-  case $states in active*) ! ends_soon "${etcd_pid?}" || states='activating 0 0' ;; esac
-  blob service_pod "$states"
-  report_force_new_cluster "$(etcd_manifest)"
-  case $states in
-    active*) report_process "${etcd_pid?}" ;;
-    activating*) blob service_failure "$(echo; echo; pod_log 40)" ;;
-  esac
-}
-
-# The files that the kubelet reads, and those that were put aside, if they may be about etcd or Kubernetes.
-report_manifests() {
-  # shellcheck disable=SC2154 # set in existing.sh
-  for manifest in "${etcd_runs%/*}"/* "$etcd_aside"/*; do
-    [ -f "$manifest" ] || continue
-    content=$(read_file "$manifest" count=65536 2>/dev/null | tr -d '\000')
-    case $content in *etcd* | *kube-apiserver* | *kube-controller-manager* | *kube-scheduler*) ;; *) continue ;; esac
-    aside=
-    [ "${manifest%/*}" != "$etcd_aside" ] || aside=yes
-    printf 'manifest\t%s\t%s\t%s\n' "$aside" "$(printf %s "$manifest" | base64 -w0)" "$(printf %s "$content" | base64 -w0)"
-  done
-}
-
-# Arguments: the program's name, supervisor's configuration, the directory of the logs, the command line of supervisorctl.
-report_supervisor() {
-  name=$1 conf=$2 logs=$3
-  shift 3
-  if [ ! -f "$conf" ]; then
-    if surely_absent "$conf"; then plain service_supervisor none; fi
-    return 0
-  fi
-  line=$("$@" -c "$conf" status "$name" 2>&1 </dev/null) || true
-  # In the first second of a process, the status lacks its pid.
-  case $line in *STARTING*) line="$line pid $("$@" -c "$conf" pid "$name" 2>/dev/null </dev/null || true)," ;; esac
-  pid=
-  case $line in *' pid '*) pid=${line##* pid } && pid=${pid%%,*} ;; esac
-  # Whether its last process has ended by itself: for one that was stopped or killed, supervisord logs a signal.
-  exits=$(tail -n 5 -- "$logs/supervisord.log" 2>/dev/null | grep -E " (exited|stopped): $name " | tail -n 1) || exits=
-  case $exits in *" exited: $name (exit status "*) ;; *) exits= ;; esac
-  # As for a unit: a program in a crash loop is reported as between two rounds.
-  if [ -n "$exits" ] && [ -n "$pid" ] && ends_soon "$pid"; then pid='' line="$name BACKOFF"; fi
-  blob service_supervisor "$line"
-  [ -z "$pid" ] || report_process "$pid"
-  case $line in
-    "$name"*' BACKOFF'* | "$name"*' EXITED'* | "$name"*' FATAL'*)
-      [ -z "$exits" ] || plain service_exits yes
-      blob service_failure "$(echo; echo; log_report "$logs/etcd.log")"
-      ;;
-  esac
 }
 
 report_host() {

@@ -7,11 +7,9 @@ program. A program that was never executed has logged nothing; for a masked unit
 from __future__ import annotations
 
 import re
-import shlex
 
 from pydantic_core import from_json
 
-from tasks.config.cluster import Host
 from tasks.ssh.scripts import load_script
 
 #: Defines the shell functions ``unit_report UNIT`` and ``log_report FILE``.
@@ -54,21 +52,11 @@ _SEVERITY_BY_PATTERN: tuple[tuple[re.Pattern[str], int], ...] = (
 )
 
 
-def service_report_script(host: Host) -> str:
-    """A shell command that prints what :func:`explain_service_failure` reads about a host's member."""
-    if host.service == "systemd":
-        return f"{REPORT_FUNCTIONS}unit_report {host.unit}"
-    if host.service == "static-pod":
-        return "echo; echo; pod_log 40"
-    logs = (shlex.quote(f"{host.paths.prefix}/var/log/{name}.log") for name in ("supervisord", "etcd"))
-    return f"{REPORT_FUNCTIONS}echo; echo; " + "; ".join(f"log_report {log}" for log in logs)
-
-
 def explain_service_failure(report: str, client_error: str = "") -> str:
     """Return the reason why the service does not run or does not serve; never empty.
 
     Args:
-        report: Output of :func:`service_report_script`.
+        report: Output of :meth:`tasks.hosts.kinds.base.HostKind.report_failure_script`.
         client_error: Error that a client of the service received; used if the service itself has logged no reason.
     """
     properties, _, log = report.partition("\n\n")

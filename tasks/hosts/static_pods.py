@@ -16,8 +16,12 @@ import yaml
 
 from tasks.untrusted_input import AbsolutePathOrEmpty, ForeignText, build_validated
 
+#: Manifest of the pod in which kubeadm runs etcd.
+KUBEADM_MANIFEST_PATH = "/etc/kubernetes/manifests/etcd.yaml"
+#: kube-apiserver's client certificate for etcd with kubeadm (kubernetes.io, "PKI certificates and requirements").
+KUBE_APISERVER_CERT_PATH = "/etc/kubernetes/pki/apiserver-etcd-client.crt"
 API_SERVER_POD = "kube-apiserver"
-#: The pods that ``stop_control_plane`` in existing.sh stops; kubeadm names each manifest after its pod.
+#: The pods that ``stop_control_plane`` in kinds/static_pod.sh stops; kubeadm names each manifest after its pod.
 CONTROL_PLANE_PODS = (API_SERVER_POD, "kube-controller-manager", "kube-scheduler")
 _VERSIONED_IMAGE = re.compile(r"[^@]+:v?(\d{1,4}\.\d{1,4}\.\d{1,4}(?:[-_][\w.-]{1,60})?)(?:@.+)?", re.ASCII)
 

@@ -26,9 +26,9 @@ from tasks.etcd.members import (
     may_hash_all_data,
     with_running_settings,
 )
-from tasks.hosts.service_logs import explain_service_failure, service_report_script
-from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, get_service_manager
-from tasks.install.config import DirectorySpec
+from tasks.hosts.kinds import describe_log_location, get_host_kind
+from tasks.hosts.kinds.base import MAX_SERVICE_RESTARTS, DirectorySpec
+from tasks.hosts.service_logs import explain_service_failure
 from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
@@ -106,14 +106,14 @@ class StartMember(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Start (or restart) the member; the gate waits until it is ready."""
-        services = get_service_manager(host)
+        kind = get_host_kind(host)
         if self.new_owner:
             # Only while it is stopped: if that is interrupted, the next run starts it this way again.
             chown = chown_script(self.data_dir, self.new_owner)
-            script = services.reload() + services.stop() + chown + services.start_no_block()
+            script = kind.reload_script() + kind.stop_script() + chown + kind.start_script()
             shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what="changing the owner of the data")
             return
-        shell.run(services.restart() if self.restart else services.start_no_block())
+        shell.run(kind.restart_script() if self.restart else kind.start_script())
 
 
 _CHOWN_DATA_SCRIPT = load_script(__file__, "chown_data.sh")
@@ -199,7 +199,8 @@ def check_runs_given_data(shell: Shell) -> None:
         Refused: It has opened another database.
     """
     host = shell.host
-    if host.existing and not (output := shell.run("etcd_check_data\n", check=False)).ok:
+    script = get_host_kind(host).check_data_script()
+    if script and not (output := shell.run(script, check=False)).ok:
         raise Refused(
             f"etcd does not run the data that it was given: {defuse_foreign_text(last_error_line(output.stderr))}",
             host=host.name,
@@ -248,9 +249,10 @@ def member_wait_script(host: Host, seconds: float, ready: str) -> str:
         min_work=str(math.ceil(seconds / 2)),
         log_separator=SERVICE_LOG_SEPARATOR,
     )
+    kind = get_host_kind(host)
     functions = (
-        shell_function("status", get_service_manager(host).status())
-        + shell_function("report", service_report_script(host))
+        shell_function("status", kind.status_script())
+        + shell_function("report", kind.report_failure_script())
         + shell_function("is_ready", ready)
     )
     return values + PROCESS_WORK_SCRIPT + functions + _WAIT_FOR_MEMBER_SCRIPT
@@ -288,7 +290,7 @@ def readiness_script(host: Host, nonce: str, seconds: float, *, allow_nospace: b
     With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve. The
     rest of the script verifies that.
     """
-    wait = member_wait_script(host, seconds, '[ "$1" = active ]' if host.service == "systemd" else ":")
+    wait = member_wait_script(host, seconds, get_host_kind(host).ready_test_script())
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
     accepted_error = "database space exceeded" if allow_nospace else "not accepted"
     values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, nonce=nonce, accepted_error=accepted_error)

@@ -12,6 +12,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import CommandFailed, HostError, Refused, ReleaseError
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
+from tasks.hosts.kinds import get_host_kind
 from tasks.output.progress import MeteredFile, ProgressMeter
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.releases.etcd_versions import (
@@ -241,7 +242,7 @@ def _reason_to_install(host: Host, facts: HostFacts, expected_version: str) -> s
     if (
         not isinstance(checksums, dict) or receipt.get("version") != expected_version
     ):  # an upgrade by hand writes no receipt
-        return "the members run another version" if host.existing else None
+        return None if get_host_kind(host).permits_setup_changes else "the members run another version"
     for name, path in zip(ETCD_BINARIES, etcd_binary_paths(host), strict=True):
         actual_sha256 = facts.file(path).sha256  # None means unknown, not different
         if actual_sha256 is not None and checksums.get(name, actual_sha256) != actual_sha256:

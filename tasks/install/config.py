@@ -8,31 +8,15 @@ number would prevent newer Go versions from following the CPU limit of a cgroup.
 from __future__ import annotations
 
 import ipaddress
-from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster, Host, bracket_ipv6
 from tasks.errors import InputError
 from tasks.hosts.env_file import render_env_file
-from tasks.hosts.services import supervisor_config_path
-from tasks.install.unit import (
-    MANAGED_FILE_HEADER,
-    render_etcd_unit,
-    render_etcdctl_env,
-    render_etcdctl_wrapper,
-    render_supervisor_config,
-)
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
+from tasks.install.etcdctl_files import render_etcdctl_env, render_etcdctl_wrapper
 from tasks.releases.etcd_versions import VersionFeatures, version_features
 from tasks.ssh.shell import FileWrite
-
-
-@dataclass(frozen=True)
-class DirectorySpec:
-    """A directory that must exist on a host before its files are written."""
-
-    path: str
-    mode: int
-    owner: str
-    group: str
 
 
 def _client_listen_urls(host: Host) -> str:
@@ -128,21 +112,10 @@ def unsupported_setting_errors(cluster: Cluster) -> tuple[str, ...]:
     return tuple(errors)
 
 
-def member_config_dirs(host: Host) -> tuple[DirectorySpec, ...]:
-    """The directories that the config files and the service need, parents first, without the data directory."""
-    if host.service == "systemd":
-        config_dir = host.paths.env_file.rpartition("/")[0]
-        return (DirectorySpec(config_dir, 0o755, "root", "root"),)
-    prefix = host.paths.prefix
-    names = (host.paths.env_file.rpartition("/")[0], f"{prefix}/etc", f"{prefix}/run", f"{prefix}/var/log")
-    return tuple(DirectorySpec(name, 0o700, "", "") for name in dict.fromkeys(names))
-
-
 def member_config_paths(host: Host) -> tuple[str, ...]:
     """Paths of the files of :func:`render_config_files`; they do not depend on the version of etcd."""
     paths = host.paths
-    service = paths.unit_file if host.service == "systemd" else supervisor_config_path(host)
-    return paths.env_file, paths.etcdctl_env, paths.etcdctl_wrapper, service
+    return paths.env_file, paths.etcdctl_env, paths.etcdctl_wrapper, *get_host_kind(host).service_paths
 
 
 def render_config_files(cluster: Cluster, host: Host) -> tuple[FileWrite, ...]:
@@ -150,6 +123,7 @@ def render_config_files(cluster: Cluster, host: Host) -> tuple[FileWrite, ...]:
 
     Raises:
         InputError: The wrapper would overwrite the program that it calls, or a setting is invalid.
+        Refused: Another tool has set up the member.
     """
     paths = host.paths
     if paths.etcdctl_wrapper == f"{paths.install_dir}/etcdctl":
@@ -158,28 +132,14 @@ def render_config_files(cluster: Cluster, host: Host) -> tuple[FileWrite, ...]:
             host=host.name,
             remedy="choose another install_dir, such as /opt/bin",
         )
-    is_systemd = host.service == "systemd"
-    owner = "root" if is_systemd else ""
-    files = [
-        FileWrite(
-            paths.env_file,
-            render_etcd_env(cluster, host).encode(),
-            0o640,
-            owner,
-            cluster.etcd.user if is_systemd else "",
-        ),
+    kind = get_host_kind(host)
+    owner = kind.file_owner
+    return (
+        FileWrite(paths.env_file, render_etcd_env(cluster, host).encode(), 0o640, owner, kind.get_data_owner(cluster)),
         FileWrite(paths.etcdctl_env, render_etcdctl_env(cluster, host).encode(), 0o600, owner, owner),
         FileWrite(paths.etcdctl_wrapper, render_etcdctl_wrapper(cluster, host).encode(), 0o755, owner, owner),
-    ]
-    if is_systemd:
-        files.append(FileWrite(paths.unit_file, render_etcd_unit(cluster, host).encode(), 0o644, owner, owner))
-    else:
-        files.append(
-            FileWrite(
-                supervisor_config_path(host), render_supervisor_config(cluster, host).encode(), 0o600, owner, owner
-            )
-        )
-    return tuple(files)
+        kind.render_service_file(cluster),
+    )
 
 
 def check_extra_settings(cluster: Cluster) -> None:

@@ -12,21 +12,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tasks.config.cluster import Host
+from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE, REPLACED_MARKER, START_EMPTY_MARKER, TIMELINE_RECORD_FILE
 from tasks.hosts.facts import HostFacts, record_copy_name
-from tasks.hosts.services import SERVICE_STOP_SECONDS, SYSTEMD_UNIT, get_service_manager
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.base import SERVICE_STOP_SECONDS
 from tasks.plans.model import PlainAction, RunContext, Step, fingerprint
 from tasks.ssh.scripts import as_owner_script, load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.timelines.host_timelines import get_state_file
-from tasks.timelines.record import (
-    PREPARED_RECORD_FILE,
-    REPLACED_MARKER,
-    START_EMPTY_MARKER,
-    TIMELINE_RECORD_FILE,
-    StateFile,
-    Timeline,
-    timeline_data_dir,
-)
+from tasks.timelines.record import StateFile, Timeline, timeline_data_dir
 
 #: Seconds for a member to stop before it is killed, if its data is stored or given up.
 HELD_MEMBER_KILL_SECONDS = 1.0
@@ -84,7 +78,7 @@ class WriteStateFile:
         before = hashlib.sha256(self.before.encode().rstrip(b"\n")).hexdigest()
         after = hashlib.sha256(content.rstrip(b"\n")).hexdigest()
         check = shell_assignments(before=before, after=after, state=path) + _CHECK_STATE_UNCHANGED_SCRIPT
-        owner = "" if host.service == "supervisor" else "root"
+        owner = get_host_kind(host).file_owner
         if not self.before:
             check += shell_assignments(base=host.paths.data_dir, copies=host.paths.timelines_dir) + _COPY_RECORDS_SCRIPT
         shell.write_files([FileWrite(path, content, 0o644, owner, owner)], before=check)
@@ -104,7 +98,7 @@ class StopAndHoldMember(WriteStateFile):
         """Hold and stop the member. If its data is in a verified snapshot or given up, etcd may be killed."""
         super().apply(shell, host, context)
         may_kill = bool(context.outcome.safety_snapshot) or self.is_data_given_up
-        script = stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS if may_kill else None)
+        script = get_host_kind(host).hold_script(HELD_MEMBER_KILL_SECONDS if may_kill else None)
         shell.run(script, timeout=SERVICE_STOP_SECONDS + 60, what="stopping etcd")
 
 
@@ -122,16 +116,9 @@ class RecordTimeline(PlainAction):
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Write the file into the data directory."""
         write_record_copy(shell, self.timeline)
-        link = shell_assignments(path=self.path) + _LINK_EXISTING_DATA_SCRIPT if host.existing else ""
+        link = get_host_kind(host).adopt_data_script(self.path)
         record = FileWrite(f"{self.path}/{TIMELINE_RECORD_FILE}", self.timeline.to_bytes(), 0o600)
         shell.as_owner_of(host.paths.data_dir).write_files([record], before=link)
-
-
-# The data of another tool's member gets a name here, and moves there when its member starts on other data.
-_LINK_EXISTING_DATA_SCRIPT = """
-mkdir -p -m 0700 -- "$path"
-[ -e "$path/member" ] || ln -sT ../member "$path/member"
-"""
 
 
 # Interrupted runs leave directories in which etcd has never started.
@@ -164,7 +151,8 @@ class CreateEmptyDataDir(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Create the directory."""
-        shell.run(base_data_dir_script(host, context.cluster.data_owner(host)), what=f"preparing {host.paths.data_dir}")
+        owner = get_host_kind(host).get_data_owner(context.cluster)
+        shell.run(base_data_dir_script(host, owner), what=f"preparing {host.paths.data_dir}")
         write_record_copy(shell, self.timeline)
         record = f"{self.path}/{TIMELINE_RECORD_FILE if self.joins else PREPARED_RECORD_FILE}"
         files = [
@@ -278,102 +266,6 @@ def data_dirs_to_replace(facts: HostFacts) -> tuple[str, ...]:
     return tuple(directory.path for directory in facts.data_dir.all if not directory.replaced)
 
 
-# An etcd that runs outside its unit would continue with the old data. One of another user has no access to that.
-_CHECK_NO_ETCD_RUNS_SCRIPT = """
-for process in /proc/[0-9]*/exe; do
-  case $(readlink "$process" 2>/dev/null || :) in
-    "$etcd" | "$etcd (deleted)" | "$etcd-v"*/etcd | "$etcd-v"*"/etcd (deleted)")
-      case $(stat -c %u -- "${process%/exe}" 2>/dev/null) in 0 | "$(stat -L -c %u -- "$base")") ;; *) continue ;; esac
-      echo "etcd is running outside its unit (${process%/exe}): stop whatever runs it, then run again" >&2
-      exit 1 ;;
-  esac
-done
-"""
-
-# supervisord takes a while to stop, and does not start anything while it stops.
-_WAIT_FOR_SUPERVISOR_EXIT_SCRIPT = """
-tries=0
-while up; do
-  tries=$(( tries + 1 ))
-  if [ "$tries" -gt 100 ]; then echo "supervisord does not stop" >&2; exit 1; fi
-  sleep 0.1
-done
-"""
-
-# A stopping etcd waits until all watches have ended (seen on 3.6.16: 7 s with one `etcdctl watch`, up to 20 s with a
-# kube-apiserver). A kill can corrupt the data of 3.5.0 to 3.5.2 (etcd issue 13766). The running program is asked for
-# its version, since the one on the disk may have been replaced.
-SAFE_TO_KILL_SCRIPT = """
-killable() {  # what `etcd --version` prints
-  case $1 in
-    "etcd Version: 3."[0-4].* | "etcd Version: 3.5."[012][!0-9]*) return 1 ;;
-    "etcd Version: 3."*) return 0 ;;
-  esac
-  return 1
-}
-"""
-
-# The process chooses what /proc/PID/exe is: that path is run only if it is root's, and still the running program.
-_RUNNING_VERSION_SCRIPT = """
-program=$(readlink "/proc/$pid/exe")
-[ "${program##*/}" = etcd ] && [ "$program" -ef "/proc/$pid/exe" ] && run_trusted "$program" --version
-"""
-
-# On a busy host, the service manager may take longer than the timer to signal etcd. A member that is killed while it
-# serves has its last writes only in its log, not marked as committed, and a snapshot of its directory lacks them. After
-# SIGTERM it accepts no writes, and commits its database within 100 ms (etcd's backend batch interval).
-_START_KILL_TIMER_SCRIPT = """
-set -- $(status)
-pid=$2 killer=
-if [ "${pid:-0}" != 0 ] && killable "$(running_version 2>/dev/null)"; then  # kill 0 would end this script
-  (sleep "$half_time"; kill -TERM "$pid"; sleep "$half_time"; kill -KILL "$pid") >/dev/null 2>&1 &
-  killer=$!
-fi
-"""
-
-_CANCEL_KILL_TIMER_SCRIPT = """
-[ -z "$killer" ] || kill "$killer" 2>/dev/null || :
-"""
-
-
-def stop_held_member_script(host: Host, kill_after: float | None = None) -> str:
-    """A script that stops a held member; it fails if etcd still runs afterwards.
-
-    Args:
-        kill_after: Seconds after which etcd is killed if it has not stopped; None: it is not killed early.
-    """
-    services = get_service_manager(host)
-    if kill_after is not None:
-        # For systemd a unit whose process was killed has failed.
-        reset_failed = f"systemctl reset-failed {host.unit} 2>/dev/null || :\n" if host.service == "systemd" else ""
-        status = shell_function("status", services.status())
-        seconds = shell_assignments(half_time=str(kill_after / 2))
-        version = "etcd_find; etcd_version" if host.service == "static-pod" else _RUNNING_VERSION_SCRIPT
-        return (
-            status
-            + shell_function("running_version", version)
-            + seconds
-            + SAFE_TO_KILL_SCRIPT
-            + _START_KILL_TIMER_SCRIPT
-            + stop_held_member_script(host)
-            + _CANCEL_KILL_TIMER_SCRIPT
-            + reset_failed
-        )
-    if host.existing:
-        return services.stop() + services.disable()
-    if host.service != "systemd":
-        return services.stop() + services.disable() + _WAIT_FOR_SUPERVISOR_EXIT_SCRIPT
-    stop = f"""systemctl daemon-reload
-if [ "$(systemctl show -p LoadState --value {SYSTEMD_UNIT})" = loaded ]; then
-{services.stop()}fi
-"""
-    return (
-        stop
-        + shell_assignments(etcd=f"{host.paths.install_dir}/etcd", base=host.paths.data_dir)
-        + _CHECK_NO_ETCD_RUNS_SCRIPT
-    )
-
-
 @dataclass(frozen=True)
 class RemoveOldDataDirs(PlainAction):
     """Remove data directories that are not in use."""
@@ -400,6 +292,6 @@ done
 def remove_data_dirs_script(host: Host, paths: Sequence[str]) -> str:
     """A script that removes directories after checking that neither the state file nor a running etcd uses them."""
     arguments = f"set -- {shlex.join(paths)}\n"
-    status = shell_function("status", get_service_manager(host).status())
+    status = shell_function("status", get_host_kind(host).status_script())
     check = shell_assignments(state_file=host.paths.state_file) + status + arguments + _CHECK_DATA_DIRS_UNUSED_SCRIPT
     return check + change_data_script(host, arguments + _REMOVE_DATA_DIRS_SCRIPT)

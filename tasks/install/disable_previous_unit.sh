@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Stops the unit of another tool and keeps it from starting; needs existing.sh and the function stop. Arguments: the
+# Stops the unit of another tool and keeps it from starting; needs other_setup.sh and the function stop. Arguments: the
 # directories of drop-ins to remove.
 # The previous name becomes an alias of our unit, so that services which require it still start. `systemctl disable`
 # removes the link, and `enable` makes it again from the drop-in. An instance of a template can't be an alias.

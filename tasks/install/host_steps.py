@@ -6,7 +6,6 @@ The steps of a host, in order: ``account`` (system user), then release and certi
 
 from __future__ import annotations
 
-import hashlib
 import posixpath
 from collections.abc import Mapping
 
@@ -16,13 +15,15 @@ from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.members import with_running_settings
 from tasks.hosts.env_file import diff_env_files, parse_env_file, render_env_file
 from tasks.hosts.facts import FileFact, HostFacts
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.base import DirectorySpec
+from tasks.hosts.systemd_units import effective_unit_lines
 from tasks.install.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig, readiness_timeout
 from tasks.install.binaries import exec_permission_errors, with_member_version
-from tasks.install.config import member_config_dirs, member_config_paths, render_config_files
-from tasks.install.identity import KUBEADM_MANIFEST_PATH, same_machine_errors
+from tasks.install.config import member_config_paths, render_config_files
+from tasks.install.identity import same_machine_errors
 from tasks.install.previous_setup import previous_setup_path
 from tasks.install.static_pod_checks import static_pod_errors
-from tasks.install.unit import effective_unit_lines, render_etcd_unit
 from tasks.install.unmanaged import (
     is_setting_true,
     member_conflict_errors,
@@ -44,10 +45,11 @@ def config_fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
         pending_hooks_path(host),
         unstored_data_path(host),
         previous_setup_path(host),
-        *([control_plane_record_path(host)] if host.service == "static-pod" else []),
+        *([control_plane_record_path(host)] if host.is_kubeadm_node else []),
     }
-    pod_manifests = {KUBEADM_MANIFEST_PATH} if host.service == "systemd" else set()
-    return frozenset({*pod_manifests, *(directory.path for directory in member_config_dirs(host))}), frozenset(contents)
+    kind = get_host_kind(host)
+    stat_paths = {*kind.neighbor_manifest_paths, *(directory.path for directory in kind.config_dirs)}
+    return frozenset(stat_paths), frozenset(contents)
 
 
 def drained_marker_path(host: Host) -> str:
@@ -142,30 +144,27 @@ def unmounted_disk_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
 
 
 def plan_system_user(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
-    """Create etcd's system user or group if one is missing (with supervisor, etcd runs as supervisord's user)."""
-    if host.service != "systemd" or host.existing or facts.etcd_user:
+    """Create etcd's system user or group if one is missing, and if this kind of host has one of ours."""
+    user = get_host_kind(host).get_system_user(cluster)
+    if not user or facts.etcd_user:
         return None
-    user = cluster.etcd.user
     action = EnsureSystemUser(user, host.paths.data_dir)
     return Step(host.name, "account", f"create the system user {user}", action, why="user or group is missing")
 
 
 def plan_write_config(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
     """Write the files that differ in content, owner or mode."""
-    if host.existing:
+    kind = get_host_kind(host)
+    if not kind.permits_setup_changes:
         return None
-    changed_files = tuple(
-        file for file in desired_config_files(cluster, host, facts) if _reason_to_write(host, file, facts)
-    )
-    missing_dirs = tuple(
-        entry for entry in member_config_dirs(host) if not _is_dir_usable(host, facts.file(entry.path))
-    )
+    changed_files = tuple(file for file in desired_config_files(cluster, host, facts) if _reason_to_write(file, facts))
+    missing_dirs = tuple(entry for entry in kind.config_dirs if not _is_dir_usable(entry, facts.file(entry.path)))
     if not changed_files and not missing_dirs:
         return None
     names = [entry.path for entry in missing_dirs] + [entry.path for entry in changed_files]
     summary, reason = (
         f"write {', '.join(names)}",
-        "; ".join(_reason_to_write(host, file, facts) for file in changed_files),
+        "; ".join(_reason_to_write(file, facts) for file in changed_files),
     )
     if len(changed_files) > 3 and not any(facts.file(file.path).present for file in changed_files):
         summary, reason = "write env file, unit and etcdctl wrapper", "all are missing"
@@ -185,19 +184,19 @@ def desired_config_files(cluster: Cluster, host: Host, facts: HostFacts) -> tupl
     return render_config_files(with_member_version(cluster, host, facts), host)
 
 
-def _is_dir_usable(host: Host, directory: FileFact) -> bool:
-    """Whether it exists, and etcd's user, who does not own it, can reach the certificates in it."""
-    return directory.present and (host.service != "systemd" or directory.kind != "dir" or bool(directory.mode & 0o001))
+def _is_dir_usable(spec: DirectorySpec, directory: FileFact) -> bool:
+    """Whether it exists, and etcd's user can reach the certificates in it, even if it has another owner."""
+    return directory.present and (not spec.owner or directory.kind != "dir" or bool(directory.mode & 0o001))
 
 
-def _reason_to_write(host: Host, file: FileWrite, facts: HostFacts) -> str:
+def _reason_to_write(file: FileWrite, facts: HostFacts) -> str:
     """Why the file must be written; empty if it is correct."""
     fact = facts.file(file.path)
     if not fact.present:
         return f"{file.path} is missing"
     if fact.kind != "file" or fact.sha256 != file.sha256:
         return f"{file.path} differs"
-    if fact.mode == file.mode and (host.service != "systemd" or (fact.owner, fact.group) == (file.owner, file.group)):
+    if fact.mode == file.mode and (not file.owner or (fact.owner, fact.group) == (file.owner, file.group)):
         return ""
     return f"{file.path} is {fact.owner}:{fact.group} {fact.mode:04o}, not {file.owner}:{file.group} {file.mode:04o}"
 
@@ -208,15 +207,15 @@ def plan_start_member(cluster: Cluster, host: Host, facts: HostFacts, *, unchang
     Args:
         unchanged: Whether its unit is not rewritten; it may then run etcd as another user than the cluster file's.
     """
-    service, unit = facts.service, facts.files.get(host.paths.unit_file)
+    kind = get_host_kind(host)
+    service, unit = facts.service, facts.files.get(kind.unit_file)
     if service.running and service.enabled:
-        expected_sha256 = hashlib.sha256(render_etcd_unit(cluster, host).encode()).hexdigest()
-        if host.service != "systemd" or host.existing or unit is None or unit.sha256 == expected_sha256:
+        if unit is None or unit.sha256 == kind.render_service_file(cluster).sha256:
             return None
         summary = "reload the unit file; etcd is not restarted"
         return Step(host.name, "reload", summary, StartMember(restart=False), why=f"{unit.path} differs")
     reason = "it is not running" if not service.running else "it does not start at boot"
-    summary = "start etcd now and at every boot" if host.service == "systemd" else "start etcd"
+    summary = kind.start_summary
     runs_as_other_user = unchanged and unit is not None and parse_unit_user(unit.content) != cluster.etcd.user
     owner = "" if service.running or runs_as_other_user else required_data_owner(cluster, host, facts)
     data_dir = host.paths.data_dir
@@ -272,10 +271,12 @@ def force_new_cluster_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...
 
     Our own env file does not count here: it is written again before any restart.
     """
-    paths = [path for path in facts.service.force_new_cluster_in if host.existing or path != host.paths.env_file]
+    kind = get_host_kind(host)
+    own_paths = (host.paths.env_file,) if kind.permits_setup_changes else ()
+    paths = [path for path in facts.service.force_new_cluster_in if path not in own_paths]
     if not paths:
         return ()
-    reload = ", then run `systemctl daemon-reload`" if host.service == "systemd" else ""
+    reload = kind.reload_note
     return (
         Refused(
             f"--force-new-cluster is set in {', '.join(paths)}: at its next start, etcd removes all other members",
@@ -297,7 +298,7 @@ def restart_reasons(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str
     restarting is noticed.
     """
     service = facts.service
-    if not service.running or host.existing:
+    if not service.running or not get_host_kind(host).permits_setup_changes:
         return ()
     desired_files = {file.path: file for file in desired_config_files(cluster, host, facts)}
     reasons = []
@@ -378,12 +379,12 @@ def plan_config_rollback(cluster: Cluster, host: Host, facts: HostFacts) -> Step
     The environment is the running process's own; the file may already have been changed by an interrupted run.
     """
     paths = host.paths
-    is_systemd = host.service == "systemd"
+    kind = get_host_kind(host)
     files = []
     for path, mode, group in (
-        (paths.env_file, 0o640, cluster.etcd.user if is_systemd else ""),
-        (paths.etcdctl_env, 0o600, "root" if is_systemd else ""),
-        (paths.unit_file, 0o644, "root" if is_systemd else ""),
+        (paths.env_file, 0o640, kind.get_data_owner(cluster)),
+        (paths.etcdctl_env, 0o600, kind.file_owner),
+        (paths.unit_file, 0o644, kind.file_owner),
     ):
         content = facts.file(path).content if path in facts.files else None
         if content is None:
@@ -396,5 +397,5 @@ def plan_config_rollback(cluster: Cluster, host: Host, facts: HostFacts) -> Step
         }
         if path == paths.env_file and running and parse_env_file(content.decode()) != running:
             content = render_env_file(sorted(running.items())).encode()
-        files.append(FileWrite(path, content, mode, "root" if is_systemd else "", group))
+        files.append(FileWrite(path, content, mode, kind.file_owner, group))
     return Step(host.name, "undo", "restore the previous settings", WriteConfig((), tuple(files)))

@@ -9,13 +9,11 @@ from statistics import mode
 from tasks.config.cluster import Cluster, Host
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH
 from tasks.timelines.host_timelines import claimed_timelines, get_data_dir_timeline, get_state_file, get_timeline_in_use
 from tasks.timelines.record import Timeline, is_plausible_timeline_number
-
-#: Manifest of the pod in which kubeadm runs etcd.
-KUBEADM_MANIFEST_PATH = "/etc/kubernetes/manifests/etcd.yaml"
 
 
 def latest_host_timeline(facts: HostFacts) -> Timeline | None:
@@ -68,7 +66,8 @@ def member_identity_error(cluster: Cluster, host: Host, facts: HostFacts) -> Etc
     data_dir, timeline = facts.data_dir, latest_host_timeline(facts)
     if timeline is None:  # the disk of another host has no record that root knows here
         timeline = max(claimed_timelines(facts), key=lambda timeline: timeline.number, default=None)
-    env = (facts.service.environ or {}) if host.existing else parse_env_file(facts.file(host.paths.env_file).text)
+    kind = get_host_kind(host)
+    env = kind.get_settings(facts)
     member = ""
     if timeline:
         member = timeline.member
@@ -77,7 +76,7 @@ def member_identity_error(cluster: Cluster, host: Host, facts: HostFacts) -> Etc
     if data_dir.kind == "foreign" and timeline is None:
         message = f"{host.paths.data_dir} contains files that are not etcd's: {', '.join(data_dir.entries)}"
         remedy = "set `data_dir` for this host to an empty directory"
-    elif data_dir.kind == "etcd" and not member and not host.existing:
+    elif data_dir.kind == "etcd" and not member and kind.permits_setup_changes:
         kubeadm = facts.files.get(KUBEADM_MANIFEST_PATH)
         kubeadm_note = f" (kubeadm's: there is {KUBEADM_MANIFEST_PATH})" if kubeadm and kubeadm.present else ""
         message = f"{host.paths.data_dir} contains the data of an etcd member of an unknown cluster{kubeadm_note}"
@@ -108,12 +107,12 @@ def same_machine_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tup
 
     Cloned machines share /etc/machine-id; boot ID and process namespace together show whether two hosts are one.
     """
-    first_host_by_machine: dict[tuple[str, str], Host] = {}
+    first_host_by_machine: dict[tuple[str, tuple[str, ...]], Host] = {}
     errors = []
     for host in cluster.hosts:
         boot = facts[host.name].boot if host.name in facts else ""
-        install_path = host.paths.unit_file if host.service == "systemd" else host.paths.prefix
-        other = first_host_by_machine.setdefault((boot, install_path), host) if boot else host
+        service_paths = get_host_kind(host).service_paths
+        other = first_host_by_machine.setdefault((boot, service_paths), host) if boot else host
         if other is not host:
             errors.append(
                 Refused(

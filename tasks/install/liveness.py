@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import HealthCheckFailed
 from tasks.etcd.health import list_members_via_peer_port
-from tasks.hosts.services import describe_log_location
+from tasks.hosts.kinds import describe_log_location, get_host_kind
 from tasks.install.actions import (
     EXIT_MEMBER_FAILS,
     check_runs_given_data,
@@ -39,8 +39,8 @@ class WaitUntilLive(PlainAction):
             output = run_member_wait_script(shell, liveness_script(host, self.seconds), self.seconds)
             if output.code != 0:
                 break
-            # Another tool may not have enabled metrics.
-            if not host.existing or list_members_via_peer_port([host]):
+            # Without a metrics port, the script has only seen a process.
+            if get_host_kind(host).guarantees_metrics_port or list_members_via_peer_port([host]):
                 check_runs_given_data(shell)
                 return
         raise _not_live_error(host, output, self.seconds)
@@ -79,4 +79,5 @@ def liveness_script(host: Host, seconds: float) -> str:
 
     Errors that only occur with a quorum are found by the gates of the members that start after it.
     """
-    return member_wait_script(host, seconds, '[ "$pid" != 0 ]' if host.existing else metrics_port_open_script(host))
+    is_live = metrics_port_open_script(host) if get_host_kind(host).guarantees_metrics_port else '[ "$pid" != 0 ]'
+    return member_wait_script(host, seconds, is_live)

@@ -18,11 +18,11 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import Refused
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import JsonRecordFormat
-from tasks.hosts.services import SYSTEMCTL_STOP, SYSTEMD_UNIT
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
+from tasks.hosts.systemd_units import SYSTEMCTL_STOP, SYSTEMD_UNIT
 from tasks.install.actions import CHOWN_TIMEOUT_SECONDS, StartMember, WaitUntilReady, chown_script, readiness_timeout
 from tasks.install.binaries import etcd_binary_paths
 from tasks.install.config import member_config_paths
-from tasks.install.unit import MANAGED_FILE_HEADER
 from tasks.plans.model import HostAction, PlainAction, RunContext, Step, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import FileWrite, Shell
@@ -218,6 +218,11 @@ class CheckPreviousFilesExist(PlainAction):
 def with_previous_unit(host: Host, unit: str) -> Host:
     """A host whose member is run by that unit of another tool."""
     return replace(host, existing=unit)
+
+
+def has_previous_unit(host: Host) -> bool:
+    """Whether a host of :func:`cluster_with_previous_units` is still run by the unit of another tool."""
+    return bool(host.existing)
 
 
 def cluster_with_previous_units(cluster: Cluster, units: dict[str, str]) -> Cluster:

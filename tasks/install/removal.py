@@ -12,12 +12,12 @@ from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster, Host
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.services import get_service_manager
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.install.binaries import install_receipt_path
 from tasks.install.config import member_config_paths
 from tasks.install.data_dirs import change_data_script, mark_data_dirs_replaced_script
 from tasks.install.host_steps import drained_marker_path, pending_hooks_path, unstored_data_path
-from tasks.install.unit import MANAGED_FILE_HEADER
 from tasks.output.units import plural
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.releases.etcd_versions import ETCD_BINARIES
@@ -31,8 +31,7 @@ class StopMember(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Stop the member, and wait until its process has ended."""
-        services = get_service_manager(host)
-        shell.run(services.stop() + services.disable(), timeout=120, what="stopping etcd")
+        shell.run(get_host_kind(host).stop_and_disable_script(), timeout=120, what="stopping etcd")
 
 
 @dataclass(frozen=True)
@@ -56,8 +55,7 @@ class RemoveMemberFiles(PlainAction):
         lines.append(require_root_paths_script([posixpath.dirname(host.paths.timelines_dir)]))
         lines.append(f"remove_durably {shlex.quote(host.paths.timelines_dir)}")
         lines += [f"rmdir -- {path} 2>/dev/null || :; sync_dirs {path}" for path in map(shlex.quote, self.dirs)]
-        if host.service == "systemd":
-            lines.append("systemctl daemon-reload")
+        lines.append(get_host_kind(host).forget_service_script())
         shell.run("\n".join(lines) + "\n", timeout=300, what="removing files")
 
 
@@ -73,7 +71,7 @@ def plan_stop_member(host: Host, facts: HostFacts) -> Step | None:
     """Stop a member that is running or would start at boot."""
     if not facts.service.known or not (facts.service.running or facts.service.enabled):
         return None
-    summary = "stop etcd, and do not start it at boot" if host.service == "systemd" else "stop etcd and supervisor"
+    summary = get_host_kind(host).stop_summary
     return Step(host.name, "stop", summary, StopMember(), destructive=True)
 
 

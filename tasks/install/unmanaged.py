@@ -17,8 +17,10 @@ from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDirProcess, HostFacts
-from tasks.hosts.services import SYSTEMD_UNIT, format_disable_command, is_service_name
-from tasks.install.identity import KUBEADM_MANIFEST_PATH, has_managed_etcd, member_identity_error
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH
+from tasks.hosts.systemd_units import SYSTEMD_UNIT, format_disable_command, is_service_name
+from tasks.install.identity import has_managed_etcd, member_identity_error
 from tasks.install.previous_setup import PreviousSetup, has_managed_config, read_previous_setup
 from tasks.install.static_pod_checks import static_pod_errors
 from tasks.next_steps import NextStep, run_step
@@ -42,7 +44,8 @@ def has_unmanaged_etcd(host: Host, facts: HostFacts) -> bool:
     """Whether etcd runs or has data here, but was not installed by etcd-flows."""
     has_etcd = facts.data_dir.kind == "etcd" or facts.service.running
     timeline = get_timeline_in_use(facts)
-    if host.existing and not facts.state and timeline and timeline.source.kind == "adopted":
+    runs_without_state_file = not facts.state and not get_host_kind(host).reads_state_file
+    if runs_without_state_file and timeline and timeline.source.kind == "adopted":
         return has_etcd  # a run was interrupted between the record and the state file; its own unit needs neither
     return has_etcd and not has_managed_etcd(facts)
 
@@ -62,7 +65,7 @@ _CONTAINER = re.compile(r"(docker|libpod|cri-containerd|crio|containerd)[-/:]([0
 
 def data_dir_in_use_errors(host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
     """Refuse data that another etcd is using, or has a unit for; empty if only this host's own member uses it."""
-    if host.service != "systemd" or host.existing:
+    if not get_host_kind(host).unit_file:
         return ()
     has_unit, is_managed = facts.file(host.paths.unit_file).present, has_managed_config(host, facts)
     in_use_errors = tuple(
@@ -93,7 +96,8 @@ def _manage_in_place_remedy(existing: str) -> str:
 def adoption_state_errors(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
     """Refuse a host whose adoption is unfinished, or that the cluster file describes as it was before."""
     setup = read_previous_setup(host, facts)
-    if setup is None or (setup.state == "adopted" and not (host.existing and has_managed_config(host, facts))):
+    is_file_outdated = not get_host_kind(host).permits_setup_changes and has_managed_config(host, facts)
+    if setup is None or (setup.state == "adopted" and not is_file_outdated):
         return ()
     return (adoption_error(cluster, host, facts, setup),)
 
@@ -104,7 +108,7 @@ def adoption_error(cluster: Cluster, host: Host, facts: HostFacts, setup: Previo
     Args:
         setup: The record of this host, or, if it has none, that of another one.
     """
-    if host.existing:
+    if not get_host_kind(host).permits_setup_changes:
         message = f"etcd-flows has adopted this cluster from {setup.unit}"
         return Refused(message, host=host.name, remedy="remove `existing` below `etcd` from the cluster file")
     adopt, roll_back = (
@@ -200,25 +204,26 @@ def _describe_user_mismatch(cluster: Cluster, user: str) -> tuple[str, str]:
 
 def required_data_owner(cluster: Cluster, host: Host, facts: HostFacts) -> str:
     """The owner that existing data needs before our unit can start (``user:group``); empty if it has that owner."""
-    user, data_dir = cluster.etcd.user, facts.data_dir
-    if host.service != "systemd" or host.existing or data_dir.kind != "etcd" or not data_dir.list_other_owners(user):
+    user, data_dir = get_host_kind(host).get_system_user(cluster), facts.data_dir
+    if not user or data_dir.kind != "etcd" or not data_dir.list_other_owners(user):
         return ""
     return f"{user}:{user}"
 
 
 def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[EtcdFlowsError, ...]:
     """Why the data of a member that is not ours can't be managed as the cluster file says; empty if it can."""
-    if host.existing and not facts.service.known:
+    kind = get_host_kind(host)
+    if not kind.permits_setup_changes and not facts.service.known:
         message = f"there is no {host.existing}, which etcd.existing names"
         remedy = "correct that key; or set up this host again with the tool that manages etcd there"
         if cluster.snapshots.kubernetes_keys:
             restore = format_command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster)
             remedy += f". If all nodes are lost, do not run kubeadm, but: {restore}"
         return (Refused(message, host=host.name, remedy=remedy),)
-    # Not host.existing, which an adoption sets, too: the keys for the schemes would be refused in its cluster file.
+    # Not the kind of host, which an adoption changes, too: its cluster file can't have the keys for the schemes.
     if cluster.etcd.existing and (scheme_errors := tuple(_scheme_errors(host, facts))):
         return scheme_errors
-    if host.service == "supervisor" or has_managed_etcd(facts):
+    if kind.permits_shared_machine or has_managed_etcd(facts):
         return ()
     problems = (*_data_location_problems(host, facts), *_wal_location_problems(host, facts))
     return tuple(Refused(message, host=host.name, remedy=remedy) for message, remedy in problems)

@@ -116,8 +116,8 @@ def find_missing_api_servers(cluster: Cluster, facts: Mapping[str, HostFacts]) -
     ``admin.conf``, so they are not among them.
     """
     hosts = cluster.with_only_hosts(facts.keys() - find_api_servers(cluster, facts).keys()).hosts
-    static_pod_hosts = [host for host in hosts if host.service == "static-pod"]
-    statuses, _ = run_on_hosts(static_pod_hosts, lambda host: _probe.submit(host, None))
+    nodes = [host for host in hosts if host.is_kubeadm_node]
+    statuses, _ = run_on_hosts(nodes, lambda host: _probe.submit(host, None))
     missing = ApiServerStatus("missing", f"the kubelet's directory has no valid {API_SERVER_POD}.yaml")
     return {name: missing for name, status in statuses.items() if status.state == "failing"}
 

@@ -7,7 +7,6 @@ reads.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -16,19 +15,15 @@ from tasks.config.cluster import Cluster, Host
 from tasks.etcd.health import is_fragmented
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.services import get_service_manager
+from tasks.hosts.kinds import get_host_kind
 from tasks.output.units import format_size
 from tasks.plans.model import Phase, PlainAction, RunContext, Step
 from tasks.releases.etcd_versions import version_features
 from tasks.shared_steps.rolling import plan_rolling_restart, restart_downtime_notes
-from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import Shell
 
 #: Seconds for a compaction or defragmentation; a gigabyte takes 5 to 10 s.
 DEFRAGMENT_TIMEOUT_SECONDS = 900.0
-
-
-_RESTART_WITH_SETTING_SCRIPT = load_script(__file__, "restart_with_setting.sh")
 
 
 @dataclass(frozen=True)
@@ -44,15 +39,7 @@ class DefragmentAtStart(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Restart the member with the setting, for this start only. The readiness check waits until it is ready."""
-        service, paths = get_service_manager(host), host.paths
-        functions = shell_function("status", service.status()) + shell_function("restart", service.restart())
-        script = shell_assignments(setting=self.setting) + functions + _RESTART_WITH_SETTING_SCRIPT
-        if host.service == "supervisor":  # it has no environment for one start
-            script = (
-                f"{service.stop()}. {shlex.quote(paths.state_file)}\nended=0\n"
-                f'{shlex.quote(paths.install_dir)}/etcdutl defrag --data-dir "$ETCD_DATA_DIR" >&2 || ended=$?\n'
-                f"{service.start_no_block()}exit $ended\n"
-            )
+        script = get_host_kind(host).restart_and_defragment_script(self.setting)
         shell.run(script, timeout=DEFRAGMENT_TIMEOUT_SECONDS, what="restarting etcd with a defragmentation")
 
 

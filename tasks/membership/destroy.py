@@ -10,6 +10,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused, raise_if_errors
 from tasks.etcd.members import cluster_with_running_settings
+from tasks.hosts.kinds import get_host_kind
 from tasks.install.host_steps import unmounted_disk_errors
 from tasks.install.previous_setup import previous_setups_by_host
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
@@ -119,7 +120,7 @@ def log_what_remains(state: ClusterState, *, delete_data: bool) -> None:
     """Log what destroy-cluster does not remove: the CA, the system user, and schedules and alerts in Prefect."""
     cluster = state.cluster
     message = f"the CA stays in {cluster.pki.state_dir}"
-    if any(host.service == "systemd" for host in cluster.hosts):
+    if any(get_host_kind(host).get_system_user(cluster) for host in cluster.hosts):
         message += f"; the system user {cluster.etcd.user} stays on the hosts"
     emit("info", message)
     if delete_data or not previous_setups_by_host(cluster, state.facts):

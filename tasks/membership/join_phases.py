@@ -17,23 +17,17 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
 from tasks.config.commands import format_command
 from tasks.errors import HealthCheckFailed, Refused
+from tasks.hosts.kinds import get_host_kind
 from tasks.install.actions import StartMember
 from tasks.install.data_dirs import CreateEmptyDataDir, SwitchToEmptyDataDir, build_state_file, data_dirs_to_replace
 from tasks.install.host_steps import plan_readiness_check
 from tasks.install.removal import StopMember
 from tasks.kubernetes.api_server import find_failing_api_servers, plan_api_check, plan_control_plane_restart
 from tasks.membership.join import MemberJoin
-from tasks.membership.learner import WaitForLearner
+from tasks.membership.learner import AddLearner, PromoteLearner, WaitForLearner
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase, host_phase
-from tasks.shared_steps.member_list import (
-    MOVE_LEADERSHIP_SUMMARY,
-    AddLearner,
-    DisarmAlarm,
-    MoveLeadership,
-    PromoteLearner,
-    RemoveFromMemberList,
-)
+from tasks.shared_steps.member_list import MOVE_LEADERSHIP_SUMMARY, DisarmAlarm, MoveLeadership, RemoveFromMemberList
 from tasks.shared_steps.phases import plan_address_updates, plan_hash_comparison, plan_member_list_change
 from tasks.shared_steps.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage, store_data_of_member
 from tasks.timelines.record import Timeline
@@ -146,7 +140,7 @@ def wait_until_caught_up(join: MemberJoin) -> Phase:
     cluster, name = join.state.cluster, join.host.name
     wait = WaitForLearner(join.data_dir, join.via, max(_MIN_LEARNER_IDLE_SECONDS, cluster.etcd.start_timeout))
     steps = [Step(name, "catch-up", "wait until it has caught up", wait)]
-    if cluster.is_externally_managed:
+    if not get_host_kind(join.host).reads_state_file:  # so it has joined outside its service
         steps.append(Step(name, "restart", "restart it as its own unit or manifest says", StartMember(restart=True)))
         steps.append(Step(name, "catch-up-again", "wait until it has caught up again", wait))
     return host_phase("catch-up-member", f"copy the data to {name}", steps)

@@ -1,26 +1,32 @@
-"""Waiting until a new member has caught up, however large the database is, as long as it makes progress.
+"""A new member as a learner: it is added, catches up, and is promoted.
 
-First the leader sends it the whole database: only its disk usage shows that progress, its status does not. Then it
-applies the entries that were written since. The wait fails if neither makes progress for a while.
+The wait lasts however large the database is, as long as there is progress. First the leader sends the whole database:
+only the learner's disk usage shows that progress, its status does not. Then it applies the entries that were written
+since. The wait fails if neither makes progress for a while.
 """
 
 from __future__ import annotations
 
+import contextlib
+import shlex
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from tasks.config.cluster import Host
-from tasks.errors import EtcdFlowsError, HealthCheckFailed
+from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed
 from tasks.etcd.connect import connect_member
 from tasks.etcd.etcdctl import etcdctl_function, parse_member_status, shell_for_running_member
-from tasks.etcd.members import MemberStatus
-from tasks.hosts.service_logs import explain_service_failure, service_report_script
-from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, get_service_manager
+from tasks.etcd.members import MemberListEntry, MemberStatus
+from tasks.hosts.kinds import describe_log_location, get_host_kind
+from tasks.hosts.kinds.base import MAX_SERVICE_RESTARTS
+from tasks.hosts.service_logs import explain_service_failure
 from tasks.install.actions import PROCESS_WORK_SCRIPT
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.plans.model import PlainAction, RunContext
 from tasks.polling import NO_TIMEOUT, poll_for
+from tasks.shared_steps.member_list import MembershipChange, connect_running_member
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import Shell
 from tasks.untrusted_input import translate_parse_errors
@@ -31,6 +37,20 @@ _LOGIN_REFUSED = "login-refused"
 _LEARNER_PROGRESS_SCRIPT = load_script(__file__, "learner_progress.sh")
 _POLL_SECONDS = 0.3
 _LOG_INTERVAL_SECONDS = 10.0
+
+
+@dataclass(frozen=True)
+class AddLearner(MembershipChange):
+    """Add a member as a learner; does nothing if there is a member with that peer URL."""
+
+    name: str
+    peer_url: str
+
+    def pending_command(self, members: Iterable[MemberListEntry]) -> str:
+        """See :class:`tasks.shared_steps.member_list.MembershipChange`."""
+        if any(self.peer_url in member.peer_urls for member in members):
+            return ""
+        return shlex.join(["member", "add", self.name, f"--peer-urls={self.peer_url}", "--learner"])
 
 
 @dataclass(frozen=True)
@@ -61,7 +81,7 @@ class LearnerProgress:
 def learner_progress_script(host: Host, data_dir: str) -> str:
     """Return a script that prints the state of the new member, for :func:`parse_learner_progress`."""
     values = shell_assignments(data_dir=data_dir, login_refused=_LOGIN_REFUSED)
-    functions = shell_function("status", get_service_manager(host).status()) + etcdctl_function(host, timeout=3)
+    functions = shell_function("status", get_host_kind(host).status_script()) + etcdctl_function(host, timeout=3)
     return values + PROCESS_WORK_SCRIPT + functions + _LEARNER_PROGRESS_SCRIPT
 
 
@@ -183,10 +203,44 @@ def _format_progress(progress: LearnerProgress, peer_status: MemberStatus | None
 
 def _learner_failure(shell: Shell, reason: str) -> HealthCheckFailed:
     """Return the error for a learner that does not catch up, with the cause from its log."""
-    service_report = shell.run(service_report_script(shell.host) + "\n", check=False, what="reading the log").text
+    script = get_host_kind(shell.host).report_failure_script()
+    service_report = shell.run(script + "\n", check=False, what="reading the log").text
     return HealthCheckFailed(
         f"{reason}: {explain_service_failure(service_report)}",
         host=shell.host.name,
         state="it is still a learner; the other members keep running",
         remedy=f"{describe_log_location(shell.host)} show more; fix the cause, then run it again to resume",
     )
+
+
+@dataclass(frozen=True)
+class PromoteLearner(MembershipChange):
+    """Promote a learner; does nothing if it is already a voting member."""
+
+    name: str
+    peer_url: str
+
+    def pending_command(self, members: Iterable[MemberListEntry]) -> str:
+        """See :class:`tasks.shared_steps.member_list.MembershipChange`."""
+        for member in members:
+            if self.peer_url in member.peer_urls:
+                return f"member promote {member.member_id}" if member.learner else ""
+        raise CommandFailed(
+            f"{self.name} is no longer a member: it was removed in the meantime",
+            host=self.name,
+            remedy="run the same command again: it adds the member again",
+        )
+
+    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
+        """Promote it on the leader's host: other members forward the request without the client's identity.
+
+        With etcd's authentication, the leader refuses such a request (source: promoteMemberHTTP).
+        """
+        leader_id = connect_running_member(shell).status().leader_id
+        for candidate in context.lock.hosts:
+            candidate_shell = Shell(candidate, context.lock.guard(candidate))
+            with contextlib.suppress(EtcdFlowsError):
+                if connect_running_member(candidate_shell).status().member_id == leader_id:
+                    shell = candidate_shell
+                    break
+        super().apply(shell, shell.host, context)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
-from tasks.hosts.services import format_disable_command, is_service_name
+from tasks.hosts.systemd_units import format_disable_command, is_service_name
 from tasks.monitoring.alertmanager import alertmanager_fragment_path
 from tasks.monitoring.facts import MonitoringFacts, program_unit_fact
 from tasks.monitoring.files import MAIN_CONFIG_PATHS, has_managed_header, monitoring_host, prometheus_client_cert_dir

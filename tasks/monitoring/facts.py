@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 
 from tasks.config.cluster import MonitoringHost
 from tasks.hosts import gather
+from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.gather import FactLines, FactQuery
+from tasks.hosts.gather import FactQuery
 from tasks.hosts.gather import build_facts_script as script_for_host
 from tasks.monitoring.programs import (
     ALERTMANAGER,

@@ -19,8 +19,9 @@ from tasks.config.secrets import resolve_secret
 from tasks.errors import InputError
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.hosts.gather import FactQuery
-from tasks.hosts.services import systemd_hardening_settings
-from tasks.install.unit import MANAGED_FILE_HEADER
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
+from tasks.hosts.kinds.own_unit import OwnUnitHost
+from tasks.hosts.systemd_units import systemd_hardening_settings
 from tasks.monitoring import alertmanager, grafana, prometheus
 from tasks.monitoring.actions import MonitoringConfigFile, secret_config_file
 from tasks.monitoring.flow_metrics import metrics_textfile_path
@@ -151,7 +152,8 @@ def monitoring_fact_query(cluster: Cluster) -> FactQuery:
     """The query for the facts of the monitoring host."""
     host, (stat_paths, content_paths) = monitoring_host(cluster).host, monitoring_fact_paths(cluster)
     etcd, user = f"{host.paths.install_dir}/etcd", PROMETHEUS.service
-    return FactQuery(host.name, stat_paths - content_paths, content_paths, PROMETHEUS.data_dir, etcd, user, "systemd")
+    kind = OwnUnitHost(host)  # it always has systemd, and units of ours
+    return FactQuery(host.name, stat_paths - content_paths, content_paths, PROMETHEUS.data_dir, etcd, user, kind)
 
 
 def render_program_files(

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from tasks.config.cluster import MonitoringHost
 from tasks.errors import InputError
-from tasks.install.unit import MANAGED_FILE_HEADER
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.monitoring.programs import (
     GRAFANA,
     PROMETHEUS,

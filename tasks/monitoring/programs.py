@@ -16,7 +16,7 @@ from tasks.config.monitoring import (
     PrometheusSettings,
 )
 from tasks.config.release import ReleaseSpec
-from tasks.install.unit import MANAGED_FILE_HEADER
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.releases.sources import ReleaseProduct
 
 #: e_machine (elf.h) of the architectures for which both Prometheus and etcd are released.

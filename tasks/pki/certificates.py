@@ -22,6 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from tasks.config.cluster import Cluster, Host
 from tasks.config.etcd import ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME, PkiSettings, build_common_name
+from tasks.hosts.kinds import get_host_kind
 
 KeyType = Literal["ec-p256", "rsa-2048", "rsa-3072", "rsa-4096"]
 EXTENDED_KEY_USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsageOID.CLIENT_AUTH}
@@ -262,7 +263,7 @@ def host_cert_specs(host: Host, cluster: Cluster, previous: tuple[str, ...] = ()
         previous: Addresses that the running member uses now. A rollback to its previous settings needs them.
     """
     pki = cluster.pki
-    mode, group = (0o640, cluster.etcd.user) if host.service == "systemd" else (0o600, "root")
+    mode, group = get_host_kind(host).get_key_permissions(cluster)
     sans = host_sans(host, (*pki.extra_sans, *previous))
 
     def member_spec(name: str, sans: tuple[str, ...]) -> CertificateSpec:

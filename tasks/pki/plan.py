@@ -14,7 +14,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command
 from tasks.errors import HealthCheckFailed, PkiError, Refused, raise_if_errors
 from tasks.hosts.facts import FileFact, HostFacts
-from tasks.hosts.services import describe_log_location
+from tasks.hosts.kinds import describe_log_location
 from tasks.output.units import format_age, plural
 from tasks.pki.authority import CertificateAuthority, IssuedCertificate, load_ca
 from tasks.pki.certificates import (

@@ -25,6 +25,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command
 from tasks.errors import Refused
 from tasks.hosts.facts import FileFact, HostFacts
+from tasks.hosts.kinds import get_host_kind
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import (
     CERT_BACKDATE,
@@ -102,15 +103,11 @@ def loaded_ca_checksum_path(host: Host) -> str:
     return f"{host.paths.pki_dir}/.trusted"
 
 
-#: kube-apiserver's client certificate for etcd with kubeadm (kubernetes.io, "PKI certificates and requirements").
-KUBE_APISERVER_CERT_PATH = "/etc/kubernetes/pki/apiserver-etcd-client.crt"
-
-
 def pki_fact_paths(host: Host) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The paths whose owner and mode are needed (the keys, which are never read), and those whose content is needed."""
     names = ("ca", *HOST_CERT_NAMES)
     stat_paths = (host.paths.pki_dir, *(host_key_path(host, name) for name in names))
-    clients = (KUBE_APISERVER_CERT_PATH,) if host.service == "systemd" else ()
+    clients = get_host_kind(host).neighbor_certificate_paths
     return stat_paths, (
         *(host_cert_path(host, name) for name in names),
         pki_write_marker_path(host),

@@ -14,6 +14,7 @@ from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
+from tasks.hosts.kinds import get_host_kind
 from tasks.preflight.connectivity import ConnectionResult
 from tasks.preflight.firewall import firewall_findings
 from tasks.preflight.network import connectivity_findings, name_resolution_findings, port_and_address_findings
@@ -95,7 +96,7 @@ def machine_findings(cluster: Cluster, host: Host, facts: HostFacts, probe: Host
     yield _architecture_finding(cluster, host, facts)
     yield _sudo_finding(host, probe)
     yield _tools_finding(host, facts)
-    if host.service == "systemd":
+    if get_host_kind(host).unit_file:
         yield _systemd_finding(host, facts)
     yield _os_finding(host, facts, probe)
 
@@ -138,8 +139,9 @@ def _sudo_finding(host: Host, probe: HostProbe) -> Finding:
         return Finding(
             "ok", "sudo", f"{host.ssh.user} can become root" if host.ssh.user != "root" else "root", host.name
         )
-    if host.service == "supervisor":
-        return Finding("ok", "sudo", "not needed under supervisor", host.name)
+    kind = get_host_kind(host)
+    if not kind.needs_root:
+        return Finding("ok", "sudo", f"not needed under {kind.manager_name}", host.name)
     text = f"{host.ssh.user} can't become root"
     return Finding("error", "sudo", text, host.name, "set ssh.sudo: auto, or ssh.user: root")
 

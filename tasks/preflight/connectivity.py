@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tasks.config.cluster import Cluster, Host, bracket_ipv6
+from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.gather import FactLines
 from tasks.preflight.probe import PortKind
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell

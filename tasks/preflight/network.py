@@ -9,7 +9,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from tasks.config.cluster import Cluster, Host, bracket_ipv6, is_ip_address
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.services import SYSTEMD_UNIT, format_disable_command, is_service_name
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.systemd_units import SYSTEMD_UNIT, format_disable_command, is_service_name
 from tasks.output.units import plural
 from tasks.preflight.connectivity import ConnectionResult, MemberPort
 from tasks.preflight.probe import PORT_KINDS, HostProbe, ListeningSocket, listen_address_and_port
@@ -77,8 +78,8 @@ def _is_member_socket(host: Host, facts: HostFacts, socket: ListeningSocket) -> 
     is_restarting = facts.service.active == "activating"
     if not (facts.service.running or is_restarting):
         return False
-    is_restarted_pod = is_restarting and host.service == "static-pod" and socket.program == "etcd"
-    return socket.pid in (facts.service.main_pid, 0) or socket.unit == SYSTEMD_UNIT or is_restarted_pod
+    is_next_process = is_restarting and get_host_kind(host).is_restarted_process(socket.program)
+    return socket.pid in (facts.service.main_pid, 0) or socket.unit == SYSTEMD_UNIT or is_next_process
 
 
 def _port_setting(host: Host, port: int) -> str:
@@ -154,7 +155,7 @@ def _resolved_address_findings(
         if source != host.name:
             text = f"{resolution}: that is this host itself, not {host.name}"
             yield Finding("error", "names", text, source, remedy)
-        elif host.service == "systemd":
+        elif not get_host_kind(host).permits_shared_machine:
             text = f"{resolution}: other hosts would get a different address"
             remedy = f"remove {name} from the line with that loopback address in /etc/hosts"
             yield Finding("warning", "names", text, source, remedy)

@@ -11,8 +11,9 @@ from typing import Literal
 from pydantic import FiniteFloat
 
 from tasks.config.cluster import Cluster, Host, is_ip_address
+from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.gather import FactLines
+from tasks.hosts.kinds import get_host_kind
 from tasks.preflight.firewall import Firewall, list_exposed_ports, parse_open_ranges
 from tasks.ssh.scripts import as_owner_script, load_script
 from tasks.ssh.shell import Shell
@@ -64,7 +65,7 @@ class ProbeQuery:
 def dirs_to_be_written(host: Host) -> tuple[str, ...]:
     """The directories to which files are written."""
     paths = host.paths
-    files = (paths.env_file, paths.etcdctl_wrapper, *((paths.unit_file,) if host.service == "systemd" else ()))
+    files = filter(None, (paths.env_file, paths.etcdctl_wrapper, get_host_kind(host).unit_file))
     dirs = (paths.install_dir, paths.pki_dir, paths.data_dir, paths.record_dir)
     return tuple(dict.fromkeys((*dirs, *(file.rpartition("/")[0] or "/" for file in files))))
 

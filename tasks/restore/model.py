@@ -14,6 +14,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
+from tasks.hosts.kinds import get_host_kind
 from tasks.install.data_dirs import build_state_file
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
@@ -279,7 +280,7 @@ class Restore:
         state_files = dict(self.previous_state_files)
         for host in self.start_order:
             facts = self.state.facts[host.name]
-            may_start = bool(host.existing) and (facts.service.enabled or facts.service.running)
+            may_start = not get_host_kind(host).reads_state_file and (facts.service.enabled or facts.service.running)
             if may_start and host.name not in state_files and not self.request.creates_cluster:
                 state_files[host.name] = build_state_file(host, facts, self._previous_timeline)
         return {name: replace(state_file, held=True) for name, state_file in state_files.items()}

@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tasks.config.cluster import Host
+from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE
+from tasks.hosts.kinds import get_host_kind
 from tasks.install.data_dirs import base_data_dir_script, write_record_copy
 from tasks.plans.model import RunContext, fingerprint
 from tasks.restore.model import RestoredData
 from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import Shell
 from tasks.ssh.transfer import push_file
-from tasks.timelines.record import PREPARED_RECORD_FILE
 
 MIN_UNPACK_BYTES_PER_SECOND = 4 << 20  # bytes per second; if etcdutl is slower than this, it times out
 
@@ -35,7 +36,7 @@ class PushSnapshot:
         Raises:
             HostError: The copy differs from the original, or there is not enough disk space.
         """
-        file, user = pushed_snapshot_path(host, self.data), context.cluster.data_owner(host)
+        file, user = pushed_snapshot_path(host, self.data), get_host_kind(host).get_data_owner(context.cluster)
         what, owner_shell = f"preparing {host.paths.data_dir}", shell.as_owner_of(host.paths.data_dir)
         shell.run(base_data_dir_script(host, user), what=what)
         values = shell_assignments(base=host.paths.data_dir, needed=str(self.data.required_disk_bytes), file=file)

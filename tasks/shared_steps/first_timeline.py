@@ -12,6 +12,7 @@ from typing import NamedTuple
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.config.cluster import Host
 from tasks.hosts.facts import HostFacts
+from tasks.hosts.kinds import get_host_kind
 from tasks.install import unmanaged
 from tasks.install.data_dirs import CreateEmptyDataDir, RecordTimeline, WriteStateFile, build_state_file
 from tasks.install.removal import StopMember
@@ -134,9 +135,9 @@ def plan_first_timeline(state: ClusterState, timeline: Timeline, now: int, exclu
         if host.name == excluded_host:
             continue
         if unmanaged.has_unmanaged_etcd(host, facts) and facts.data_dir.has_wal:
-            path, summary, why = facts.data_dir.path, "record the cluster's first timeline", "it has none"
-            if host.existing and path == host.paths.data_dir:
-                path = timeline_data_dir(host, timeline.number)
+            timeline_dir = timeline_data_dir(host, timeline.number)
+            path = get_host_kind(host).choose_adopted_data_dir(facts.data_dir.path, timeline_dir)
+            summary, why = "record the cluster's first timeline", "it has none"
         elif _has_rejoined(state, host):
             path, summary = timeline_data_dir(host, timeline.number, now), "record the timeline of its data"
             why = "it has joined the cluster again without etcd-flows"
@@ -164,7 +165,8 @@ def _has_rejoined(state: ClusterState, host: Host) -> bool:
         for directory in facts.data_dir.all
     )
     is_serving = host.name in state.serving_members and member.etcd == state.current_timeline_number
-    return bool(host.existing and facts.state) and has_unrecorded_data and is_serving
+    may_ignore_state_file = bool(facts.state) and not get_host_kind(host).reads_state_file
+    return may_ignore_state_file and has_unrecorded_data and is_serving
 
 
 def _plan_state_file_write(state: ClusterState, rule_step: rules.TimelineStep) -> Step:

@@ -3,6 +3,8 @@
 The member list is read before each change and after a failed one: a call without a response may have succeeded. etcd
 refuses changes that would cost the quorum (strict reconfiguration), also for a few seconds after a member was added or
 removed. These refusals are temporary, so the change is retried.
+
+Learners are added and promoted in :mod:`tasks.membership.learner`.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from dataclasses import dataclass
 
 from tasks.config.cluster import Host
 from tasks.config.commands import format_command
-from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, HealthCheckFailed, HostError, LockLost
+from tasks.errors import AccessDenied, CommandFailed, HealthCheckFailed, HostError, LockLost
 from tasks.etcd.connect import connect_member
 from tasks.etcd.connection import MemberConnection
 from tasks.etcd.errors import auth_remedy_or
@@ -107,53 +109,6 @@ class RemoveFromMemberList(MembershipChange):
 
 
 @dataclass(frozen=True)
-class AddLearner(MembershipChange):
-    """Add a member as a learner; does nothing if there is a member with that peer URL."""
-
-    name: str
-    peer_url: str
-
-    def pending_command(self, members: Iterable[MemberListEntry]) -> str:
-        """See :class:`MembershipChange`."""
-        if any(self.peer_url in member.peer_urls for member in members):
-            return ""
-        return shlex.join(["member", "add", self.name, f"--peer-urls={self.peer_url}", "--learner"])
-
-
-@dataclass(frozen=True)
-class PromoteLearner(MembershipChange):
-    """Promote a learner; does nothing if it is already a voting member."""
-
-    name: str
-    peer_url: str
-
-    def pending_command(self, members: Iterable[MemberListEntry]) -> str:
-        """See :class:`MembershipChange`."""
-        for member in members:
-            if self.peer_url in member.peer_urls:
-                return f"member promote {member.member_id}" if member.learner else ""
-        raise CommandFailed(
-            f"{self.name} is no longer a member: it was removed in the meantime",
-            host=self.name,
-            remedy="run the same command again: it adds the member again",
-        )
-
-    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Promote it on the leader's host: other members forward the request without the client's identity.
-
-        With etcd's authentication, the leader refuses such a request (source: promoteMemberHTTP).
-        """
-        leader_id = _connect_running_member(shell).status().leader_id
-        for candidate in context.lock.hosts:
-            candidate_shell = Shell(candidate, context.lock.guard(candidate))
-            with contextlib.suppress(EtcdFlowsError):
-                if _connect_running_member(candidate_shell).status().member_id == leader_id:
-                    shell = candidate_shell
-                    break
-        super().apply(shell, shell.host, context)
-
-
-@dataclass(frozen=True)
 class UpdatePeerUrl(MembershipChange):
     """Change the peer URL of a member in the member list; does nothing if it already has that one.
 
@@ -187,7 +142,7 @@ class MoveLeadership(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Move the leadership; if no other member can take it, etcd elects one after the removal."""
-        connection = _connect_running_member(shell)
+        connection = connect_running_member(shell)
         status = connection.status()
         if not status.is_leader:
             return
@@ -214,7 +169,8 @@ def move_leadership(connection: MemberConnection, successor_ids: Iterable[str]) 
         return
 
 
-def _connect_running_member(shell: Shell) -> MemberConnection:
+def connect_running_member(shell: Shell) -> MemberConnection:
+    """Connect to the member on the shell's host, which may still run with the cluster file's previous settings."""
     return connect_member(shell_for_running_member(shell).host, guard=shell.guard)
 
 
@@ -240,7 +196,7 @@ class DisarmAlarm(PlainAction):
         Raises:
             HealthCheckFailed: There is another alarm; none was cleared.
         """
-        self.clear(_connect_running_member(shell), host.name)
+        self.clear(connect_running_member(shell), host.name)
 
     def clear(self, connection: MemberConnection, member_name: str) -> None:
         """As :meth:`apply`, through any connection to the member of this name."""

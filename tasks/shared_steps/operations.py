@@ -25,8 +25,9 @@ from tasks.errors import (
     TransientHostError,
     raise_if_errors,
 )
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.base import SERVICE_STOP_SECONDS
 from tasks.hosts.lock import ClusterLock
-from tasks.hosts.services import SERVICE_STOP_SECONDS, get_service_manager
 from tasks.install.actions import StartMember
 from tasks.install.host_steps import plan_readiness_check
 from tasks.plans.executor import run_stages
@@ -77,7 +78,7 @@ class StopService(PlainAction):
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
         """Stop the member, and wait until its process has ended."""
-        shell.run(get_service_manager(host).stop(), timeout=SERVICE_STOP_SECONDS + 30, what="stopping etcd")
+        shell.run(get_host_kind(host).stop_script(), timeout=SERVICE_STOP_SECONDS + 30, what="stopping etcd")
 
 
 def stop_one_member(cluster: Cluster, host: Host) -> None:

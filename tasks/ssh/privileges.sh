@@ -181,7 +181,7 @@ path_owner() (
   echo "$walk_owner"
 )
 
-# Prints the user for work in a directory. existing.sh replaces this function.
+# Prints the user for work in a directory. tasks/hosts/kinds/other_setup.sh replaces this function.
 working_user() { path_owner "$1"; }
 
 # Arguments: a directory, a command to run as its owner.

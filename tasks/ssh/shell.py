@@ -30,9 +30,9 @@ from tasks.errors import (
     TransientHostError,
     replace_control_chars,
 )
+from tasks.hosts.kinds import get_host_kind
 from tasks.ssh import scripts
 from tasks.ssh.errors import SshTarget, classify_ssh_error
-from tasks.ssh.existing_etcd import existing_etcd_prelude
 from tasks.ssh.pool import PooledConnection, close_all_connections, reserve_connection, watch_host
 from tasks.ssh.runner import LocalProcess, ProcessResult, RemoteProcess, run_process
 from tasks.ssh.scripts import EXIT_SCRIPT_INCOMPLETE, FileWrite, build_write_files_script
@@ -147,7 +147,8 @@ class Shell:
             else reserve_connection(self.host) as connection
         ):
             guarded = self.guard.wrap(script) if self.guard else script
-            output = self._run(connection, existing_etcd_prelude(self.host) + guarded, stdin, timeout)
+            prelude = get_host_kind(self.host).prelude_script()
+            output = self._run(connection, prelude + guarded, stdin, timeout)
         if self.guard:
             self.guard.check_output(output)
         self._check_exit_code(output, timeout, check, what)

@@ -34,13 +34,6 @@ from tasks.untrusted_input import (
 #: A restore adds at least this to revisions (``--bump-revision``, etcd docs, "Disaster recovery"). Revisions of two
 #: timelines that are closer can't be distinguished by number.
 MIN_REVISION_BUMP = 1_000_000_000
-#: The record of a data directory that etcd has used, and of one that a restore has only prepared.
-TIMELINE_RECORD_FILE, PREPARED_RECORD_FILE = "timeline.json", "prepared.json"
-#: Permits one start without data, for members that join and for new clusters.
-START_EMPTY_MARKER = "start-empty"
-#: Marks the data of a replaced member: it is used only if the operator names it.
-REPLACED_MARKER = "replaced"
-
 #: No more of a record is read from a host; see observe.sh.
 MAX_RECORD_BYTES = 65536
 

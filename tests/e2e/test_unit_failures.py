@@ -9,7 +9,8 @@ import pytest
 
 from tasks.config.cluster import Host
 from tasks.config.load import load_cluster
-from tasks.hosts.service_logs import explain_service_failure, service_report_script
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.service_logs import explain_service_failure
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
@@ -80,7 +81,7 @@ def test_the_reason_for_a_failed_start_is_quoted(
     try:
         deadline = time.monotonic() + 60  # for systemd to try the start, and for the journal to have the reason
         while True:
-            report = host.exec(service_report_script(host_config))
+            report = host.exec(get_host_kind(host_config).report_failure_script())
             reason = explain_service_failure(report)
             if all(re.search(word, reason) for word in words):
                 break

@@ -21,6 +21,7 @@ from deployments.cli.command_builder import (
 from deployments.cli.output import print_report
 from tasks.config.cluster import Host
 from tasks.errors import to_single_line
+from tasks.hosts.kinds import get_host_kind
 from tasks.membership.checks import find_host
 from tasks.output.blocks import Block, Text, Tone
 from tasks.output.errors import ErrorDetails
@@ -119,13 +120,7 @@ def run_logs(cluster_name: str, members: Sequence[str], since: str, level: str, 
 
 
 def _read_log(host: Host, lines: int) -> str:
-    if host.service == "systemd":
-        # With --since, journalctl of systemd 252 selects the oldest lines instead of the newest.
-        script = f"journalctl -u {host.unit} -n {lines} --no-pager -q -o short-unix\n"
-    elif host.service == "static-pod":
-        script = f"pod_log {lines}\n"
-    else:
-        script = f"tail -n {lines} -- {shlex.quote(f'{host.paths.prefix}/var/log/etcd.log')}\n"
+    script = get_host_kind(host).read_log_script(lines)
     with open_shell(host) as shell:
         return shell.run(script, what="reading the log").text
 

@@ -29,7 +29,7 @@ from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.config.ownership import describe_foreign_control
 from tasks.errors import InputError
-from tasks.install.unit import MANAGED_FILE_HEADER
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.local import state_dir
 from tasks.monitoring.alertmanager import render_inhibit_rules
 from tasks.monitoring.grafana import (

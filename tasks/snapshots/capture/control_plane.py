@@ -37,7 +37,7 @@ def read_control_plane_backup(cluster: Cluster, kind: SnapshotKind, sources: Rea
     No host is contacted unless etcd runs in static pods. A safety snapshot has no files: it is taken when the API may
     be down, and a restore is waiting for it.
     """
-    nodes = [host for host in cluster.hosts if host.service == "static-pod" and host.name in sources.addresses]
+    nodes = [host for host in cluster.hosts if host.is_kubeadm_node and host.name in sources.addresses]
     version_by_node, _ = run_on_hosts(nodes, in_thread(_read_api_server_version))
     are_all_known = all(version_by_node.get(host.name) for host in cluster.hosts)  # any may be the upgraded one
     versions = sort_kubernetes_versions(version_by_node.values()) if are_all_known else ()

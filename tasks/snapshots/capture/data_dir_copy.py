@@ -22,7 +22,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.errors import InputError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, MemberStatus, last_error_line
-from tasks.hosts.services import MAX_SERVICE_RESTARTS, get_service_manager
+from tasks.hosts.kinds import get_host_kind
 from tasks.next_steps import run_step
 from tasks.polling import poll_for
 from tasks.releases.etcd_tools import LocalEtcdBinaries
@@ -191,12 +191,12 @@ def is_etcd_crash_looping(shell: Shell) -> bool:
 
     The number of restarts is not enough: it starts from 0 after :func:`stop_etcd_temporarily`.
     """
+    kind = get_host_kind(shell.host)
     for _ in poll_for(_EXIT_SECONDS, interval=0.2):
-        status = shell.run(get_service_manager(shell.host).status(), what="checking etcd").text
+        status = shell.run(kind.status_script(), what="checking etcd").text
         with translate_parse_errors(shell.host.name):
             active, pid, restarts = status.split()
-            # supervisor reports a loading etcd as active
-            has_failed = pid == "0" or int(restarts) >= MAX_SERVICE_RESTARTS or shell.host.service == "supervisor"
+            has_failed = kind.has_start_failed(int(pid), int(restarts))
         if active != "activating" or has_failed:
             return active == "activating"
     return False
@@ -208,12 +208,12 @@ def stop_etcd_temporarily(shell: Shell) -> Iterator[None]:
 
     Each restart writes to the data directory, so it can't be copied meanwhile.
     """
-    service = get_service_manager(shell.host)
+    kind = get_host_kind(shell.host)
     try:
-        shell.run(service.stop(), timeout=120.0, what="stopping etcd")
+        shell.run(kind.stop_script(), timeout=120.0, what="stopping etcd")
         yield
     finally:
-        shell.run(service.start_no_block(), what="starting etcd")
+        shell.run(kind.start_script(), what="starting etcd")
 
 
 @contextlib.contextmanager

@@ -19,7 +19,8 @@ from tasks.errors import AccessDenied, HostError
 from tasks.etcd.connect import connect_endpoint, connect_member
 from tasks.etcd.connection import MemberConnection
 from tasks.etcd.errors import DatabaseFull, HistoryCompacted, LoginFailed
-from tasks.etcd.members import ETCDCTL_CERT_NAME, parse_alarms
+from tasks.etcd.members import parse_alarms
+from tasks.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.snapshots.database.contents import DatabaseEdits, edit_database
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH

@@ -21,9 +21,10 @@ from tasks.etcd.etcdctl import EtcdctlConnection
 from tasks.findings import Finding
 from tasks.hosts.lock import acquire_cluster_lock, new_lock_owner
 from tasks.install.actions import wait_until_ready
+from tasks.membership.learner import AddLearner, PromoteLearner
 from tasks.plans.model import Outcome, RunContext, make_plan
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.shared_steps.member_list import AddLearner, PromoteLearner, RemoveFromMemberList
+from tasks.shared_steps.member_list import RemoveFromMemberList
 from tasks.snapshots.database.contents import DatabaseEdits, edit_database
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.ssh.shell import Shell, close_all_connections, open_shell

@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.install.data_dirs import HELD_MEMBER_KILL_SECONDS, stop_held_member_script
+from tasks.hosts.kinds import get_host_kind
+from tasks.install.data_dirs import HELD_MEMBER_KILL_SECONDS
 from tasks.ssh.shell import Shell
 from tests.support.config.etcd_specs import LOCAL
 from tests.support.etcd.members import Member
@@ -26,6 +27,6 @@ def test_a_member_is_not_killed_while_it_serves_however_slow_systemd_is(
     }}
     """
     host = replace(member.host, service="systemd", ssh=LOCAL.model_copy(update={"sudo": "none"}))
-    Shell(host).run(slow_systemd + stop_held_member_script(host, HELD_MEMBER_KILL_SECONDS), check=False)
+    Shell(host).run(slow_systemd + get_host_kind(host).hold_script(HELD_MEMBER_KILL_SECONDS), check=False)
     member.process.wait(30)
     assert "received signal; shutting down" in member.log

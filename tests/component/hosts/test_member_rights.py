@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from deployments.cli import discover
 from tasks.hosts.gather import FactQuery, build_facts_script
-from tasks.install import data_dirs
+from tasks.hosts.kinds import get_host_kind
 from tasks.ssh.scripts import shell_assignments
 from tasks.ssh.shell import Shell
 from tests.support.existing_clusters.etcdadm import EtcdadmAuthority
@@ -63,16 +64,19 @@ def define_unit_with_main_process(pid: int) -> str:
     return f"systemctl() {{ {answer}; }}\n"
 
 
-@pytest.mark.parametrize("existing", ["etcd-flows-test-none.service", "/nowhere/etcd.yaml"])
-def test_a_process_is_not_the_member_because_of_its_name(machine: HostileHost, existing: str) -> None:
+@pytest.mark.parametrize(
+    ("service", "existing"), [("systemd", "etcd-flows-test-none.service"), ("static-pod", "/nowhere/etcd.yaml")]
+)
+def test_a_process_is_not_the_member_because_of_its_name(machine: HostileHost, service: Any, existing: str) -> None:
+    host = replace(machine.host, service=service, existing=existing)
     with run_impostor(machine):
-        assert Shell(replace(machine.host, existing=existing)).run('etcd_find; echo "$etcd_pid"').text == "0"
+        assert Shell(host).run('etcd_find; echo "$etcd_pid"').text == "0"
 
 
 @pytest.mark.parametrize("script", ["etcd_find; etcd_version; member_etcdctl version", "stop"])
 def test_a_member_that_has_become_another_program_is_not_run_by_root(machine: HostileHost, script: str) -> None:
     if script == "stop":
-        script = data_dirs.stop_held_member_script(machine.with_existing_setup, kill_after=0.1)
+        script = get_host_kind(machine.with_existing_setup).hold_script(kill_after=0.1)
     write_file(machine.data / "etcdctl", f"#!/bin/sh\ntouch {machine.secrets}/ran\n", 0o755)
     with run_impostor(machine) as (pid, program):
         output = Shell(machine.with_existing_setup).run(define_unit_with_main_process(pid) + script, check=False)

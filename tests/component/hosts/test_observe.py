@@ -18,7 +18,8 @@ from tasks.config.cluster import Host
 from tasks.errors import AccessDenied
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactQuery, build_facts_script, parse_host_facts, read_host_facts
-from tasks.hosts.services import get_service_manager, supervisor_program_path, supervisorctl_command
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.supervisor import supervisor_program_path, supervisorctl_command
 from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS
 from tasks.ssh.shell import open_shell
 from tests.support.ssh.sshd import Sshd, local_host
@@ -250,30 +251,30 @@ def assert_answers_as_supervisorctl(host: Host) -> None:
 
 
 def test_the_state_of_a_supervised_member_is_reported(supervised_host: Host) -> None:
-    services = get_service_manager(supervised_host)
+    kind = get_host_kind(supervised_host)
     assert not gather_facts(local_host("/nowhere")).service.known
     with open_shell(supervised_host) as shell:
         assert gather_facts(supervised_host).service.active == "inactive"
-        assert shell.run(services.status()).text == "inactive 0 0"
-        shell.run(services.stop())
-        shell.run(services.start_no_block())
-        shell.run(services.start_no_block())
+        assert shell.run(kind.status_script()).text == "inactive 0 0"
+        shell.run(kind.stop_script())
+        shell.run(kind.start_script())
+        shell.run(kind.start_script())
         wait_for(lambda: gather_facts(supervised_host).service.active == "active")
         service = gather_facts(supervised_host).service
         assert service.running
         assert (service.known, service.enabled) == (True, True)
-        assert shell.run(services.status()).text == f"active {service.main_pid} 0"
+        assert shell.run(kind.status_script()).text == f"active {service.main_pid} 0"
         assert service.environ == {"ETCD_NAME": "m1", "GOMAXPROCS": "2"}
         assert service.exe_replaced is False
         assert_answers_as_supervisorctl(supervised_host)
-        shell.run(services.restart(), timeout=90)
+        shell.run(kind.restart_script(), timeout=90)
         new_service = gather_facts(supervised_host).service
         assert new_service.running
         assert new_service.main_pid != service.main_pid
         conf = Path(supervised_host.paths.prefix) / "etc/supervisord.conf"
         conf.write_text(conf.read_text().replace("GOMAXPROCS=2", "GOMAXPROCS=3"))
-        shell.run(services.restart(), timeout=90)
+        shell.run(kind.restart_script(), timeout=90)
         assert gather_facts(supervised_host).service.environ == {"ETCD_NAME": "m1", "GOMAXPROCS": "3"}
-        shell.run(services.stop(), timeout=90)
+        shell.run(kind.stop_script(), timeout=90)
         assert not gather_facts(supervised_host).service.running
-        shell.run(services.stop(), timeout=90)
+        shell.run(kind.stop_script(), timeout=90)

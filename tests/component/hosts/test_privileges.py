@@ -25,6 +25,7 @@ from tasks.errors import CommandFailed, CommandTimeout, EtcdFlowsError
 from tasks.etcd.connect import connect_member
 from tasks.hosts.control_plane_files import _read_from_api
 from tasks.hosts.gather import FactQuery, read_host_facts
+from tasks.hosts.kinds import get_host_kind
 from tasks.install import data_dirs
 from tasks.install.actions import chown_script, mkdir_script
 from tasks.install.removal import RemoveMemberFiles
@@ -281,7 +282,7 @@ def test_a_held_member_that_runs_outside_its_unit_is_reported(machine: HostileHo
     link.symlink_to(program)
     with subprocess.Popen([link, "60"]) as process:
         output = Shell(machine.host).run(
-            "systemctl() { :; }\n" + data_dirs.stop_held_member_script(machine.host), check=False
+            "systemctl() { :; }\n" + get_host_kind(machine.host).hold_script(), check=False
         )
         process.kill()
     assert f"etcd is running outside its unit (/proc/{process.pid})" in output.stderr

@@ -20,6 +20,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDir, DataDirFact, FileFact, HostFacts, ServiceFact
+from tasks.hosts.kinds import get_host_kind
 from tasks.install.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig
 from tasks.install.binaries import InstallRelease, etcd_binary_paths, install_receipt_path
 from tasks.install.data_dirs import (
@@ -184,7 +185,10 @@ class SimulatedHosts:
         others = tuple(directory for directory in data.all if directory.path != path)
         new = DataDir(path, record=timeline.to_bytes().decode(), **record)
         self._change(
-            host, data_dir=replace(data, all=(*others, new), owner=data.owner or self.cluster.data_owner(host))
+            host,
+            data_dir=replace(
+                data, all=(*others, new), owner=data.owner or get_host_kind(host).get_data_owner(self.cluster)
+            ),
         )
 
     def _write_state(self, host: Host, action: WriteStateFile) -> None:

@@ -15,12 +15,12 @@ from tasks.advice.next_step import advise_next_step
 from tasks.config.cluster import Host
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.facts import DataDirProcess, ServiceFact
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.install.previous_setup import (
     PREVIOUS_SETUP_FORMAT,
     SavePreviousSetup,
     previous_setup_path,
 )
-from tasks.install.unit import MANAGED_FILE_HEADER
 from tasks.install.unmanaged import unmanageable_data_errors
 from tasks.timelines.record import StateFile
 from tests.support.config.cluster_files import parse_cluster_text

@@ -31,10 +31,11 @@ from tasks.install.actions import StartMember, WaitUntilReady
 from tasks.install.host_steps import drained_marker_path
 from tasks.install.liveness import WaitUntilLive
 from tasks.maintenance.nospace import SnapshotBeforeCompaction
+from tasks.membership.learner import AddLearner
 from tasks.pki.authority import load_ca
 from tasks.pki.plan import WriteCertificates, plan_certificates
 from tasks.plans.model import HostAction, Step
-from tasks.shared_steps.member_list import AddLearner, DisarmAlarm, MoveLeadership, UpdatePeerUrl
+from tasks.shared_steps.member_list import DisarmAlarm, MoveLeadership, UpdatePeerUrl
 from tasks.shared_steps.rolling import plan_pending_restart_hooks, plan_rolling_restart
 from tasks.ssh.shell import ScriptOutput, Shell
 from tests.support.config import etcd_specs as specs

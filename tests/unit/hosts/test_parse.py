@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks.config.cluster import Host
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError
 from tasks.hosts.facts import EtcdIds
 from tasks.hosts.gather import FactQuery, build_facts_script, parse_host_facts
+from tasks.hosts.kinds.base import HostKind
+from tasks.hosts.kinds.own_unit import OwnUnitHost
+from tasks.hosts.kinds.static_pod import StaticPodHost
+from tasks.hosts.kinds.supervisor import SupervisorHost
+from tests.support.config.etcd_specs import make_host
 
-QUERY = FactQuery("h", frozenset({"/b"}), frozenset({"/a"}), "/var/lib/etcd", "/opt/bin/etcd", "etcd", "systemd")
+OWN_UNIT = OwnUnitHost(make_host())
+QUERY = FactQuery("h", frozenset({"/b"}), frozenset({"/a"}), "/var/lib/etcd", "/opt/bin/etcd", "etcd", OWN_UNIT)
 
 
 def encode_base64(text: str) -> str:
@@ -68,10 +75,10 @@ def test_only_an_etcd_that_ends_by_itself_counts_as_exiting(
     assert parse_host_facts(QUERY, script_output(f"service_systemd\t{encode_base64(unit)}")).service.exits == exits
 
 
-@pytest.mark.parametrize("service", ["systemd", "static-pod", "supervisor"])
-def test_the_data_is_parsed_without_facts_about_the_service(service: Any) -> None:
+@pytest.mark.parametrize("kind", [OwnUnitHost, StaticPodHost, SupervisorHost])
+def test_the_data_is_parsed_without_facts_about_the_service(kind: Callable[[Host], HostKind]) -> None:
     """A backup observes only the data, to name its timeline."""
-    facts = parse_host_facts(replace(QUERY, service=service), script_output())
+    facts = parse_host_facts(replace(QUERY, kind=kind(make_host())), script_output())
     assert (facts.data_dir.kind, facts.service.known) == ("etcd", False)
 
 
@@ -170,7 +177,7 @@ def test_an_unreadable_path_raises_access_denied() -> None:
     ],
 )
 def test_supervisor_states_are_translated_to_those_of_systemd(status_line: str, active: str, pid: int) -> None:
-    query = FactQuery("h", QUERY.stat, QUERY.contents, "/d", "/e", "u", "supervisor", ("ctl", "/x/conf"))
+    query = FactQuery("h", QUERY.stat, QUERY.contents, "/d", "/e", "u", SupervisorHost(make_host()))
     service = parse_host_facts(query, script_output(f"service_supervisor\t{encode_base64(status_line)}")).service
     assert (service.known, service.active, service.main_pid) == (True, active, pid)
 
@@ -185,13 +192,13 @@ def test_damaged_output_is_one_clear_error(lines: list[str]) -> None:
 
 def test_private_keys_are_never_fetched() -> None:
     with pytest.raises(ValueError, match="private key"):
-        FactQuery("h", frozenset(), frozenset({"/etc/etcd/pki/ca.key"}), "/d", "/e", "u", "systemd")
+        FactQuery("h", frozenset(), frozenset({"/etc/etcd/pki/ca.key"}), "/d", "/e", "u", OWN_UNIT)
     with pytest.raises(ValueError, match="absolute"):
-        FactQuery("h", frozenset({"x"}), frozenset(), "/d", "/e", "u", "systemd")
+        FactQuery("h", frozenset({"x"}), frozenset(), "/d", "/e", "u", OWN_UNIT)
 
 
 def test_paths_are_quoted() -> None:
-    query = FactQuery("h", frozenset({"/a'; rm -rf /; '"}), frozenset(), "/d d", "/e", "u", "systemd")
+    query = FactQuery("h", frozenset({"/a'; rm -rf /; '"}), frozenset(), "/d d", "/e", "u", OWN_UNIT)
     script = build_facts_script(query)
     assert "report_file 0 stat '/a'\"'\"'; rm -rf /; '\"'\"''\n" in script
     assert "report_data_dir '/d d' ''\n" in script

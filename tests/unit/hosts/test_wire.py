@@ -24,15 +24,15 @@ from pathlib import Path
 from types import SimpleNamespace
 from tasks.hosts import gather
 from tasks.preflight import connectivity, probe
-from tasks.ssh import existing_etcd
+from tasks.hosts.kinds import get_host_kind
 files = sorted(Path("tasks").rglob("*.sh"))
 for file in files:
     file.write_text("another version")
-query = gather.FactQuery("h", frozenset(), frozenset(), "/data", "/etcd", "etcd", "systemd")
 paths = SimpleNamespace(data_dir="/data", state_file="/state", install_dir="/bin")
-host = SimpleNamespace(paths=paths, existing="etcd.service", client_port=2379)
+kind = get_host_kind(SimpleNamespace(paths=paths, service="systemd", existing="etcd.service", client_port=2379))
+query = gather.FactQuery("h", frozenset(), frozenset(), "/data", "/etcd", "etcd", kind)
 made = [gather.build_facts_script(query), connectivity.connectivity_script(()), probe.listening_sockets_script([2379])]
-made.append(existing_etcd.existing_etcd_prelude(host))
+made.append(kind.prelude_script())
 assert files
 assert "another version" not in "".join(made)
 """

@@ -13,12 +13,10 @@ from typing import Any
 
 import pytest
 
+from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE, START_EMPTY_MARKER, TIMELINE_RECORD_FILE
 from tasks.hosts.env_file import parse_env_file
-from tasks.install.unit import start_guard_script
+from tasks.hosts.kinds.own_setup import start_guard_script
 from tasks.timelines.record import (
-    PREPARED_RECORD_FILE,
-    START_EMPTY_MARKER,
-    TIMELINE_RECORD_FILE,
     StateFile,
     Timeline,
     TimelineSource,
@@ -121,7 +119,7 @@ def test_a_member_starts_only_on_its_own_data(
         (data / name).touch()
     state = {"TIMELINE": str(NUMBER), "HELD": held, "ETCD_DATA_DIR": str(data)}
     process = subprocess.run(
-        ["sh", "-c", start_guard_script(specs.make_host())],
+        ["sh", "-c", start_guard_script()],
         env=os.environ | state,
         capture_output=True,
         text=True,

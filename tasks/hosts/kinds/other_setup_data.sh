@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Functions that arrange the data of another tool's member; see existing.sh. Those that change something run as the
+# Functions that arrange the data of another tool's member; see other_setup.sh. Those that change something run as the
 # data's owner, through etcd_in_data_dir.
 : "${etcd_base?}"
 

@@ -1,0 +1,39 @@
+"""Another tool's unit: ``etcd.existing`` names a systemd unit, such as that of Debian's package or of Kubespray.
+
+Hold: that unit knows nothing of the state file, so it is stopped and disabled. The next start enables it again. Its
+files are never changed.
+"""
+
+from __future__ import annotations
+
+from tasks.hosts.kinds.other_setup import OtherSetupHost
+from tasks.hosts.kinds.systemd import SystemdHost
+from tasks.ssh.scripts import load_script
+
+_FUNCTIONS = load_script(__file__, "other_unit.sh")
+
+
+class OtherUnitHost(SystemdHost, OtherSetupHost):
+    """A host with the systemd unit of another tool."""
+
+    @property
+    def unit(self) -> str:
+        """The name in ``etcd.existing``."""
+        return self.host.existing
+
+    def _functions_script(self) -> str:
+        return _FUNCTIONS
+
+    def _shows_removal(self, exit_status: str) -> bool:
+        """Never: the unit may run a wrapper, which also exits when etcd is stopped."""
+        return False
+
+    def _hold_script(self) -> str:
+        return self.stop_and_disable_script()
+
+    def stop_script(self) -> str:
+        """Stop the temporary unit of a member that joins, and the other tool's unit."""
+        return f"etcd_end_join\n{super().stop_script()}"
+
+    def _start_service_script(self) -> str:
+        return self._enable_and_start_unit_script()

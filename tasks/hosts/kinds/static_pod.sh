@@ -1,0 +1,172 @@
+# shellcheck shell=sh
+# Functions for a static pod; static_pod.py explains how they are used. The kubelet runs what has a manifest in its
+# directory. "$etcd_runs" is etcd's manifest there, and "$etcd_aside" is a directory next to that one.
+: "${etcd_runs?}" "${etcd_aside?}"
+
+# --- Holding, stopping and starting
+
+# A new kubelet has forgotten which pods have crashed; otherwise it waits up to five minutes before it starts one again.
+kubelet_restart() {
+  systemctl restart kubelet
+  sleep 2
+  if ! systemctl -q is-active kubelet; then echo "the kubelet does not start: see journalctl -u kubelet" >&2; exit 1; fi
+}
+
+# Puts manifests aside, so that nothing starts their pods again. Arguments: their file names.
+pod_aside() {
+  # shellcheck disable=SC2174 # its parent exists
+  mkdir -p -m 0700 -- "$etcd_aside"
+  for etcd_name; do [ ! -e "${etcd_runs%/*}/$etcd_name" ] || mv -f -- "${etcd_runs%/*}/$etcd_name" "$etcd_aside/"; done
+  sync_dirs "$etcd_aside" "${etcd_runs%/*}"
+  kubelet_restart
+}
+
+# Ends the processes of pods: a kubelet that has not reached an API server since it started leaves them running.
+# Arguments: seconds from SIGTERM to SIGKILL; a function that prints their numbers.
+pod_end() {
+  etcd_tries=0
+  while etcd_left=$("$2"); [ -n "$etcd_left" ]; do
+    # shellcheck disable=SC2086 # one word for each process
+    case $etcd_tries in
+      0) kill $etcd_left 2>/dev/null || : ;;
+      $(($1 * 5))) kill -9 $etcd_left 2>/dev/null || : ;;
+      250) echo "processes are still running after SIGKILL:" $etcd_left >&2; exit 1 ;;
+    esac
+    etcd_tries=$((etcd_tries + 1))
+    sleep 0.2
+  done
+}
+
+# A manifest that was written meanwhile, for example by kubeadm, is newer.
+pod_back() {
+  [ ! -e "$etcd_aside/$1" ] || [ -e "${etcd_runs%/*}/$1" ] || mv -- "$etcd_aside/$1" "${etcd_runs%/*}/"
+  rm -f -- "$etcd_aside/$1"
+  rmdir -- "$etcd_aside" 2>/dev/null || :
+  sync_dirs "${etcd_runs%/*}" "$etcd_aside"
+}
+
+pod_start() {
+  case $(pod_status) in activating*) kubelet_restart ;; esac
+  pod_back "${etcd_runs##*/}"
+}
+
+pod_stop() {
+  etcd_end_join
+  pod_aside "${etcd_runs##*/}"
+  pod_end 30 etcd_process
+}
+
+etcd_process() { etcd_find; [ "${etcd_pid?}" = 0 ] || echo "$etcd_pid"; }
+
+# --- Observing
+
+# The manifest, also if it was put aside.
+etcd_manifest() {
+  if [ -e "$etcd_runs" ]; then echo "$etcd_runs"; else echo "$etcd_aside/${etcd_runs##*/}"; fi
+}
+
+# Whether a process is in a static pod, which only root of the host can define. The kubelet gives these pods an id of 32
+# hex digits; those of the API server have dashes. It is in the control group, or, where the kubelet makes none, in
+# containerd's files.
+is_in_static_pod() {
+  etcd_group='(/kubelet(\.slice)?)?/(kubelet-)?kubepods(\.slice)?(/[a-z-]*(burstable|besteffort)(\.slice)?)?'
+  ! grep -qE "^[0-9]+:[^:]*:$etcd_group/[a-z-]*pod[0-9a-f]{32}(\.slice)?/" "/proc/$1/cgroup" || return 0
+  etcd_name=$(grep -slx "$1" /run/containerd/io.containerd.runtime.v2.task/k8s.io/*/init.pid) &&
+    grep -qE '"source":"/var/lib/kubelet/pods/[0-9a-f]{32}/' "${etcd_name%/*}/config.json"
+}
+
+pod_status() {
+  etcd_find
+  if [ ! -e "$(etcd_manifest)" ]; then echo "absent 0 0"
+  elif [ "$etcd_pid" != 0 ]; then echo "active $etcd_pid 0"
+  elif [ -e "$etcd_runs" ]; then echo "activating 0 0"
+  else echo "inactive 0 0"; fi
+}
+
+pod_log() {
+  for etcd_log in /var/log/pods/*_etcd-*/etcd/*.log; do
+    [ ! -f "$etcd_log" ] || tail -n "$1" -- "$etcd_log" | sed 's/^[^ ]* std[a-z]* [FP] //'
+  done
+}
+
+# Reports the facts of the pod, with the functions of ../observe.sh.
+report_pod() {
+  states=$(pod_status)
+  # As for a unit: a pod in a crash loop is reported as between two rounds.
+  case $states in active*) ! ends_soon "${etcd_pid?}" || states='activating 0 0' ;; esac
+  blob service_pod "$states"
+  report_force_new_cluster "$(etcd_manifest)"
+  case $states in
+    active*) report_process "${etcd_pid?}" ;;
+    activating*) blob service_failure "$(echo; echo; pod_log 40)" ;;
+  esac
+}
+
+# The files that the kubelet reads, and those that were put aside, if they may be about etcd or Kubernetes.
+report_manifests() {
+  for manifest in "${etcd_runs%/*}"/* "$etcd_aside"/*; do
+    [ -f "$manifest" ] || continue
+    content=$(read_file "$manifest" count=65536 2>/dev/null | tr -d '\000')
+    case $content in *etcd* | *kube-apiserver* | *kube-controller-manager* | *kube-scheduler*) ;; *) continue ;; esac
+    aside=
+    [ "${manifest%/*}" != "$etcd_aside" ] || aside=yes
+    printf 'manifest\t%s\t%s\t%s\n' "$aside" "$(printf %s "$manifest" | base64 -w0)" "$(printf %s "$content" | base64 -w0)"
+  done
+}
+
+# --- What other_setup.sh needs
+
+etcd_user() {
+  [ -e "$(etcd_manifest)" ] || return 0
+  etcd_name=$(sed -n 's/^ *runAsUser: *\([0-9]*\) *$/\1/p' "$(etcd_manifest)" | tail -n 1)
+  echo "${etcd_name:-0}"
+}
+
+etcd_unit_settings() { :; }
+
+etcd_is_started_by_setup() { is_in_static_pod "$1"; }
+
+# A pod can change its own files, so its programs are taken from the layers of its image. The kernel lists these, and
+# only a process that has left the host's user namespace, to which there is no way back, can have mounted others.
+etcd_layers() {
+  if is_in_unit "$etcd_pid" etcd-flows-join; then echo /; return 0; fi
+  sed -n 's/^[^ ]* [^ ]* [^ ]* [^ ]* \/ .* - overlay .*[ ,]lowerdir=\([^,]*\).*/\1/p' "/proc/$etcd_pid/mountinfo"
+  [ "/proc/$etcd_pid/ns/user" -ef /proc/self/ns/user ]
+}
+
+etcd_given_version() {
+  sed -n 's/^ *image: .*:v*\([0-9]*\.[0-9]*\.[0-9]*\).*/etcd Version: \1/p' "$(etcd_manifest)"
+}
+
+etcd_given() {
+  sed -nE "s/^ *- *[\"']?(--[^\"']*[^\"' ])[\"']? *\$/\1/p" "$(etcd_manifest)" | etcd_settings
+  return 0
+}
+
+# --- The other pods of Kubernetes' control plane
+
+# API servers would mix data from before a restore with restored data, so none may run meanwhile.
+# They keep no data, but would wait a minute for open watches.
+stop_control_plane() {
+  pod_aside kube-apiserver.yaml kube-controller-manager.yaml kube-scheduler.yaml
+  pod_end 1 control_plane_processes
+}
+
+# The kubelet starts them again, and they fill their caches from scratch. Only processes from before are waited for.
+restart_control_plane() {
+  etcd_previous=$(control_plane_processes)
+  pod_end 1 previous_control_plane_processes
+  kubelet_restart
+}
+
+previous_control_plane_processes() { control_plane_processes | grep -xF "$etcd_previous" || :; }
+
+# Only in static pods, and by the whole name: Calico's kube-controllers often runs on these hosts, too.
+control_plane_processes() {
+  # shellcheck disable=SC2013 # these paths have no spaces
+  for etcd_comm in $(grep -lxE 'kube-(apiserver|controller|scheduler)' /proc/[0-9]*/comm 2>/dev/null); do
+    etcd_dir=${etcd_comm%/comm}
+    is_in_static_pod "${etcd_dir#/proc/}" 2>/dev/null || continue
+    ! grep -qszxE '(.*/)?kube-(apiserver|controller-manager|scheduler)' "$etcd_dir/cmdline" || echo "${etcd_dir#/proc/}"
+  done
+}
