@@ -1,1 +1,1 @@
-"""etcd on one host: its binaries, configuration, service and data directories, and the steps that change them."""
+"""etcd on one host: its binaries, configuration and data directories, and the steps that change them."""

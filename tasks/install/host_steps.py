@@ -276,12 +276,11 @@ def force_new_cluster_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...
     paths = [path for path in facts.service.force_new_cluster_in if path not in own_paths]
     if not paths:
         return ()
-    reload = kind.reload_note
     return (
         Refused(
             f"--force-new-cluster is set in {', '.join(paths)}: at its next start, etcd removes all other members",
             host=host.name,
-            remedy=f"delete it there{reload}",
+            remedy=f"delete it there{kind.reload_note}",
         ),
     )
 

@@ -1,6 +1,6 @@
 # shellcheck shell=sh
-# Stops our unit and puts back the files that were copied to $kept; needs other_setup.sh and the function stop. Arguments:
-# our files, which are removed unless the previous setup had them.
+# Stops our unit and puts back the files that were copied to $kept; needs other_setup.sh and the function stop.
+# Arguments: our files, which are removed unless the previous setup had them.
 : "${kept?}" "${head?}" "${unit?}" "${our_unit?}" "${alias_file?}" "${etcd_state?}"
 
 ! grep -qsF -- "$head" "$unit" || stop "$our_unit"

@@ -223,6 +223,7 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
     # Not the kind of host, which an adoption changes, too: its cluster file can't have the keys for the schemes.
     if cluster.etcd.existing and (scheme_errors := tuple(_scheme_errors(host, facts))):
         return scheme_errors
+    # Below the prefix of a member that shares a machine, no other tool has set up an etcd.
     if kind.permits_shared_machine or has_managed_etcd(facts):
         return ()
     problems = (*_data_location_problems(host, facts), *_wal_location_problems(host, facts))
