@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from tests.support.robustness import effects, health, statements
 from tests.support.robustness.observations import (
     STORE,
+    Copy,
     MemberReport,
     SiteObservation,
     Write,
@@ -94,7 +95,9 @@ class Judge:
         self._last_fault = fault
         self._is_split |= fault.is_traceless
         if fault.is_reset:
-            self._before_reset = set(after.acknowledged)
+            # The client has written again since the hosts have booted; the reset has not undone these writes.
+            reset_copies = [copy for host, copy in after.member_copies.items() if host in fault.hosts]
+            self._before_reset = after.acknowledged.keys() - _collect_common_writes(reset_copies)
         for write in after.acknowledged.keys() - before.acknowledged.keys():
             self._holders[write].update(fault.hosts)
         self._observe(after)
@@ -385,6 +388,11 @@ def _find_hidden_writes(observation: SiteObservation) -> set[Write]:
         if any(copy.revision >= snapshot.revision and copy.compacted != snapshot.compacted for copy in member_copies)
     ]
     return collect_writes(passed_snapshots) - collect_logged_writes(member_copies)
+
+
+def _collect_common_writes(copies: Sequence[Copy]) -> set[Write]:
+    """The writes that each of the copies has."""
+    return {write for write in collect_writes(copies) if all(write in copy.writes for copy in copies)}
 
 
 def _collect_writes_of_most(observation: SiteObservation, member_count: int) -> set[Write]:
