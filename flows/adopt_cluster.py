@@ -26,7 +26,8 @@ from tasks.adoption.progress import (
     prepare_adoption,
 )
 from tasks.cluster.locking import cluster_lock
-from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_safety_snapshot
+from tasks.cluster.needs import check_needs
+from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.config.cluster import Cluster
 from tasks.install.previous_setup import cluster_with_previous_units
 from tasks.monitoring.targets import publish_members_after_adoption
@@ -43,7 +44,6 @@ FLOW = AdoptCluster.flow.name
 def adopt_cluster(cluster: Cluster, options: AdoptCluster) -> PlannedReport:
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
-    check_safety_snapshot_store(cluster, options.accept)
     state = inspect_for_adoption(cluster)
     identity = ClusterIdentity.generate()
 
@@ -53,6 +53,7 @@ def adopt_cluster(cluster: Cluster, options: AdoptCluster) -> PlannedReport:
 
     plan = plan_from(state)
     publish_plan(plan)
+    check_needs(state.cluster, plan, state.running.facts, plan_only=options.plan_only)
     if options.plan_only or plan.empty:
         return PlannedReport(plan=PlanModel.from_plan(plan), applied=False)
 

@@ -21,8 +21,10 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.bootstrap import checks, phases
 from tasks.bootstrap.changes import diff_against_cluster_file
+from tasks.cluster.authority import recover_ca
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.control_plane.phases import replace_lost_nodes
@@ -60,6 +62,8 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         return bootstrap_control_plane(state, snapshot_request.owner, snapshot_request.request, options.api_endpoint)
     check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
+    ca_owner = snapshot_request.owner if snapshot_request and not options.clone else cluster
+    recover_ca(state.cluster, state.facts, ca_owner)  # on a machine that lacks it
     if snapshot_request:
         checks.check_all_hosts_reachable(state, waived_checks)
         if not is_created_from_snapshot(state, snapshot_request.owner, snapshot_request.request):
@@ -81,9 +85,10 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
             return plan_bootstrap(current_state, authority, identity, options.accept, failing_api_servers)
 
     plan = compute_plan(state.facts)
-    findings = checks.run_preflight_for_plan(state, plan, waived_checks, plan_only=options.plan_only)
+    findings = checks.run_preflight_for_plan(state, plan, waived_checks)
     plan = checks.note_kept_version(add_waiver_notes(plan, findings), state, file_version, plan_only=options.plan_only)
     publish_plan(plan)
+    check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only, preflight=findings)
     if options.plan_only:
         return report_bootstrap_plan(plan, findings)
     check_preflight_passed(findings)
@@ -135,6 +140,7 @@ def only_start_stopped_members(state: ClusterState, *, plan_only: bool) -> Boots
     """
     plan = phases.plan_start_stopped_members(state)
     publish_plan(plan)
+    check_needs(state.cluster, plan, state.facts, plan_only=plan_only)
     if plan_only:
         return report_bootstrap_plan(plan, ())
     reachable = state.cluster.with_only_hosts(state.facts)

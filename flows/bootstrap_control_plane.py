@@ -16,6 +16,7 @@ from flows.runtime.apply import apply_plan
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.inspect import refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.control_plane import phases as nodes
@@ -61,6 +62,7 @@ def bootstrap_control_plane(
         restore = prepare_restore(state, source, request, scratch)
         plan = plan_control_plane_restore(restore, control_plane)
         publish_plan(plan)
+        check_needs(restore.cluster, plan, state.facts, plan_only=request.plan_only)
         if request.plan_only:
             return RestoreReport(plan=PlanModel.from_plan(plan), applied=False, loss=LossModel.from_plan(restore))
 

@@ -19,6 +19,7 @@ from flows.runtime.load import load_cluster_parameter
 from tasks.bootstrap.checks import run_preflight_for_plan
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_options
@@ -64,9 +65,10 @@ def bootstrap_from_snapshot(
         findings = run_preflight_for_plan(state, plan, waived_checks)
         plan = add_waiver_notes(plan, findings)
         publish_plan(plan)
+        check_preflight_passed(findings)
+        check_needs(restore.cluster, plan, state.facts, plan_only=request.plan_only, preflight=findings)
         if request.plan_only:
             return RestoreReport(plan=PlanModel.from_plan(plan), applied=False, loss=LossModel.from_plan(restore))
-        check_preflight_passed(findings)
 
         outcome = apply_plan(
             restore.cluster,

@@ -37,7 +37,7 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
         is_deep = options.deep and inspection.advice.action != "wait"  # no member is stalled during another run
         data = check_data(inspection, deep=is_deep)  # all members have the same data
         inspection = replace(inspection, advice=data.advice)
-        # Not overdue; no copy has writes that the cluster lacks.
+        # Not overdue; this machine could restore it; no copy has writes that the cluster lacks.
         backups = check_backups(inspection, deep=is_deep and data.do_members_agree)
         inspection = replace(inspection, advice=backups.advice)
         voters = check_voters(inspection)  # raft has the members of the member list

@@ -23,6 +23,7 @@ from tasks.adoption import rollback as previous_setup
 from tasks.adoption.rollback import AdoptionRollback
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
@@ -31,7 +32,7 @@ from tasks.membership import destroy
 from tasks.monitoring.lock import lock_for_monitoring_removal
 from tasks.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
 from tasks.overrides import Override
-from tasks.plans.model import Plan, Stage, concatenate_plans, make_plan
+from tasks.plans.model import Phase, Plan, Stage, concatenate_plans, make_plan
 from tasks.plans.render import publish_plan
 
 FLOW = DestroyCluster.flow.name
@@ -49,6 +50,7 @@ def destroy_cluster(cluster: Cluster, options: DestroyCluster) -> DestroyReport:
     monitoring_plan = inspect_and_plan_monitoring_removal(cluster, FLOW)
     plan = concatenate_plans(members_plan, monitoring_plan)
     publish_plan(plan)
+    check_needs(cluster, plan, state.facts, plan_only=options.plan_only)
     if options.plan_only:
         return DestroyReport(plan=PlanModel.from_plan(plan), applied=False)
 
@@ -90,7 +92,10 @@ def plan_destroy(state: ClusterState, *, delete_data: bool, accept: Collection[s
     needs_all_data = delete_data and Override.NO_SAFETY_SNAPSHOT not in accept
     check = partial(destroy.check_snapshot_has_all_data, state) if needs_all_data else None
     safety_snapshot = plan_safety_snapshot(state, accept, "before the cluster was destroyed", on_stored=check)
-    return make_plan(FLOW, state.cluster.name, [safety_snapshot, removal] if needs_snapshot else [removal], notes)
+    parts: list[Phase | Stage] = [safety_snapshot] if needs_snapshot else []
+    if needs_all_data:
+        parts.append(destroy.open_last_snapshot(state, is_stored_now=needs_snapshot))
+    return make_plan(FLOW, state.cluster.name, [*parts, removal], notes)
 
 
 def plan_return_to_previous_setup(rollback: AdoptionRollback) -> Stage:

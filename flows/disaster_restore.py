@@ -26,9 +26,11 @@ from flows.runtime.approval import confirm_or_ask_for_approval
 from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.checks.interrupted_restore import report_interrupted_restore
+from tasks.cluster.authority import recover_ca
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.inspect import inspect_cluster
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.config.cluster import Cluster
 from tasks.plans.executor import stop_with_state, warn_and_continue
 from tasks.plans.model import Plan, Stage, make_plan
@@ -57,6 +59,7 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
     if may_be_skipped:
         check_repeated_id(state, request.choice, repeat_command)
     check_restore_allowed(state, request)
+    recover_ca(state.cluster, state.facts)  # on a machine that lacks it
 
     with restore_scratch_dir(cluster) as scratch:
         fetched = fetch_restore_source(state, request, scratch)
@@ -68,6 +71,7 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
         restore = prepare_restore(state, fetched, request, scratch)
         plan = plan_restore(restore)
         publish_plan(plan)
+        check_needs(restore.cluster, plan, state.facts, plan_only=options.plan_only)
         if options.plan_only:
             return report_restore_plan(restore, plan, options)
 

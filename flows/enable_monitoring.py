@@ -19,6 +19,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.advice.live import advise_from_live_state
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.monitoring.access import describe_monitoring_access
@@ -62,6 +63,8 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
     host_plan = plan_host(facts)
     plan = concatenate_plans(member_plan, host_plan)
     publish_plan(plan)
+    check_needs(cluster, member_plan, state.facts, plan_only=options.plan_only)
+    check_needs(cluster, host_plan, {}, plan_only=options.plan_only, fetch_releases=fetch_monitoring_releases)
     if options.plan_only:
         if member_plan.empty and not host_plan.empty:
             check_members_scrapable(cluster, facts)

@@ -17,9 +17,11 @@ from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
+from tasks.cluster.authority import recover_ca
 from tasks.cluster.facts import warn_unreachable_hosts
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.findings import Finding
@@ -52,6 +54,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived:
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts_of_listed_members))
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
     identity = ClusterIdentity.generate()  # for a cluster of another tool, which has no timeline yet
+    recover_ca(reachable, state.facts)  # on a machine that lacks it
 
     def prepare_from(state: ClusterState) -> MemberJoin | None:
         return prepare_join(flow, state, host, load_ca_without_key(reachable), identity)
@@ -75,9 +78,10 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived:
         check_member_network(reachable, host, state.facts, options.accept)
     plan = add_waiver_notes(plan, findings)
     publish_plan(plan)
+    check_preflight_passed(findings)
+    check_needs(reachable, plan, state.facts, plan_only=options.plan_only, preflight=findings)
     if options.plan_only or join is None:
         return JoinReport.not_applied(plan, host)
-    check_preflight_passed(findings)
 
     started, lock = time.monotonic(), cluster_lock(reachable, flow)
     outcome = apply_plan(reachable, plan, lock, replan, exact=True)

@@ -18,6 +18,7 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.advice.live import require_healthy_cluster
 from tasks.cluster.inspect import inspect_cluster, refresh_state
+from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.hosts.facts import HostFacts
@@ -46,6 +47,7 @@ def maintain_cluster(cluster: Cluster, options: MaintainCluster) -> MaintenanceR
     reachable = state.cluster.with_only_hosts(state.facts)
     plan = plan_maintenance(state, options)
     publish_plan(plan)
+    check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only)
     sizes_before = {name: status.db_bytes for name, status in state.statuses.items()}
     if options.plan_only or plan.empty:
         largest = find_largest_prefixes(reachable) if options.largest else []
@@ -87,6 +89,7 @@ def maintain_without_restarts(cluster: Cluster, options: MaintainCluster) -> Mai
     before = after = survey_databases(cluster)
     plan = plan_online_maintenance(before, cluster, state.facts, options)
     publish_plan(plan)
+    check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only)
     is_applied = not (options.plan_only or plan.empty)
     if is_applied:
         # With `endpoints`, there is no host to lock, and a full database accepts no key as a lock.

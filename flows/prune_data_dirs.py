@@ -1,6 +1,7 @@
 """prune-data-dirs: remove data directories that are no longer in use, after storing their data as snapshots.
 
-Manual equivalent: check that the data in use has a verified backup, copy each old directory to a store, and delete it.
+Manual equivalent: check that the data in use has a verified backup, copy each old directory to a store, test
+that copy, and delete the directory.
 
 Prefect entrypoint: ``flows.prune_data_dirs.prune_data_dirs``
 In a checkout, also: ``flows/prune_data_dirs.py:prune_data_dirs``
@@ -18,6 +19,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.facts import raise_host_errors, warn_unreachable_hosts
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.config.cluster import Cluster
 from tasks.hosts.facts import HostFacts
 from tasks.maintenance.old_data_dirs import (
@@ -26,6 +28,7 @@ from tasks.maintenance.old_data_dirs import (
     list_pruning_notes,
     plan_old_data_removal,
     plan_old_data_storage,
+    plan_old_data_verification,
 )
 from tasks.monitoring.publishing import publish_host_metrics
 from tasks.plans.model import Plan, make_plan
@@ -48,6 +51,7 @@ def prune_data_dirs(cluster: Cluster, options: PruneDataDirs) -> PruneDataDirsRe
     pruning = find_old_data(state, options.keep)
     plan = plan_pruning(pruning, options.accept)
     publish_plan(plan)
+    check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only)
     if options.plan_only or plan.empty:
         return PruneDataDirsReport.from_plan(plan, pruning, applied=False)
 
@@ -61,9 +65,11 @@ def prune_data_dirs(cluster: Cluster, options: PruneDataDirs) -> PruneDataDirsRe
 
 
 def plan_pruning(pruning: DataDirPruning, accept: Collection[str] = ()) -> Plan:
-    """Return the phases that remove the old directories; none is removed before all are stored."""
+    """Return the phases that remove the old directories; none is removed before all are stored and opened."""
+    storage = plan_old_data_storage(pruning, accept)
     phases = [
-        plan_old_data_storage(pruning, accept),
+        storage,
+        plan_old_data_verification(storage, accept),
         plan_old_data_removal(pruning),
     ]
     return make_plan(FLOW, pruning.state.cluster.name, phases, list_pruning_notes(pruning))

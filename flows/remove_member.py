@@ -19,6 +19,7 @@ from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.inspect import refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.config.cluster import Cluster
 from tasks.hosts.facts import HostFacts
 from tasks.membership import removal as phases
@@ -44,6 +45,7 @@ def remove_member(cluster: Cluster, options: RemoveMember) -> RemovalReport:
     removal = inspect_for_removal(cluster, host)
     plan = plan_removal(removal)
     publish_plan(plan)
+    check_needs(cluster, plan, removal.state.facts, plan_only=options.plan_only)
 
     def replan(facts: Mapping[str, HostFacts]) -> Plan:
         return plan_removal(prepare_removal(refresh_state(removal.state, facts), host, removal.foreign_reason))

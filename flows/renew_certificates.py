@@ -17,9 +17,11 @@ from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.certificates.renewal import external_copy_notes, has_expired_certificates, publish_certificate_metrics
+from tasks.cluster.authority import recover_ca
 from tasks.cluster.facts import raise_host_errors
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
@@ -42,10 +44,12 @@ def renew_certificates(cluster: Cluster, options: RenewCertificates) -> PlannedR
     renew_at = RENEW_ALL if options.every else RENEW_AT_HALF_LIFETIME
     state = inspect_cluster(cluster)
     cluster = state.cluster
+    recover_ca(cluster, state.facts)  # on a machine that lacks it
     member_plan = plan_renewal(state, renew_at, datetime.now(UTC))
     prometheus_plan, monitoring_errors = inspect_and_plan_prometheus_renewal(cluster, FLOW, renew_at)
     plan = concatenate_plans(member_plan, prometheus_plan)
     publish_plan(plan)
+    check_needs(cluster, plan, state.facts, plan_only=options.plan_only)
     if options.plan_only:
         return PlannedReport(plan=PlanModel.from_plan(plan), applied=False)
 

@@ -22,16 +22,17 @@ from tasks.backup.drill import (
     Drill,
     DrillOutcome,
     choose_drill_state,
-    list_recorded_drills,
     publish_drill_errors,
     publish_drill_result,
     record_drill,
+    record_drill_errors,
 )
 from tasks.config.cluster import Cluster
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
 from tasks.kubernetes.stored_keys import verify_stored_keys
 from tasks.output.progress import emit
 from tasks.run import task
+from tasks.snapshots.catalog.drills import list_recorded_drills
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores
@@ -68,7 +69,8 @@ def drill_selected_state(
     drill = Drill(entry, repository.stores[entry.store], keys, cluster.release, scratch_parent)
     verify_keys = partial(verify_stored_keys, repository, entry.as_of) if cluster.snapshots.kubernetes_keys else None
     try:
-        return entry, run_drill(drill, verify_keys)
+        with record_drill_errors(repository, entry):
+            return entry, run_drill(drill, verify_keys)
     except DecryptionError as error:
         if selector != "random":
             raise

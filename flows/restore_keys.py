@@ -22,7 +22,8 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.inspect import inspect_cluster, inspect_members
-from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_final_backup, plan_safety_snapshot
+from tasks.cluster.needs import check_needs
+from tasks.cluster.safety_snapshot import plan_final_backup, plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_options
@@ -121,7 +122,6 @@ def apply_saved_plan(cluster: Cluster, digest: str, options: RestoreKeys) -> Key
         raise InputError(f"plan {key_plan.short} is for {header.cluster!r}", remedy="create a plan for this cluster")
     if not key_plan.write_count:
         return KeysWrittenReport.from_progress(key_plan, KeyWriteProgress(), options)
-    check_safety_snapshot_store(cluster, options.accept)
     state = inspect_cluster(cluster)
     cluster, lock = state.cluster, lock_majority(state, FLOW)
 
@@ -134,7 +134,9 @@ def apply_saved_plan(cluster: Cluster, digest: str, options: RestoreKeys) -> Key
             check_key_restore_allowed(locked_state, restore)
             return plan_key_restore(locked_state, restore, options.accept)
 
-        outcome = apply_plan(cluster, plan_key_restore(state, restore, options.accept), lock, replan)
+        plan = plan_key_restore(state, restore, options.accept)
+        check_needs(cluster, plan, state.facts, plan_only=False)
+        outcome = apply_plan(cluster, plan, lock, replan)
     return KeysWrittenReport.from_progress(key_plan, restore.progress, options, outcome)
 
 

@@ -29,6 +29,7 @@ from tasks.certificates.rotation_files import (
 from tasks.cluster.facts import raise_host_errors
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
+from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_options
@@ -61,6 +62,7 @@ def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedReport:
     plan_rotation = {"trust": plan_trust_stage, "issue": plan_issue_stage, "retire": plan_retire_stage}[stage]
     plan = plan_rotation(state, rotation, datetime.now(UTC))
     publish_plan(plan)
+    check_needs(cluster, plan, state.facts, plan_only=options.plan_only)
     if options.plan_only:
         return PlannedReport(plan=PlanModel.from_plan(plan), applied=False)
 

@@ -32,7 +32,7 @@ from tasks.backup.phases import (
     plan_snapshot_pruning,
     plan_verification,
 )
-from tasks.backup.run import BackupPublisher, backup_lock, rank_members
+from tasks.backup.run import BackupPublisher, backup_lock, check_backup_needs, rank_members
 from tasks.config.cluster import Cluster
 from tasks.overrides import Override
 from tasks.plans.model import Plan, Stage, make_plan
@@ -44,6 +44,7 @@ from tasks.snapshots.stores.phase import apply_store_plan
 @cluster_flow(SnapshotBackup)
 def snapshot_backup(cluster: Cluster, options: SnapshotBackup) -> PlannedBackupReport | BackupReport:
     with BackupPublisher(cluster, plan_only=options.plan_only) as publisher, open_cluster_stores(cluster) as stores:
+        check_backup_needs(cluster)  # keys, and credentials for at least one store
         sources = rank_members(cluster)  # an up-to-date follower first, then the leader
         is_confirmed = Override.CURRENT_DATA in options.accept
         backup = Backup(cluster, stores, sources, options.kind, options.reason, options.requested_by, is_confirmed)

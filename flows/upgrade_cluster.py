@@ -20,7 +20,8 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
-from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_final_backup
+from tasks.cluster.needs import check_needs
+from tasks.cluster.safety_snapshot import plan_final_backup
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.overrides import Override
@@ -56,8 +57,8 @@ def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeReport:
     if not options.downgrade:
         check_no_downgrade(state)
     publish_plan(plan)
-    if not plan.empty:
-        check_safety_snapshot_store(cluster, options.accept)
+    fetch_releases = partial(phases.fetch_upgrade_releases, state)
+    check_needs(cluster, plan, state.facts, plan_only=options.plan_only, fetch_releases=fetch_releases)
     if options.plan_only or plan.empty:
         return UpgradeReport(plan=PlanModel.from_plan(plan), applied=False, version=cluster.release.version)
 
@@ -66,7 +67,7 @@ def upgrade_cluster(cluster: Cluster, options: UpgradeCluster) -> UpgradeReport:
         plan,
         cluster_lock(cluster, FLOW),
         lambda facts: plan_upgrade(refresh_state(state, facts), options.accept),
-        fetch_releases=partial(phases.fetch_upgrade_releases, state),
+        fetch_releases=fetch_releases,
     )
     verify_and_publish_members(cluster)
     return UpgradeReport(plan=PlanModel.from_plan(plan), applied=True, version=cluster.release.version)

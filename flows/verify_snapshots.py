@@ -29,8 +29,9 @@ from tasks.backup.verification import (
 )
 from tasks.config.cluster import Cluster
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.snapshots.catalog.repository import load_existing_signing_key, open_cluster_stores
+from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.format.age_keys import load_decryption_keys
+from tasks.snapshots.format.signing import ensure_signing_key
 from tasks.snapshots.verify.integrity import make_snapshot_inspector, read_stores, verify_snapshot_copy
 
 
@@ -49,9 +50,8 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
         if options.plan_only:
             return VerificationReport.from_run(cluster.name, verification, applied=False)
 
-        if any(catalog.entries for catalog in repository.catalogs):
-            # Without the key, results can't be signed, and a forged manifest can't be detected.
-            signing_key = load_existing_signing_key(cluster)
+        if queue.chosen:
+            signing_key = ensure_signing_key(cluster)
             scratch_parent = Path(options.scratch) if options.scratch else None
             inspector = make_snapshot_inspector(cluster.release)
             verify_copy = partial(verify_snapshot_copy, keys=keys, inspector=inspector, scratch_parent=scratch_parent)

@@ -26,7 +26,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 from tasks.config.current_cluster import get_retry_settings
 from tasks.errors import EtcdFlowsError
 from tasks.output.overview_line import LinePart, LineSubject
-from tasks.output.progress import warn_about_retry
+from tasks.output.progress import emit, warn_about_retry
 from tasks.output.snapshot_list import SnapshotList
 
 P = ParamSpec("P")
@@ -162,6 +162,7 @@ class Run:
         started: When it started.
         changed: The subjects that it has started to change; the overview page is updated when it ends.
         unpublished_store_change: Set when it has added, removed or marked a snapshot, until that is published.
+        shown_warnings: Those that :func:`warn_once` has shown.
         has_ui: Whether what it publishes is shown in Prefect's UI.
         url: Its page in Prefect's UI; empty if there is none.
         deployed: Whether a Prefect worker started it from a deployment: no person waits for this process.
@@ -181,6 +182,7 @@ class Run:
         self.started = datetime.now(UTC)
         self.changed: set[LineSubject] = set()
         self.unpublished_store_change = threading.Event()
+        self.shown_warnings: set[str] = set()
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="task")
         self._ended = threading.Event()
 
@@ -254,6 +256,14 @@ def call_with_retries(activity: str, function: Callable[[], T], retry_if: RetryC
         function: Must be safe to repeat.
     """
     return current_run().run_with_retries(TaskCall(activity, activity, function, retry_if))
+
+
+def warn_once(text: str) -> None:
+    """Show a warning, unless the current run has shown it already."""
+    run = current_run()
+    if text not in run.shown_warnings:
+        run.shown_warnings.add(text)
+        emit("warning", text)
 
 
 def current_run() -> Run:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +17,9 @@ from tasks.config.values import InvalidConfigValue, validate_endpoint_url
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_endpoint, list_member_endpoints
+from tasks.etcd.errors import BehindProxy
 from tasks.etcd.members import MemberListEntry
+from tasks.output.progress import emit
 
 _DEFAULT_ENDPOINT = "127.0.0.1:2379"
 #: The variables with files for TLS, by their keys below ``client_certificate``.
@@ -26,8 +28,11 @@ _FILE_VARIABLES = {"ca": "ETCDCTL_CACERT", "cert": "ETCDCTL_CERT", "key": "ETCDC
 _FALSE_VALUES, _TRUE_VALUES = ("0", "f", "false"), ("1", "t", "true")
 
 
-def read_endpoint_urls(environ: Mapping[str, str]) -> list[str]:
+def read_endpoint_urls(environ: Mapping[str, str], server_name: str = "") -> list[str]:
     """The URLs of the members that etcdctl would connect to.
+
+    Args:
+        server_name: The name in their certificates, if the operator has given one.
 
     Raises:
         InputError: The variables ask for something that a cluster file can't express.
@@ -37,10 +42,11 @@ def read_endpoint_urls(environ: Mapping[str, str]) -> list[str]:
             "a cluster file needs the addresses of the members, not ETCDCTL_DISCOVERY_SRV",
             remedy="unset it, and set ETCDCTL_ENDPOINTS to the client URLs that `etcdctl member list` shows",
         )
-    if environ.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "").lower() in _TRUE_VALUES:
+    if environ.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "").lower() in _TRUE_VALUES and not server_name:
         raise InputError(
             "ETCDCTL_INSECURE_SKIP_TLS_VERIFY is set, but etcd-flows always verifies the members' certificates",
-            remedy="unset it, and set ETCDCTL_CACERT to the file of the CA that has signed them",
+            remedy="unset it, and set ETCDCTL_CACERT to the file of the CA that has signed them; if they lack the "
+            "address that you connect to, add --server-name with a name that they have",
         )
     has_tls_files = any(environ.get(variable) for variable in _FILE_VARIABLES.values())
     uses_tls = has_tls_files or environ.get("ETCDCTL_INSECURE_TRANSPORT", "").lower() in _FALSE_VALUES
@@ -55,14 +61,15 @@ def read_endpoint_urls(environ: Mapping[str, str]) -> list[str]:
     return list(dict.fromkeys(urls))
 
 
-def render_certificate_section(environ: Mapping[str, str], urls: list[str]) -> list[str]:
+def render_certificate_section(environ: Mapping[str, str], urls: list[str], server_name: str = "") -> list[str]:
     """The line ``client_certificate`` for these endpoints; none without TLS."""
     if not any(url.startswith("https:") for url in urls):
         return []
     files = {key: str(Path(environ[name]).absolute()) for key, name in _FILE_VARIABLES.items() if environ.get(name)}
     if "ca" not in files and (system_ca := ssl.get_default_verify_paths().cafile):  # as etcdctl does
         files = {"ca": system_ca, **files}
-    return [f"client_certificate: {format_yaml_value(files)}"]
+    settings = {**files, "server_name": server_name} if server_name else files
+    return [f"client_certificate: {format_yaml_value(settings)}"]
 
 
 def render_login_section(environ: Mapping[str, str]) -> list[str]:
@@ -88,12 +95,23 @@ def verify_endpoints(cluster: Cluster) -> VerifiedEndpoints:
         EtcdFlowsError: One of the cluster's endpoints does not respond, or refuses the login or a snapshot.
     """
     endpoints = list_member_endpoints(cluster)
-    url_by_member_id = dict[str, str]()
     for endpoint in endpoints:
         with connect_endpoint(endpoint) as client, client.stream_snapshot() as snapshot:
+            client.status()
+            next(iter(snapshot), None)  # etcd checks the permission before it sends the first piece
+    try:
+        return _find_members(endpoints)
+    except BehindProxy as error:
+        emit("warning", f"{error.summary}: {error.remedy}")
+        return VerifiedEndpoints([endpoint.client_url for endpoint in endpoints], [])
+
+
+def _find_members(endpoints: Sequence[MemberEndpoint]) -> VerifiedEndpoints:
+    url_by_member_id = dict[str, str]()
+    for endpoint in endpoints:
+        with connect_endpoint(endpoint) as client:
             url_by_member_id.setdefault(client.status().member_id, endpoint.client_url)
             members = client.list_members()
-            next(iter(snapshot), None)  # etcd checks the permission before it sends the first piece
     unreachable_members = []
     for member in members:
         if url := url_by_member_id.get(member.member_id) or _find_responding_url(member, endpoints[0]):

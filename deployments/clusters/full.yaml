@@ -124,11 +124,10 @@ snapshots:
       azure: {account: acmearchive, container: etcd-backups, sas_token: env:BACKUP_SAS_TOKEN}
   compression: auto                     # or zstd, none
   encryption:
-    recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]  # example; default: not encrypted
+    recipients: []                      # not encrypted; otherwise [age1...], as `age-keygen -y FILE` prints it
     identity: file:/run/secrets/age-key # example: only for those who read snapshots
   signing:
-    public_key: ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=  # example: pinned
-    previous_keys: []                   # public keys that signed earlier backups
+    trusted_keys: []                    # [ed25519:...] of all your machines; each prints the line to add
     private_key: file:/run/secrets/snapshot-signing.key  # example; default: made in pki.state_dir
   kubernetes_keys: false                # with kubeadm: also store its CAs and keys, encrypted
   verify: stored                        # or opened

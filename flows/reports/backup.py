@@ -12,12 +12,15 @@ from tasks.backup.phases import Backup
 from tasks.backup.run import PublishedBackup
 from tasks.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
-from tasks.output.units import format_duration, format_size, plural
+from tasks.output.units import format_duration, format_size
 from tasks.plans.model import Plan
 from tasks.snapshots.capture.member import CaptureMethod, get_capture_method
 from tasks.snapshots.capture.upload import CompletedBackup
+from tasks.snapshots.catalog.prune import describe_removed
+from tasks.snapshots.catalog.retention import KEPT_FOR_ITS_REASON
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 from tasks.snapshots.format.manifest import Manifest
+from tasks.snapshots.verify.findings import decryption_findings
 
 
 class SourceMemberModel(ReportPart):
@@ -90,7 +93,8 @@ class BackupReport(Report):
     failed_afterwards: list[str]
     """What failed after the snapshot was stored."""
     warnings: list[str]
-    """That many keys were deleted since the previous backup, or which snapshots a confirmation has given up."""
+    """That many keys were deleted since the previous backup, which snapshots a confirmation has given up, or, on a
+    machine without the age key, since when nobody has opened a backup."""
     removed: dict[str, list[str]]
     """Ids that retention removed, by the store's name."""
     held_seconds: Seconds
@@ -149,8 +153,10 @@ class BackupReport(Report):
         database_size, read_time = format_size(manifest.db_bytes), format_duration(self.held_seconds)
         yield Text(f"revision {revision}, database {database_size}, etcd {manifest.etcd_version}", indent=2)
         yield Text(f"read from {manifest.source} ({self.completed.source.why}), which took {read_time}", indent=2)
+        if manifest.kind == "manual" and manifest.reason:
+            yield Text(f"{KEPT_FOR_ITS_REASON}, unless a store's max_age is shorter", indent=2)
         for name, removed_ids in self.removed.items():
-            yield Text(f"{name}: removed {plural(len(removed_ids), 'old item')}", indent=2)
+            yield Text(f"{name}: removed {describe_removed(removed_ids)}", indent=2)
         yield Notes(manifest.notes, label="note")
         yield Notes(self.warnings, label="warning", tone="warning")
         if self.metrics_error:
@@ -184,6 +190,10 @@ def _list_warnings(backup: Backup) -> list[str]:
     warnings = [f"given up, but still stored: {copy.description}" for copy in backup.comparison.given_up]
     if lost_keys := backup.comparison.lost_keys:
         warnings.append(f"{lost_keys.text}; {lost_keys.remedy(backup.cluster)}")
+    if backup.prune_review:
+        catalogs = [review.catalog for review in backup.prune_review.store_reviews]
+        findings = decryption_findings(backup.cluster, catalogs)
+        warnings += [f"{finding.text}; {finding.remedy}" for finding in findings if finding.level != "ok"]
     return warnings
 
 

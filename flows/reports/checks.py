@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from pydantic import computed_field
 
 from tasks.advice.model import Advice, AdvisedAction
 from tasks.checks.data import DATA_NOT_COMPARED, has_uncompared_data
+from tasks.checks.restorability import BACKUPS_NEED_ATTENTION, need_backups_attention
 from tasks.errors import to_single_line
 from tasks.findings import Finding, FindingLevel, worst_finding_level
 from tasks.next_steps import NextStep
@@ -85,6 +86,13 @@ class PreflightReport(FindingsReport):
         yield Notes(format_remedies(self.cluster, self.findings))
 
 
+def _find_reservation(findings: Sequence[Finding]) -> str:
+    """What is said instead of "healthy" about a cluster whose members need nothing; empty if it is healthy."""
+    if has_uncompared_data(findings):
+        return DATA_NOT_COMPARED
+    return BACKUPS_NEED_ATTENTION if need_backups_attention(findings) else ""
+
+
 class CheckReport(FindingsReport):
     """Output of check-cluster."""
 
@@ -107,10 +115,12 @@ class CheckReport(FindingsReport):
     @classmethod
     def from_findings(cls, cluster_name: str, findings: Iterable[Finding], advice: Advice) -> CheckReport:
         """Create the report from the findings, and from the advice on what to do next."""
+        findings = tuple(findings)
+        reservation = _find_reservation(findings) if advice.action == "none" else ""
         return cls(
             cluster=cluster_name,
-            findings=tuple(findings),
-            headline=advice.headline,
+            findings=findings,
+            headline=reservation or advice.headline,
             details=advice.details,
             steps=advice.steps,
             command=advice.command,
@@ -139,8 +149,8 @@ class CheckReport(FindingsReport):
             yield Notes([f"  - {to_single_line(line)}" for line in self.details])
             yield from render_steps(self.steps, self.alternatives, indent=2)
             yield Text("")
-        is_verified = self.exit_code or not has_uncompared_data(self.findings)
-        yield from self.render_problems("healthy" if is_verified else DATA_NOT_COMPARED)
+        reservation = "" if self.exit_code else _find_reservation(self.findings)
+        yield from self.render_problems(reservation or "healthy")
         yield Notes(format_remedies(self.cluster, map(self._drop_competing_remedy, self.findings)))
 
     def _drop_competing_remedy(self, finding: Finding) -> Finding:

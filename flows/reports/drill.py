@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from flows.reports.common import PhaseTiming
-from tasks.backup.drill import DrillOutcome, DrillRecord, build_drills_table
+from tasks.backup.drill import DrillOutcome, build_drills_table
 from tasks.config.cluster import Cluster
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.output.units import format_duration, plural
+from tasks.snapshots.catalog.drills import DrillRecord
 from tasks.snapshots.catalog.lost_keys import LostKeys
 
 #: Maximum number of earlier drills in the report; the artifact ``drills`` has more.

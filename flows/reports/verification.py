@@ -9,6 +9,7 @@ from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size
 from tasks.snapshots.catalog.sidecars import VerifiedContents
+from tasks.snapshots.format.age_keys import missing_age_key_remedy
 
 
 class ChosenCopy(ReportPart):
@@ -96,7 +97,11 @@ class VerificationReport(Report):
                 yield Text(f"what to do: {copy.remedy}", indent=2)
         store_errors = [f"{name}: {error}" for name, error in self.verification.store_errors.items()]
         yield Notes(store_errors, label="FAILED", tone="error")
-        if self.locked:
+        if self.verification.queue.lacks_newest_key:
+            newest = self.verification.queue.undecryptable[0].manifest
+            problem = f"no available key decrypts the newest snapshot, {newest.id}"
+            yield Notes([f"{problem}: {missing_age_key_remedy(newest.recipients)}"], label="FAILED", tone="error")
+        elif self.locked:
             yield Notes([f"no available key decrypts {_count_copies(self.locked)}"], label="note")
         yield Headline(f"{self.cluster}: {self._summarize()}", "error" if self.exit_code else "ok")
 

@@ -47,7 +47,6 @@ from tasks.parallel import start_in_daemon_thread
 from tasks.run import task
 from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.catalog.repository import (
-    ensure_backup_signing_key,
     open_cluster_stores,
     open_repository,
     read_repository,
@@ -66,7 +65,13 @@ from tasks.snapshots.catalog.segments import (
 )
 from tasks.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
-from tasks.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key, load_trusted_public_keys
+from tasks.snapshots.format.signing import (
+    SigningKey,
+    check_signing_secret,
+    ensure_signing_key,
+    format_public_key,
+    load_trusted_public_keys,
+)
 from tasks.snapshots.stores.base import SnapshotStore
 
 #: Seconds between two segments if the cluster file sets no interval.
@@ -239,7 +244,8 @@ class ChangeRecorder:
         file_version = _modification_time(cluster)
         backlog_dir = prepare_segment_backlog_dir(cluster)
         with open_cluster_stores(cluster) as stores:
-            signing_key = ensure_backup_signing_key(cluster, stores)
+            check_signing_secret(cluster)
+            signing_key = ensure_signing_key(cluster)
             # Even while the cluster is down. The writer uploads the rest, and reports the stores that fail.
             upload = partial(upload_segment_backlog, backlog_dir=backlog_dir, time_limit=BACKLOG_UPLOAD_SECONDS)
             run_on_stores(stores, upload, STORE_PATIENCE_SECONDS)

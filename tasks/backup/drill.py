@@ -9,16 +9,16 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from types import TracebackType
-from typing import NamedTuple, Self
+from typing import Self
 
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
-from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged, StoreCorrupt
+from tasks.errors import EtcdFlowsError, InputError, PkiError, SnapshotDamaged, StoreCorrupt, StoreError
 from tasks.etcd.client import EtcdClient
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
@@ -29,13 +29,15 @@ from tasks.output.progress import emit
 from tasks.output.units import format_duration, format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.run import task
+from tasks.snapshots.catalog.drills import DrillRecord
 from tasks.snapshots.catalog.latest import find_stored_state
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
-from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key
-from tasks.snapshots.catalog.sidecars import VerifiedContents
+from tasks.snapshots.catalog.repository import SnapshotRepository
+from tasks.snapshots.catalog.sidecars import VerifiedContents, make_failed_drill_sidecar, write_sidecar
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import DecryptionKeys
+from tasks.snapshots.format.signing import ensure_signing_key
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.integrity import (
     VerificationResult,
@@ -228,43 +230,38 @@ def _random_selector(catalogs: Iterable[Catalog]) -> str:
 
 @task("record-result")
 def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> bool:
-    """Store the signed result of a drill, and return whether that was possible. Without the key, only warn."""
-    if entry.recovery_target and outcome.damage and outcome.level != "stored":
-        return False  # the snapshot itself may be valid
+    """Store the signed result of a drill, and return whether that was possible. Without a usable key, only warn."""
     try:
-        signing_key = load_existing_signing_key(repository.cluster)
-    except InputError as error:
+        signing_key = ensure_signing_key(repository.cluster)
+    except (InputError, PkiError) as error:
         emit("warning", f"not recorded: {error.message}")
         return False
+    store, now = repository.stores[entry.store], datetime.now(UTC)
+    if entry.recovery_target and outcome.damage and outcome.level != "stored":  # the snapshot itself may be valid
+        write_sidecar(store, make_failed_drill_sidecar(entry.manifest, now, outcome.damage), signing_key)
+        return True
     # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
     for level in dict.fromkeys(("restored", outcome.level)):
         result = replace(outcome, level=level)
-        record_verification(entry, repository.stores[entry.store], result, signing_key, datetime.now(UTC))
+        record_verification(entry, store, result, signing_key, datetime.now(UTC))
     return True
 
 
-class DrillRecord(NamedTuple):
-    """A drill in the history of a cluster; ``problem`` is empty if it has passed."""
+@contextmanager
+def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> Iterator[None]:
+    """Record an error that ends the block as a failed drill, for check-cluster on any machine.
 
-    ended_at: datetime
-    snapshot_id: str
-    db_bytes: int
-    seconds: float
-    problem: str
-
-
-def list_recorded_drills(catalogs: Iterable[Catalog]) -> list[DrillRecord]:
-    """All drills that the stores have recorded, newest first."""
-    records_by_id = dict[str, DrillRecord]()  # several stores may have the same record
-    for entry in (entry for catalog in catalogs for entry in catalog.entries):
-        for sidecar in entry.sidecars:
-            signed = sidecar.record
-            if not signed or sidecar.ignored or signed.level != "restored":
-                continue
-            problem = "" if signed.ok else signed.reason or "no reason was recorded"
-            ended_at = datetime.fromtimestamp(signed.at, UTC)
-            records_by_id[signed.id] = DrillRecord(ended_at, entry.id, entry.manifest.db_bytes, signed.seconds, problem)
-    return sorted(records_by_id.values(), key=lambda record: record.ended_at, reverse=True)
+    It says nothing about the snapshot, which stays valid. A drill that lacks a key or a store has not started.
+    """
+    try:
+        yield
+    except (InputError, StoreError):
+        raise
+    except EtcdFlowsError as error:
+        with suppress(EtcdFlowsError):  # the first error matters more
+            sidecar = make_failed_drill_sidecar(entry.manifest, datetime.now(UTC), error.message)
+            write_sidecar(repository.stores[entry.store], sidecar, ensure_signing_key(repository.cluster))
+        raise
 
 
 def build_drills_table(records: Iterable[DrillRecord], title: str = "") -> Table:

@@ -12,6 +12,7 @@ from typing import NamedTuple, Self
 from tasks.backup.phases import Backup
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.locking import capture_lock
+from tasks.cluster.needs import check_any_store_writable, check_snapshot_keys
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, LockHeld
 from tasks.etcd.connect import ReachableMembers, find_reachable_members
@@ -21,8 +22,20 @@ from tasks.monitoring.publishing import publish_metrics
 from tasks.output.events import publish_event
 from tasks.output.progress import emit
 from tasks.run import task
+from tasks.snapshots.format.signing import check_signing_secret
 
 _read_timeline = task("read-timeline")(read_current_timeline)
+
+
+def check_backup_needs(cluster: Cluster) -> None:
+    """Check that this machine can take a regular backup.
+
+    Raises:
+        EtcdFlowsError: A key is missing or unusable, or no store can be written.
+    """
+    check_signing_secret(cluster)
+    check_snapshot_keys(cluster)
+    check_any_store_writable(cluster)
 
 
 @contextmanager

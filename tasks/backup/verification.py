@@ -77,8 +77,8 @@ class VerificationRun:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a copy failed verification or could not be opened, or a store could not be read."""
-        return bool(self.store_errors) or any(copy.has_failed for copy in self.copies)
+        """Whether a copy is damaged or could not be opened, the newest has no key here, or a store has failed."""
+        return self.queue.lacks_newest_key or bool(self.store_errors) or any(copy.has_failed for copy in self.copies)
 
     @property
     def remaining_count(self) -> int:
@@ -100,7 +100,7 @@ def select_copies(
         return queue
     snapshot_ids = {find_snapshot(catalogs, selector, damaged=True).id for selector in selectors}
     entries = tuple(entry for catalog in catalogs for entry in catalog.entries if entry.id in snapshot_ids)
-    return VerificationQueue(entries, undecryptable=(), lacks_key=False)
+    return VerificationQueue(entries, undecryptable=(), lacks_newest_key=False)
 
 
 @task("verify-copies")

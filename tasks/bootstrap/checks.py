@@ -16,9 +16,8 @@ from tasks.cluster.faults import (
 from tasks.cluster.inspect import check_not_running_elsewhere, refresh_state
 from tasks.cluster.state import ClusterState
 from tasks.config.commands import format_command
-from tasks.errors import EtcdFlowsError, Refused, ReleaseError
+from tasks.errors import EtcdFlowsError, Refused
 from tasks.findings import Finding
-from tasks.install.download import fetch_etcd_releases
 from tasks.overrides import Override
 from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import Plan
@@ -118,22 +117,11 @@ def checking_live_state(state: ClusterState) -> Iterator[None]:
         raise
 
 
-def run_preflight_for_plan(
-    state: ClusterState, plan: Plan, waived_checks: Iterable[str], *, plan_only: bool = False
-) -> tuple[Finding, ...]:
-    """Run the preflight checks, unless the plan is empty, and log their findings.
-
-    Args:
-        plan_only: Also download what the plan installs, so that ``--plan`` shows if that is impossible.
-    """
+def run_preflight_for_plan(state: ClusterState, plan: Plan, waived_checks: Iterable[str]) -> tuple[Finding, ...]:
+    """Run the preflight checks, unless the plan is empty, and log their findings."""
     if plan.empty:
         return ()
     findings = run_preflight_checks(state.cluster, state.facts, {}, waived_checks)
-    if plan_only:
-        try:
-            fetch_etcd_releases(state.cluster, plan)
-        except ReleaseError as error:
-            findings += (Finding("error", "release", error.message, None, error.remedy or ""),)
     if findings:
         log_preflight_findings(state.cluster, findings)
     return findings

@@ -128,6 +128,7 @@ def prepare_rotation_stage(
         check_ca_can_sign(settings, "ca-next", now)
     if stage != "trust" or rotation.next_ca or rotation.is_previous_ca_trusted:
         return rotation
+    read_ca_passphrase(settings)  # a plan must not pass if the new key could not be stored
     key = KEY_GENERATORS[settings.key_type]()
     return replace(rotation, next_ca=create_ca_certificate(key, cluster_name, settings.ca_days, now), next_ca_key=key)
 

@@ -1,4 +1,4 @@
-"""Whether the newest backup is recent, and whether the cluster has all data that counts."""
+"""Whether the newest backup is recent and could be restored, and whether the cluster has all data that counts."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from tasks.advice.model import Advice
 from tasks.advice.prerequisites import with_required_disk_space, with_required_store, without_damaged_sources
 from tasks.advice.restore import NewestBackup
 from tasks.checks.inspection import HealthInspection
+from tasks.checks.restorability import restorability_findings
 from tasks.cluster.hashes import format_deep_check_command
 from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
@@ -61,6 +62,7 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False) -> Backup
     for lost_keys in list_reported_lost_keys(catalogs):
         findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
     findings += _report_uncompared_members(cluster, catalogs)
+    findings += restorability_findings(inspection, catalogs)
     advice = inspection.advice
     heads, continued_heads, serving, hash_findings = _compare_with_heads(inspection, catalogs, deep=deep)
     findings += hash_findings

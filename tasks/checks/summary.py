@@ -21,10 +21,11 @@ from tasks.output.overview_line import LinePart, LineSubject
 from tasks.output.units import format_age, format_duration, format_size
 from tasks.run import current_run
 from tasks.snapshots.catalog.choices import build_snapshot_list
-from tasks.snapshots.catalog.latest import find_latest_stored_state, find_stores_without_newest_backup
+from tasks.snapshots.catalog.latest import find_latest_stored_state
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.sidecars import VerificationLevel
+from tasks.snapshots.verify.findings import stored_backup_findings
 
 ClusterHealth = Literal["healthy", "backups degraded", "degraded", "no quorum", "unknown"]
 
@@ -36,7 +37,8 @@ class ClusterOverview:
     Args:
         backup_seconds, drill_seconds_ago: Age of the newest backup, and of the last drill that succeeded.
         lost_seconds: If all members were lost now: how old the restored data would be.
-        are_backups_degraded: Whether the newest backup is too old or missing from a store, or a store can't be read.
+        are_backups_degraded: Whether the newest backup is too old, missing from a store or not known to be readable,
+            the last drill has failed, or a store can't be read.
         attention: What needs attention.
     """
 
@@ -110,11 +112,13 @@ class ClusterOverview:
             if current_run().has_ui and repository.catalogs:  # without any, the previous list is the best there is
                 current_run().publish_snapshots(build_snapshot_list(repository, datetime.fromtimestamp(now, UTC)))
             self.attention += [lost_keys.text for lost_keys in list_reported_lost_keys(repository.catalogs)]
+            for finding in stored_backup_findings(cluster, repository.catalogs):
+                if finding.level == "skipped":
+                    self.attention.append(finding.text)
+                elif finding.level != "ok":
+                    self._add_backup_problem(f"{finding.text}; what to do: {finding.remedy}")
             latest = find_latest_stored_state(repository.catalogs)
             drill = last_drill_metrics(repository.catalogs)
-            if missed_stores := find_stores_without_newest_backup(repository.catalogs):
-                problem = f"the newest backup is not in {', '.join(missed_stores)}"
-                self._add_backup_problem(f"{problem}; run: {format_command('snapshot-backup', cluster=cluster)}")
         self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
         self.lost_seconds = now - latest.as_of
         if self.backup_seconds > max_backup_age_seconds(cluster):

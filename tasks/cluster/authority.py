@@ -2,16 +2,89 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
+from tasks.hosts.facts import HostFacts
 from tasks.output.progress import emit
-from tasks.pki.authority import CertificateAuthority, create_ca, import_ca_certificate, load_ca
+from tasks.pki.authority import (
+    CertificateAuthority,
+    create_ca,
+    import_ca_certificate,
+    import_ca_key,
+    load_ca,
+    load_ca_without_key,
+)
+from tasks.pki.certificates import certificate_fingerprint
 from tasks.pki.client import ensure_client_certificate
 from tasks.pki.plan import WriteCertificates
+from tasks.pki.renewal import decide_cluster_ca, read_host_certificates
 from tasks.plans.model import Plan
-from tasks.snapshots.format.signing import ensure_signing_key
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.recovery_bundle import open_first_bundle
+from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.format.age_keys import find_decryption_keys
+from tasks.snapshots.format.signing import load_or_create_signing_key
+from tasks.snapshots.verify.integrity import can_decrypt_snapshot
+
+
+def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], owner: Cluster | None = None) -> None:
+    """If this machine lacks the CA's key, get it from the recovery bundle of a backup. Call it before planning.
+
+    Hosts then get certificates that the existing clients trust, and this machine's backups have the CA, too. A failure
+    is only a warning: the plan shows whether it needs the key.
+
+    Args:
+        facts: Of the hosts that respond. If they have a CA, only that one is recovered.
+        owner: The cluster in whose stores the backups are; by default the same one.
+    """
+    authority = load_ca_without_key(cluster)
+    if cluster.is_externally_managed or (authority and authority.can_issue):
+        return
+    try:
+        _import_ca_from_bundle(cluster, facts, owner or cluster)
+    except EtcdFlowsError as error:
+        emit("warning", f"the CA could not be recovered from a backup: {error.message}")
+
+
+def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], owner: Cluster) -> None:
+    keys = find_decryption_keys(owner.snapshots)
+    if keys is None or not owner.snapshots.stores:
+        return
+    with open_repository(owner) as repository:
+        snapshots = list_snapshots_with_ca(repository.catalogs, find_ca_fingerprints(cluster, facts))
+        decryptable = [snapshot for snapshot in snapshots if can_decrypt_snapshot(snapshot.manifest, keys)]
+        opened = open_first_bundle(repository, keys, decryptable)
+    if opened is None:
+        return
+    snapshot, bundle = opened
+    if load_ca_without_key(cluster) is None:
+        # While the CA is being replaced, the hosts may trust one more than the bundle has.
+        hosts_pem = decide_cluster_ca(cluster.with_only_hosts(facts), facts, None).pem_to_import
+        import_ca_certificate(cluster.pki, hosts_pem or bundle.files["ca.crt"])
+    import_ca_key(cluster.pki, bundle.files["ca.key"])
+    emit("info", f"recovered the CA from the bundle of snapshot {snapshot.id} into {cluster.pki.state_dir}")
+
+
+def find_ca_fingerprints(cluster: Cluster, facts: Mapping[str, HostFacts]) -> set[str]:
+    """Return the fingerprints of the CAs that the hosts trust; if they have none, of those on this machine."""
+    hosts = cluster.with_only_hosts(facts).hosts
+    certificates = [cert for host in hosts for cert in read_host_certificates(host, facts[host.name], "ca")]
+    if not certificates and (authority := load_ca_without_key(cluster)):
+        certificates = list(authority.trusted)
+    return {certificate_fingerprint(certificate) for certificate in certificates}
+
+
+def list_snapshots_with_ca(catalogs: Iterable[Catalog], fingerprints: Collection[str]) -> list[CatalogEntry]:
+    """Return snapshots whose bundles have the key of one of these CAs, or of any if none is given; newest first."""
+    snapshots = [
+        entry for catalog in catalogs for entry in catalog.entries if entry.bundle and entry.manifest.bundled_ca
+    ]
+    if fingerprints:
+        snapshots = [snapshot for snapshot in snapshots if snapshot.manifest.bundled_ca in fingerprints]
+    return sorted(snapshots, key=lambda snapshot: snapshot.taken_at, reverse=True)
 
 
 def ensure_ca_for_plan(cluster: Cluster, plan: Plan) -> CertificateAuthority | None:
@@ -22,10 +95,12 @@ def ensure_ca_for_plan(cluster: Cluster, plan: Plan) -> CertificateAuthority | N
     """
     now = datetime.now(UTC)
     if plan.authority.create:
-        emit("info", f"created a new CA in {cluster.pki.state_dir}: keep that directory safe and backed up")
-        authority, signing = create_ca(cluster.pki, cluster.name, now), cluster.snapshots.signing
-        if signing.private_key is None and signing.public_key is None:
-            ensure_signing_key(cluster)  # now, so that all copies of that directory have it
+        advice = "encrypted backups contain it"
+        if not cluster.snapshots.encryption.enabled:
+            advice = "keep a copy outside your data centre, since backups contain it only if they are encrypted"
+        emit("info", f"created a new CA in {cluster.pki.state_dir}, which reinstalled hosts will need: {advice}")
+        authority = create_ca(cluster.pki, cluster.name, now)
+        load_or_create_signing_key(cluster)  # now, so that workers which share that directory have the same
         return authority
     if plan.authority.adopt is not None:
         import_ca_certificate(cluster.pki, plan.authority.adopt)

@@ -6,14 +6,13 @@ from collections.abc import Callable, Collection
 
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
 from tasks.config.commands import format_options
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.install.identity import timeline_to_sign
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.executor import warn_and_continue
-from tasks.plans.model import RunContext, Stage, Step
+from tasks.plans.model import PhaseNeed, RunContext, Stage, Step
 from tasks.plans.phases import ClusterPhase
 from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.format.manifest import Manifest
@@ -22,7 +21,8 @@ from tasks.snapshots.format.manifest import Manifest
 SAFETY_SNAPSHOT_TASK = "safety-snapshot"
 
 
-def _not_stored_error(reason: str, remedy: str | None = None) -> Refused:
+def not_stored_error(reason: str, remedy: str | None = None) -> Refused:
+    """Return the refusal to go on without a snapshot of the data that is about to be replaced or deleted."""
     default_remedy = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
     return Refused(
         f"the members' current data could not be stored: {reason}",
@@ -31,12 +31,6 @@ def _not_stored_error(reason: str, remedy: str | None = None) -> Refused:
             f"{format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}"
         ),
     )
-
-
-def check_safety_snapshot_store(cluster: Cluster, accept: Collection[str]) -> None:
-    """Refuse if there is no store for the members' current data, unless this was accepted (``no-safety-snapshot``)."""
-    if not cluster.snapshots.stores and Override.NO_SAFETY_SNAPSHOT not in accept:
-        raise _not_stored_error("no store for snapshots is configured in the cluster file")
 
 
 def plan_safety_snapshot(
@@ -60,7 +54,8 @@ def plan_safety_snapshot(
                 on_stored(manifest, context)
 
     step = Step("", "safety-snapshot", "take a snapshot, and write it to all stores")
-    return ClusterPhase(SAFETY_SNAPSHOT_TASK, "store the members' current data", (step,), store)
+    needs: PhaseNeed | None = None if Override.NO_SAFETY_SNAPSHOT in accept else "store"
+    return ClusterPhase(SAFETY_SNAPSHOT_TASK, "store the members' current data", (step,), store, needs=needs)
 
 
 def take_safety_snapshot(
@@ -90,7 +85,7 @@ def take_safety_snapshot(
                 ),
             )
             return None
-        raise _not_stored_error(error.message, error.remedy) from error
+        raise not_stored_error(error.message, error.remedy) from error
 
 
 def plan_final_backup(state: ClusterState, operation: str) -> Stage:

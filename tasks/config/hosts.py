@@ -113,6 +113,12 @@ class ClientCertificate(ConfigSection):
     key: WorkerPath | None = config_field(
         None, "Its private key (PEM), without a passphrase. Default: none.", "healthcheck-client.key"
     )
+    server_name: Address | None = config_field(
+        None,
+        "Name that the members' certificates must have, if they are reached at an address that is not in these, as "
+        "through `kubectl port-forward`. Default: the address of each endpoint.",
+        "etcd.etcd.svc",
+    )
 
 
 #: etcdctl's variable for the user; it may contain ``USER:PASSWORD``.

@@ -38,6 +38,8 @@ S3EndpointUrl = Annotated[
         r"https?://[^\s/?#@]+", "an endpoint is http(s)://HOST or http(s)://HOST:PORT", "https://s3.example.com"
     ),
 ]
+#: Examples show these, which are refused. A valid key would be copied, and its owner could read or forge the backups.
+AGE_RECIPIENT_PLACEHOLDER, SIGNING_KEY_PLACEHOLDER = "age1...", "ed25519:..."
 #: A public key of age (X25519): 58 characters of bech32.
 AgeRecipient = Annotated[
     str,
@@ -294,12 +296,12 @@ class EncryptionSettings(ConfigSection):
         (),
         "age public keys to encrypt snapshots for; without the matching secret key (`identity`), the worker can't read "
         "the snapshots. Default: none, snapshots are stored unencrypted.",
-        ["age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"],
+        [AGE_RECIPIENT_PLACEHOLDER],
     )
     identity: SecretReference | None = config_field(
         None,
-        "age secret key (AGE-SECRET-KEY-1...), by reference. Needed to verify, drill and restore, not to back up. "
-        "Default: none; it can be kept off the worker until it is needed.",
+        "age secret key (AGE-SECRET-KEY-1...) of one of the recipients, by reference. Needed to verify, drill and "
+        "restore, not to back up. Default: none; it can be kept off the worker until it is needed.",
         "file:/run/secrets/age-key",
     )
 
@@ -310,23 +312,19 @@ class EncryptionSettings(ConfigSection):
 
 
 class SigningSettings(ConfigSection):
-    """Which signatures of manifests are trusted."""
+    """Who signs backups. Each machine signs with its own key, and trusts that one and those that are listed here."""
 
-    public_key: SigningPublicKey | None = config_field(
-        None,
-        "Public key that verifies manifests. Default: that of the key in pki.state_dir; set it so that machines "
-        "without that directory know it too.",
-        "ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=",
-    )
-    previous_keys: Annotated[tuple[SigningPublicKey, ...], AfterValidator(remove_duplicates)] = config_field(
+    trusted_keys: Annotated[tuple[SigningPublicKey, ...], AfterValidator(remove_duplicates)] = config_field(
         (),
-        "Public keys that signed earlier backups, and are still trusted. Add the old key here when you replace it; "
-        "remove it if it was exposed. Default: none.",
-        ["ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo="],
+        "Public keys of all machines that take, verify or restore backups, or have done so. `init` starts the list, "
+        "and a machine that is not in it prints the line to add. Remove a key only if it was exposed. Default: none, "
+        "so no other machine can use the backups.",
+        [SIGNING_KEY_PLACEHOLDER],
     )
     private_key: SecretReference | None = config_field(
         None,
-        "Key that signs manifests, by reference (PEM, Ed25519). Default: created in pki.state_dir with the CA.",
+        "Key that signs, by reference (PEM, Ed25519), for a container that keeps no files. Default: one that is "
+        "created in pki.state_dir.",
         "file:/run/secrets/snapshot-signing.key",
     )
 
@@ -368,12 +366,9 @@ class SnapshotSettings(ConfigSection):
         "zstd",
     )
     encryption: EncryptionSettings = config_section(
-        "Encryption on the worker.",
-        {"recipients": ["age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"]},
+        "Encryption on the worker.", {"recipients": [AGE_RECIPIENT_PLACEHOLDER]}
     )
-    signing: SigningSettings = config_section(
-        "Signatures of manifests.", {"private_key": "file:/run/secrets/snapshot-signing.key"}
-    )
+    signing: SigningSettings = config_section("Signatures of manifests.", {"trusted_keys": [SIGNING_KEY_PLACEHOLDER]})
     kubernetes_keys: bool = config_field(
         False,
         "With kubeadm, SSH and `encryption`: store the CAs, the service account key, the EncryptionConfiguration and "

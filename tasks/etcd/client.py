@@ -26,7 +26,7 @@ from tasks.etcd.connection import (
     MemberConnection,
     MemberSnapshot,
 )
-from tasks.etcd.errors import HistoryCompacted, LoginFailed
+from tasks.etcd.errors import BehindProxy, HistoryCompacted, LoginFailed
 from tasks.etcd.members import (
     Alarm,
     ClusterView,
@@ -89,6 +89,7 @@ def connect_etcd(
     host: str | None = None,
     through: Path | None = None,
     login: ClientLogin | None = None,
+    server_name: str | None = None,
 ) -> EtcdClient:
     """A client for one endpoint (``https://10.0.0.11:2379``). No request is sent yet.
 
@@ -96,6 +97,7 @@ def connect_etcd(
         ca: None for http.
         cert: None, like ``key``, if the member asks for no client certificate.
         through: Unix socket that leads to the endpoint; see :func:`tasks.ssh.tunnel.open_ssh_tunnel`.
+        server_name: The name that the member's certificate must have; by default the endpoint's address.
 
     Raises:
         InputError: The endpoint is not a URL with a port.
@@ -111,8 +113,10 @@ def connect_etcd(
         "grpc_options": _GRPC_OPTIONS,
     }
     if through:
-        name_override = ("grpc.ssl_target_name_override", parts.hostname)
-        channel_args |= {"host": "unix", "port": through, "grpc_options": (*_GRPC_OPTIONS, name_override)}
+        channel_args |= {"host": "unix", "port": through}
+    if through or server_name:
+        name_override = ("grpc.ssl_target_name_override", server_name or parts.hostname)
+        channel_args["grpc_options"] = (*_GRPC_OPTIONS, name_override)
     if parts.scheme == "http":
         return EtcdClient(etcd3.client(**channel_args), endpoint, timeout, host, login)
     for path in filter(None, (ca, cert, key)):
@@ -179,6 +183,12 @@ class EtcdClient(MemberConnection):
     def list_members(self) -> tuple[MemberListEntry, ...]:
         """See :class:`~tasks.etcd.connection.MemberConnection`; works without a quorum."""
         response = self._send("member list", self._raw.clusterstub.MemberList, _rpc.MemberListRequest())
+        if response.members and not any(member.ID or member.peerURLs for member in response.members):
+            raise BehindProxy(
+                "it is a gRPC proxy, which does not show the members behind it",
+                host=self.host,
+                remedy="backups work through it; to check the members, list their own client URLs in `endpoints`",
+            )
         with translate_parse_errors(self.host or self.endpoint, "the member list"):
             members = [
                 build_validated(

@@ -70,7 +70,15 @@ def connect_endpoint(
     certificate = endpoint.certificate
     ca, cert, key = (certificate.ca, certificate.cert, certificate.key) if certificate else (None, None, None)
     return connect_etcd(
-        endpoint.client_url, ca, cert, key, timeout, host=endpoint.name, through=tunnel, login=endpoint.login
+        endpoint.client_url,
+        ca,
+        cert,
+        key,
+        timeout,
+        host=endpoint.name,
+        through=tunnel,
+        login=endpoint.login,
+        server_name=certificate.server_name if certificate else None,
     )
 
 

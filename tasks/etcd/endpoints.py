@@ -38,7 +38,17 @@ def open_endpoint_http_client(endpoint: MemberEndpoint, url: str) -> httpx.Clien
     """
     import httpx
 
-    return httpx.Client(base_url=url, verify=_create_tls_context(endpoint), timeout=_TIMEOUT_SECONDS, trust_env=False)
+    def set_server_name(request: httpx.Request) -> None:
+        if endpoint.certificate and endpoint.certificate.server_name:
+            request.extensions["sni_hostname"] = endpoint.certificate.server_name
+
+    return httpx.Client(
+        base_url=url,
+        verify=_create_tls_context(endpoint),
+        timeout=_TIMEOUT_SECONDS,
+        trust_env=False,
+        event_hooks={"request": [set_server_name]},
+    )
 
 
 def scrape_endpoint_metrics(endpoint: MemberEndpoint) -> MemberMetrics:
@@ -88,7 +98,7 @@ def read_endpoint_cert_expiries(endpoint: MemberEndpoint) -> dict[str, datetime]
     try:
         with (
             socket.create_connection((parts.hostname, parts.port), _TIMEOUT_SECONDS) as raw,
-            context.wrap_socket(raw, server_hostname=parts.hostname) as wrapped,
+            context.wrap_socket(raw, server_hostname=endpoint.certificate.server_name or parts.hostname) as wrapped,
         ):
             certificates = {"server": x509.load_der_x509_certificate(wrapped.getpeercert(binary_form=True) or b"")}
         if endpoint.certificate.cert:

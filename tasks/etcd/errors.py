@@ -17,6 +17,10 @@ from tasks.next_steps import NextStep
 _TOO_LARGE_PHRASES = ("request is too large", "received message larger than max")
 
 
+class BehindProxy(HostError):
+    """The endpoint is an ``etcd grpc-proxy``: it hides the members, and passes each request to any of them."""
+
+
 class HistoryCompacted(HostError):
     """The requested revision no longer exists: the cluster was compacted."""
 

@@ -22,6 +22,7 @@ from tasks.config.release import RELEASE_ARCH_BY_MACHINE
 from tasks.errors import AccessDenied, replace_control_chars
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact, record_copy_name
 from tasks.hosts.log_header import parse_log_header
+from tasks.hosts.programs import REQUIRED_PROGRAMS
 from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure
 from tasks.hosts.services import SYSTEMD_UNIT, supervisor_config_path, supervisorctl_command
 from tasks.hosts.static_pods import StaticPod, parse_static_pod
@@ -31,12 +32,6 @@ from tasks.untrusted_input import build_validated, translate_parse_errors
 
 _FUNCTIONS = load_script(__file__, "observe.sh")
 _MAX_MANIFESTS, _MAX_MANIFEST_BYTES = 64, 65536  # kubeadm writes four, of up to 4 KB
-#: Programs that etcd-flows calls on a host.
-_REQUIRED_PROGRAMS = (
-    "base64 cat chmod chown date dd df dirname env find flock gzip head id install ln mkdir mktemp mv nproc "
-    "readlink rm "
-    "rmdir setpriv sha256sum sleep sort stat sync tail tar timeout touch tr uname wc"
-)
 
 
 @dataclass(frozen=True)
@@ -104,7 +99,7 @@ def build_facts_script(query: FactQuery) -> str:
     calls = ["etcd_find"] if query.existing else []
     calls += [
         "report_host",
-        f"report_tools {_REQUIRED_PROGRAMS}{' systemctl useradd' if query.service == 'systemd' else ''}",
+        f"report_tools {REQUIRED_PROGRAMS}{' systemctl useradd' if query.service == 'systemd' else ''}",
         f"report_programs {shlex.quote(query.programs)}",
     ]
     for number, path in enumerate(query.paths):

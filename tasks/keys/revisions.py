@@ -17,7 +17,7 @@ from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
-from tasks.snapshots.catalog.repository import load_existing_signing_key, open_repository
+from tasks.snapshots.catalog.repository import open_repository
 
 
 @task("preserve-revision")
@@ -94,7 +94,6 @@ def preserve_refused_state(cluster: Cluster, old: Keyspace) -> str:
 
 def store_revision(cluster: Cluster, revision_name: str) -> None:
     """Take a snapshot, which contains all revisions that the cluster has not compacted yet."""
-    load_existing_signing_key(cluster)  # raises if there is none: a new key would not be trusted by other machines
     with capture_lock(cluster, "restore-keys") as lock:
         timeline = read_current_timeline(cluster, lock)
         take_snapshot(cluster, timeline, "safety", f"{revision_name}, for a plan of restore-keys", lock)

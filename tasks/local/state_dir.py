@@ -43,6 +43,27 @@ def ensure_state_dir(path: Path) -> None:
     check_state_dir_private(path)
 
 
+def check_state_dir_writable(path: Path) -> None:
+    """Check that keys can be written to the state directory, without creating it.
+
+    Raises:
+        PkiError: They can't, or other users can access it.
+    """
+    if not may_create_files_in(path):
+        raise unusable_pki_file_error(
+            f"the state directory {path} can't be written",
+            "create it with mode 0700, or set pki.state_dir to a writable directory",
+        )
+    if path.exists():
+        check_state_dir_private(path)
+
+
+def may_create_files_in(directory: Path) -> bool:
+    """Whether this user may write to a directory, or create it if it does not exist."""
+    existing = next(path for path in (directory, *directory.absolute().parents) if os.path.lexists(path))
+    return existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)
+
+
 def check_state_dir_private(path: Path) -> None:
     """Refuse a state directory that other users can access.
 

@@ -12,7 +12,7 @@ store works, the compaction is also skipped if a little space is left; otherwise
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from tasks.cluster.facts import read_current_timeline
@@ -103,6 +103,8 @@ def _plan_freeing_space(
     snapshot = SnapshotBeforeCompaction(is_needed, alternative)
     store = Step(first_name, "store-history", "store a snapshot, which has the history of all keys", snapshot)
     store_phase = ClusterPhase(STORE_HISTORY_TASK, "store a snapshot", (store,), partial(snapshot.store, accept=accept))
+    if is_needed and Override.NO_SAFETY_SNAPSHOT not in accept:
+        store_phase = replace(store_phase, needs="store")
     summary = stop_summary if is_needed else "without the snapshot, nothing is compacted; otherwise the run stops"
     return Stage(store_phase, *phases, on_failure=Recovery(summary, partial(_stop_or_skip_compaction, is_needed)))
 

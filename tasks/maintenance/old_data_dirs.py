@@ -1,19 +1,20 @@
 """Data directories that are no longer in use: finding them, and the phases of prune-data-dirs.
 
 Restores and replacements never change existing data (rule 6), so it stays on the hosts until an operator removes it.
-Backups may lack what was written there last. So each directory that etcd has used is stored as a snapshot before it is
-removed, unless that was done already.
+Backups may lack what was written there last. So each directory that etcd has used is stored as a snapshot, and that
+is opened, before the directory is removed.
 """
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tasks.advice.live import advise_from_live_state
 from tasks.cluster.inventory import read_running_members, take_inventory
+from tasks.cluster.readable_snapshots import plan_opening
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
 from tasks.config.commands import format_command, format_options
@@ -22,6 +23,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install.data_dirs import RemoveOldDataDirs
 from tasks.install.identity import find_cluster_uuid
 from tasks.output.units import format_size
+from tasks.overrides import Override
 from tasks.parallel import run_on_hosts
 from tasks.plans.model import Phase, Step
 from tasks.plans.phases import host_phase
@@ -214,9 +216,10 @@ def require_verified_backup(entries: Iterable[CatalogEntry], timeline_number: in
 
 
 def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> Phase:
-    """Plan to store the directories to remove as snapshots, except those that were stored after their last write."""
+    """Plan to store the directories to remove as snapshots, except those that have a verified one already."""
+    verified = [entry for entry in pruning.snapshots if entry.verified and not entry.invalid_reason]
     stored_at = {
-        entry.manifest.source: entry.manifest.started for entry in pruning.snapshots if not entry.invalid_reason
+        entry.manifest.source: entry.manifest.started for entry in sorted(verified, key=lambda entry: entry.id)
     }
     why = "other snapshots may not contain all of its data"
     paths = dict[Step, str]()
@@ -231,7 +234,13 @@ def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> P
             )
             step = Step(host_name, f"store-{path.rpartition('/')[2]}", summary, StoreDataDirAsSnapshot(path), why)
             paths[step] = path
-    return plan_data_dir_storage(pruning.state, "store old data", paths, accept, store_given_up_data)
+    return plan_data_dir_storage(pruning.state, "store old data", paths, accept, store_given_up_data, needs="store")
+
+
+def plan_old_data_verification(storage: Phase, accept: Collection[str]) -> Phase:
+    """Plan to open the snapshots that the phase of :func:`plan_old_data_storage` stores."""
+    phase = plan_opening("open each of these snapshots", lambda context: context.outcome.data_dir_snapshots)
+    return phase if storage.steps and Override.NO_SAFETY_SNAPSHOT not in accept else replace(phase, steps=())
 
 
 def plan_old_data_removal(pruning: DataDirPruning) -> Phase:

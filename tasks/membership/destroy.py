@@ -5,7 +5,10 @@ For an adopted cluster, see :mod:`tasks.adoption.rollback`.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tasks.cluster.hashes import check_members_have_same_data
+from tasks.cluster.readable_snapshots import plan_opening
 from tasks.cluster.state import ClusterState
 from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused, raise_if_errors
@@ -19,6 +22,7 @@ from tasks.overrides import Override
 from tasks.pki.plan import removable_pki_files
 from tasks.plans.model import Phase, RunContext, Step
 from tasks.plans.phases import host_phase
+from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.manifest import Manifest
 from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
 
@@ -67,14 +71,40 @@ def needs_snapshot_before_destroy(state: ClusterState, *, delete_data: bool) -> 
     without a store, for a clone, or if an earlier run has stopped all members.
     """
     cluster, facts = state.cluster, state.facts
-    timelines = [get_timeline_in_use(facts[host.name]) for host in cluster.hosts]
-    if not cluster.snapshots.stores or any(timeline and timeline.clone for timeline in timelines):
+    if not _is_backed_up(state):
         return False
     # The run that started an unfinished adoption or return has stored one, and may have stopped too many members since.
     is_resumed = any(setup.state != "adopted" for setup in previous_setups_by_host(cluster, facts).values())
     if is_resumed and not delete_data:
         return False
     return any(plan_stop_member(host, facts[host.name]) and facts[host.name].data_dir.has_wal for host in cluster.hosts)
+
+
+def _is_backed_up(state: ClusterState) -> bool:
+    timelines = [get_timeline_in_use(state.facts[host.name]) for host in state.cluster.hosts]
+    return bool(state.cluster.snapshots.stores) and not any(timeline and timeline.clone for timeline in timelines)
+
+
+def open_last_snapshot(state: ClusterState, *, is_stored_now: bool) -> Phase:
+    """Plan to open the snapshot that will be all that is left of the data.
+
+    Args:
+        is_stored_now: Whether this run stores it. Otherwise it is the newest one, such as that of an earlier run.
+    """
+    if is_stored_now:
+        return plan_opening("open that snapshot", lambda context: [context.outcome.safety_snapshot])
+    phase = plan_opening("open the newest snapshot, if there is one", _list_newest_snapshot)
+    has_data = any(data_dir.database for facts in state.facts.values() for data_dir in facts.data_dir.all)
+    return phase if has_data and _is_backed_up(state) else replace(phase, steps=())
+
+
+def _list_newest_snapshot(context: RunContext) -> list[str]:
+    with open_repository(context.cluster) as repository:
+        repository.check_any_store_readable()
+    # Also one that is damaged or not trusted: an older one lacks the last writes.
+    snapshot_ids = [entry.id for catalog in repository.catalogs for entry in catalog.entries]
+    snapshot_ids += [manifest.id for catalog in repository.catalogs for manifest in catalog.ignored]
+    return sorted(filter(None, snapshot_ids))[-1:]
 
 
 def check_snapshot_has_all_data(state: ClusterState, _manifest: Manifest, _context: RunContext) -> None:

@@ -73,7 +73,8 @@ def store_previous_data(join: MemberJoin, accept: Collection[str]) -> Phase:
         summary = f"store the data in {path} as a snapshot, if it can be read"
         paths[Step(join.host.name, "store", summary, StoreDataDirAsSnapshot(path))] = path
     store = partial(store_data_of_member, diverged_members=join.diverged_members)
-    return plan_data_dir_storage(join.state, "store the previous data", paths, accept, store)
+    # It needs no store if the member is only behind, which shows when its data is read.
+    return plan_data_dir_storage(join.state, "store the previous data", paths, accept, store, needs="keys")
 
 
 def remove_previous_member(join: MemberJoin) -> Phase:

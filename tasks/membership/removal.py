@@ -172,6 +172,7 @@ def store_current_data(removal: MemberRemoval) -> Stage:
     """Plan a snapshot of the others: no restore reads the removed member's data, even if theirs is lost next."""
     cluster = removal.state.cluster
     phase = plan_safety_snapshot(removal.state, (), f"after the removal of {removal.host.name}")
+    phase = replace(phase, needs=None)  # the run continues without it
     has_data = removal.facts is not None and bool(removal.state.member(removal.host.name).data)
     return Stage(
         phase if has_data and cluster.snapshots.stores else replace(phase, steps=()),

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import math
 import posixpath
 import shlex
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,10 +22,11 @@ from tasks.hosts.facts import HostFacts
 from tasks.local import state_dir as store
 from tasks.local.no_links import open_regular_file
 from tasks.polling import poll_for
+from tasks.snapshots.catalog.drills import list_recorded_drills
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
-from tasks.snapshots.catalog.retention import max_backup_age_for_cron
+from tasks.snapshots.catalog.retention import CLOCK_SKEW_TOLERANCE, max_backup_age_for_cron
 from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
 from tasks.ssh.scripts import FileWrite, build_write_files_script
 from tasks.ssh.shell import Shell, open_shell
@@ -269,23 +272,17 @@ def run_result_metrics(group: Literal["backup", "drill"], ended: datetime, secon
 
 def last_drill_metrics(catalogs: Iterable[Catalog]) -> MetricUpdate | None:
     """The last drill recorded next to the snapshots, wherever it was run; None if there is none."""
-    drills = [
-        sidecar.record
-        for catalog in catalogs
-        for entry in catalog.entries
-        for sidecar in entry.sidecars
-        if sidecar.record
-        and not sidecar.ignored
-        and sidecar.record.kind == "verification"
-        and sidecar.record.level == "restored"
-    ]
+    drills = list_recorded_drills(catalogs)
     if not drills:
         return None
-    last = max(drills, key=lambda drill: drill.at)
-    last_success = max((drill for drill in drills if drill.ok), key=lambda drill: drill.at, default=None)
-    values: dict[str, float | None] = {"drill_success": int(last.ok), "drill_ended_timestamp_seconds": last.at}
-    if last_success is not None:
-        values |= {"drill_succeeded_timestamp_seconds": last_success.at, "drill_duration_seconds": last_success.seconds}
+    last = drills[0]
+    values: dict[str, float | None] = {
+        "drill_success": int(not last.problem),
+        "drill_ended_timestamp_seconds": last.ended_at.timestamp(),
+    }
+    if last_success := next((drill for drill in drills if not drill.problem), None):
+        values["drill_succeeded_timestamp_seconds"] = last_success.ended_at.timestamp()
+        values["drill_duration_seconds"] = last_success.seconds
     return build_metric_update("drill", "", values, replaces_all=False)
 
 
@@ -407,10 +404,19 @@ def update_metrics_text(
     except ValueError:  # its text quotes the file, which another user may have chosen
         on_warning("the previous metrics can't be read and are discarded")
         old_samples = ()
+    old_samples = tuple(sample for sample in old_samples if _is_plausible(sample))
     subjects = {store.name for store in cluster.snapshots.stores} | {member.name for member in cluster.members}
     if cluster.monitoring_host is not None and cluster.hosts[0].metrics_scheme == "https":
         subjects.add(cluster.monitoring_host.host.name)  # it has Prometheus's client certificate
     return render_metrics_textfile(cluster.name, merge_metric_updates(old_samples, updates, subjects))
+
+
+def _is_plausible(sample: MetricSample) -> bool:
+    """Whether we can have written a value. A run that ends in the future would make all later ones look outdated."""
+    if not math.isfinite(sample.value):
+        return False
+    is_end_of_run = sample.name.endswith(("_ended_timestamp_seconds", "_succeeded_timestamp_seconds"))
+    return not is_end_of_run or sample.value <= time.time() + CLOCK_SKEW_TOLERANCE.total_seconds()
 
 
 def edit_local_file(path: Path, edit: Callable[[str], str]) -> None:

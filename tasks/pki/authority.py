@@ -290,6 +290,18 @@ def import_ca_certificate(settings: PkiSettings, cert_pem: bytes) -> Certificate
     return stored_ca
 
 
+def import_ca_key(settings: PkiSettings, key_pem: bytes) -> None:
+    """Store the key of the CA whose certificate is in the state directory, unless that has a key already.
+
+    Raises:
+        PkiError: The state directory can't be written.
+    """
+    with state_dir.lock_directory(settings.state_dir):
+        key_path = settings.state_dir / "ca.key"
+        if not key_path.exists():
+            state_dir.write_file_atomically(key_path, key_pem, 0o600)
+
+
 def _format_rotate_ca_command() -> str:
     return format_command("rotate-ca", "--stage", "trust", "--plan")
 

@@ -148,11 +148,12 @@ def _skipped_certificate_notes(
     names = ", ".join(sorted({name for names in skipped_certs.values() for name in names}))
     return [
         f"not issued on {', '.join(host_names)}: {names}, because the CA's private key is not here; no member needs "
-        f"this. To have it issued, {_missing_ca_key_remedy(cluster, facts)}"
+        f"this. To have it issued, {missing_ca_key_remedy(cluster, facts)}"
     ]
 
 
-def _missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
+def missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
+    """Say where the CA's key may be, and what to do if it is lost."""
     directory = cluster.pki.state_dir
     holders = [host for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).kind == "file"]
     if not holders:
@@ -177,7 +178,7 @@ def _check_ca_key_not_needed(cluster: Cluster, facts: Mapping[str, HostFacts], s
         what = "; ".join(f"{step.host}: {step.summary}" for step in signing_steps)
         raise Refused(
             f"the private key of the CA is required, but not in {cluster.pki.state_dir} ({what})",
-            remedy=_missing_ca_key_remedy(cluster, facts),
+            remedy=missing_ca_key_remedy(cluster, facts),
         )
 
 

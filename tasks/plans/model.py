@@ -15,7 +15,7 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
@@ -24,6 +24,9 @@ from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
 from tasks.timelines.inventory import HashVerdict
 from tasks.timelines.loss import DataComparison
+
+#: ``keys``: those that encrypt and sign a snapshot. ``store``: these, and a store for it. ``age-key``: to decrypt it.
+PhaseNeed = Literal["keys", "store", "age-key"]
 
 
 class Action(Protocol):
@@ -98,6 +101,7 @@ class Phase(ABC):
         undo: For a phase on hosts: steps that restore a healthy member's previous settings if it fails.
         meanwhile: Another phase that this one runs at the same time. The next phase starts when both have ended.
         milestone: A name under which reports find the times of this phase in the :class:`Outcome`.
+        needs: What this machine has to have, or the run would fail here; see :mod:`tasks.cluster.needs`.
     """
 
     task: str
@@ -107,6 +111,7 @@ class Phase(ABC):
     undo: tuple[Step, ...] = ()
     meanwhile: Phase | None = None
     milestone: str = ""
+    needs: PhaseNeed | None = None
 
     @abstractmethod
     def run(self, context: RunContext) -> None:
@@ -310,6 +315,7 @@ class Outcome:
         records: Of all phases that have run, those of recoveries included, in order.
         safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
         stored_data_dirs: What has become of single members' data directories, by the member's name.
+        data_dir_snapshots: Ids of the snapshots of all data directories that were stored; a host may have several.
         comparison: Of a restore's data with the previous data, once some of that is stored; None before.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
@@ -321,6 +327,7 @@ class Outcome:
     records: list[PhaseRecord] = field(default_factory=list)
     safety_snapshot: str = ""
     stored_data_dirs: dict[str, StoredDataDir] = field(default_factory=dict)
+    data_dir_snapshots: list[str] = field(default_factory=list)
     comparison: DataComparison | None = None
     failed_hooks: dict[str, str] = field(default_factory=dict)
     failed_api_servers: dict[str, str] = field(default_factory=dict)

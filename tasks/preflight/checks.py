@@ -14,6 +14,7 @@ from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
+from tasks.hosts.programs import describe_missing_programs, format_install_remedy
 from tasks.preflight.connectivity import ConnectionResult
 from tasks.preflight.firewall import firewall_findings
 from tasks.preflight.network import connectivity_findings, name_resolution_findings, port_and_address_findings
@@ -146,8 +147,8 @@ def _sudo_finding(host: Host, probe: HostProbe) -> Finding:
 
 def _tools_finding(host: Host, facts: HostFacts) -> Finding:
     if facts.missing_tools:
-        text = f"missing: {', '.join(facts.missing_tools)}"
-        return Finding("error", "tools", text, host.name, "install coreutils, tar, gzip and systemd there")
+        text = describe_missing_programs(facts.missing_tools)
+        return Finding("error", "tools", text, host.name, format_install_remedy(facts.missing_tools))
     return Finding("ok", "tools", "all installed", host.name)
 
 

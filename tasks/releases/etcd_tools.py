@@ -11,6 +11,7 @@ import tarfile
 import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from io import BytesIO
 from pathlib import Path
 
 from tasks.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
@@ -22,8 +23,15 @@ from tasks.releases.etcd_versions import (
     parse_version,
     version_features,
 )
-from tasks.releases.fetch import BinaryInfo, CachedRelease, fetch_product_release
-from tasks.releases.sources import ReleaseProduct
+from tasks.releases.fetch import (
+    BinaryInfo,
+    CachedRelease,
+    ReleaseRequest,
+    fetch_product_release,
+    find_release_checksum,
+    get_pinned_checksum,
+)
+from tasks.releases.sources import ReleaseProduct, download_release_tarball, list_release_sources
 
 ETCD_PRODUCT = ReleaseProduct(
     name="etcd",
@@ -46,6 +54,28 @@ def fetch_etcd_release(release: ReleaseSpec, arch: str) -> CachedRelease:
     return fetch_product_release(
         ETCD_PRODUCT, replace(release, version=version_features(release.version).version), arch
     )
+
+
+def list_cached_releases(release: ReleaseSpec, version: str) -> list[Path]:
+    """Return the tarballs of a version in the cache, for all architectures; ``*`` stands for any version."""
+    return sorted(release.cache.glob(f"[!.]*/etcd-v{version}-linux-*.tar.gz"))  # interrupted downloads are hidden
+
+
+def locate_etcd_release(release: ReleaseSpec) -> str:
+    """Say where this machine has a release, or would get it. Only the beginning of a tarball is downloaded.
+
+    Raises:
+        ReleaseError: It is not available.
+    """
+    request = ReleaseRequest(ETCD_PRODUCT, release.version, worker_arch())
+    if release.version_set:
+        get_pinned_checksum(release, request)
+    if tarballs := list_cached_releases(release, release.version):
+        return f"{', '.join(tarball.name for tarball in tarballs)} is in {release.cache}"
+    sources = list_release_sources(ETCD_PRODUCT, release.source, release.version, worker_arch())
+    if not release.pins:
+        sources = (find_release_checksum(sources, request)[0],)
+    return download_release_tarball(sources, BytesIO(), probe=True).redacted_tarball
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,11 @@ def restore_notes(restore: Restore) -> Iterator[str]:
     if (contents := restore.data.source.contents) and contents.salvage_verdict:
         yield describe_salvage(contents.salvage_verdict)
     yield from _data_notes(restore)
+    if restore.certificates.authority.create and not restore.request.clone:
+        yield (
+            "a NEW CA is created, so all clients need new certificates. To keep theirs, first put the old ca.crt and "
+            f"ca.key into {cluster.pki.state_dir} (directory 0700, ca.key 0600)"
+        )
     source = restore.data.source
     if source.kubernetes_versions or restore.request.choice.is_explicit:  # otherwise it is what the nodes have written
         node_versions = sort_kubernetes_versions(pod.version for pod in find_api_servers(cluster, facts).values())

@@ -13,7 +13,6 @@ from typing import Literal
 
 from tasks.cluster.inspect import refresh_state
 from tasks.cluster.member_status import get_member_statuses
-from tasks.cluster.safety_snapshot import check_safety_snapshot_store
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import set_current_cluster
@@ -54,12 +53,10 @@ def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: 
 
     Raises:
         InputError: There is no such data.
-        Refused: The operator has to name the source, or the members' current data could not be stored anywhere.
+        Refused: The operator has to name the source.
         SnapshotError: The data can't be read.
     """
     upload_pending_changes(state.cluster, request.choice)
-    if _needs_safety_snapshot(state, request):
-        check_safety_snapshot_store(state.cluster, request.accept)
     choice = request.source_to_fetch
     fetched = select_restore_source(state, choice, request.accept, scratch, plan_only=request.plan_only)
     if choice.is_explicit and not request.choice.is_explicit:

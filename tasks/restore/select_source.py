@@ -19,7 +19,16 @@ from tasks.cluster.state import (
 )
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_options
-from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, StoreError
+from tasks.errors import (
+    EtcdFlowsError,
+    InputError,
+    PkiError,
+    Refused,
+    SnapshotDamaged,
+    SnapshotError,
+    StoreCorrupt,
+    StoreError,
+)
 from tasks.etcd.members import MemberStatus
 from tasks.install.identity import find_cluster_uuid, timeline_to_sign
 from tasks.next_steps import NextStep, run_step
@@ -293,7 +302,7 @@ def _fetch_from_copy(
 
 
 def _try_to_store(cluster: Cluster, store: Callable[[], str]) -> str:
-    """Store the data to restore, and return the snapshot's id; empty if there is no store that accepts it.
+    """Store the data to restore, and return the snapshot's id; empty if no store accepts it, or a key is unusable.
 
     The restore does not depend on that: it changes no existing directory, and gives the data to every host.
     """
@@ -301,7 +310,7 @@ def _try_to_store(cluster: Cluster, store: Callable[[], str]) -> str:
         return ""
     try:
         return store()
-    except StoreError as error:
+    except (StoreError, InputError, PkiError) as error:
         emit("warning", f"the data is restored without being stored as a snapshot first: {error.message}")
         return ""
 

@@ -15,7 +15,7 @@ from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, StoreError
 from tasks.output.progress import emit
 from tasks.overrides import Override
-from tasks.plans.model import PlainAction, RunContext, Step, StoredDataDir
+from tasks.plans.model import PhaseNeed, PlainAction, RunContext, Step, StoredDataDir
 from tasks.plans.phases import ClusterPhase, report_step
 from tasks.snapshots.capture.comparison import mark_split_snapshots, pin_uncompared_snapshot
 from tasks.snapshots.catalog.repository import open_repository
@@ -37,7 +37,12 @@ DataDirStorer = Callable[[ClusterState, DataDirReader, str, str], StoredDataDir]
 
 
 def plan_data_dir_storage(
-    state: ClusterState, name: str, paths: Mapping[Step, str], accept: Collection[str], store: DataDirStorer
+    state: ClusterState,
+    name: str,
+    paths: Mapping[Step, str],
+    accept: Collection[str],
+    store: DataDirStorer,
+    needs: PhaseNeed,
 ) -> ClusterPhase:
     """Plan the phase that stores data directories as snapshots, one after the other.
 
@@ -48,14 +53,19 @@ def plan_data_dir_storage(
         paths: For each step, the path of the directory on the step's host.
         accept: The safety checks that the operator overrides.
         store: :func:`store_given_up_data` or :func:`store_data_of_member`.
+        needs: What ``store`` can't do without.
     """
 
     def store_all(context: RunContext) -> None:
         for step, path in paths.items():
             with report_step(step):
-                context.outcome.stored_data_dirs[step.host] = _store_data_dir(state, step.host, path, accept, store)
+                stored = _store_data_dir(state, step.host, path, accept, store)
+            context.outcome.stored_data_dirs[step.host] = stored
+            if stored.snapshot:
+                context.outcome.data_dir_snapshots.append(stored.snapshot)
 
-    return ClusterPhase("store-data", name, tuple(paths), store_all, reports_steps=True)
+    phase = ClusterPhase("store-data", name, tuple(paths), store_all, reports_steps=True)
+    return phase if Override.NO_SAFETY_SNAPSHOT in accept else replace(phase, needs=needs)
 
 
 def _store_data_dir(

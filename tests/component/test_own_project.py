@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -246,7 +245,7 @@ def test_a_backup_and_a_drill_get_their_credentials_from_blocks(
         "python save_blocks.py"
     )
 
-    section = re.sub(r"age1\w+", RECIPIENT, (tmp_path / "snapshots.yaml").read_text())
+    section = (tmp_path / "snapshots.yaml").read_text().replace("age1...", RECIPIENT)
     section = section.replace("bucket: etcd-backups", f"bucket: {bucket}")
     section = section.replace("https://s3.example.com", f"{running_s3.tls_endpoint}\n        ca: {running_s3.ca}")
     site.members.file.write_text(site.members.file.read_text().partition("snapshots:\n")[0] + section)

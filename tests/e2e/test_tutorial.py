@@ -28,7 +28,7 @@ from tests.support.s3.server import S3Server
 
 __all__ = ["running_s3"]
 
-KEY = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"
+KEY = "age1..."
 TESTER = "tests/e2e/test_tutorial.py"
 PAGES = ("README.md", "docs/tutorial.md", "docs/automation.md")
 
@@ -138,7 +138,7 @@ def test_the_tutorial_builds_backs_up_and_restores_a_cluster(newcomer: TutorialR
     assert "0 errors" in reader.run_chapter("2")
     chapter_output = reader.run_chapter("3")
     assert "prod-a: cluster is healthy (3 members" in chapter_output
-    assert "prod-a: healthy" in chapter_output
+    assert "prod-a: serving, but backups need attention" in chapter_output, "there is no store yet"
     assert "nothing to do" in reader.run_commands("etcd-flows bootstrap-cluster prod-a.yaml")
     etcdctl(hosts[0], "put greeting hello")
 

@@ -189,7 +189,7 @@ def test_older_snapshots_keep_the_encryption_that_they_had(tmp_path: Path) -> No
         file.write_text(secret)
         file.chmod(0o600)
         text = f"snapshots:\n  stores: [{{name: local, directory: {tmp_path}/backups}}]\n"
-        text += f"  signing: {{public_key: '{TRUSTED}'}}\n"
+        text += f"  signing: {{trusted_keys: ['{TRUSTED}']}}\n"
         cluster = make_cluster(tmp_path, f"{text}  encryption: {{recipients: [{now}], identity: 'file:{file}'}}\n")
         findings = access.store_access_findings("prod-a", cluster, cluster.snapshots.stores[0])
         return [finding.text for finding in findings if finding.check == "encryption"]
@@ -202,14 +202,14 @@ def test_older_snapshots_keep_the_encryption_that_they_had(tmp_path: Path) -> No
     assert encryption_texts(f"{keys[1]}\n{keys[0]}\n") == [unencrypted]
 
 
-def test_missing_keys_are_a_warning_and_a_world_readable_state_directory_is_an_error(tmp_path: Path) -> None:
+def test_missing_encryption_is_a_warning_and_a_world_readable_state_directory_is_an_error(tmp_path: Path) -> None:
     state = tmp_path / "state"
     cluster = make_cluster(
         tmp_path, f"pki: {{state_dir: {state}}}\nsnapshots: {{stores: [{{name: a, directory: {tmp_path}}}]}}\n"
     )
     assert levels(list(access.operator_key_findings("prod-a", cluster))) == [
         "ok state directory",
-        "warning signing key",
+        "ok signing key",
         "warning encryption",
     ]
     state.mkdir(mode=0o755)

@@ -12,7 +12,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from importlib import metadata
-from io import BytesIO
 from urllib.parse import quote
 
 from packaging.version import InvalidVersion, Version
@@ -30,14 +29,19 @@ from tasks.findings import Finding, FindingLevel
 from tasks.local.state_dir import cluster_state_dir
 from tasks.output.units import format_age, plural
 from tasks.pki.authority import CertificateAuthority, load_ca
-from tasks.releases.etcd_tools import ETCD_PRODUCT, worker_arch
-from tasks.releases.fetch import ReleaseRequest, find_release_checksum, get_pinned_checksum
-from tasks.releases.sources import download_release_tarball, list_release_sources
+from tasks.releases.etcd_tools import list_cached_releases, locate_etcd_release
 from tasks.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import create_store_client, read_repository
-from tasks.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
-from tasks.snapshots.format.signing import has_signing_key, load_current_public_key, load_trusted_public_keys
+from tasks.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys, missing_age_key_remedy
+from tasks.snapshots.format.signing import (
+    UNLISTED_KEY_PROBLEM,
+    format_line_to_add,
+    format_public_key,
+    is_listed_machine,
+    load_signing_key,
+    load_trusted_public_keys,
+)
 from tasks.snapshots.stores.probe import probe_store
 from tasks.snapshots.stores.s3 import S3Store
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
@@ -113,7 +117,7 @@ def local_ca_finding(name: str, cluster: Cluster, authority: CertificateAuthorit
     state_dir = cluster.pki.state_dir
     if authority is None:
         text = (
-            f"no CA in {state_dir}: bootstrap-cluster creates one; if the cluster has one elsewhere, copy it here first"
+            f"no CA in {state_dir}: bootstrap-cluster creates one; check-cluster shows whether an existing one is safe"
         )
         return Finding("ok", "state directory", text, name)
     expiry = authority.cert.not_valid_after_utc
@@ -130,29 +134,18 @@ def local_ca_finding(name: str, cluster: Cluster, authority: CertificateAuthorit
 
 
 def signing_key_finding(name: str, cluster: Cluster) -> Finding:
-    """Whether this machine can verify and sign manifests.
+    """Whether other machines trust what this one signs.
 
     Raises:
         PkiError, InputError: A key exists, but can't be used.
     """
-    trusted = load_current_public_key(cluster)
-    if trusted is None:
-        text = "no signing key here: the first backup creates one; snapshots signed by other keys are not trusted"
-        remedy = (
-            f"if there are backups already, copy {cluster.pki.state_dir} from the machine that took them, or set "
-            "snapshots.signing.public_key"
-        )
-        return Finding("warning", "signing key", text, name, remedy)
-    if not has_signing_key(cluster):
-        text = f"{trusted} is trusted, but its private key is not here: backups and verifications can't be signed"
-        return Finding(
-            "warning",
-            "signing key",
-            text,
-            name,
-            "fine if this machine only reads snapshots; otherwise copy the key here",
-        )
-    return Finding("ok", "signing key", f"{trusted}, with its private key", name)
+    key = load_signing_key(cluster)
+    if key is None:
+        text = "this machine has no key yet: its first backup creates one, and prints the line for the cluster file"
+        return Finding("ok", "signing key", text, name)
+    if not is_listed_machine(cluster):
+        return Finding("warning", "signing key", UNLISTED_KEY_PROBLEM, name, format_line_to_add(cluster, key))
+    return Finding("ok", "signing key", f"{format_public_key(key)}, listed in the cluster file", name)
 
 
 def encryption_key_finding(name: str, cluster: Cluster) -> Finding:
@@ -168,13 +161,14 @@ def encryption_key_finding(name: str, cluster: Cluster) -> Finding:
         remedy = "fine if the secret key is elsewhere; verification, drills and restores need it"
         return Finding("warning", "encryption", text, name, remedy)
     try:
-        keys = load_decryption_keys(cluster.snapshots)
+        load_encryption_keys(cluster.snapshots)
+    except InputError as error:
+        return error_to_finding(error, "encryption", name)
+    try:
+        load_decryption_keys(cluster.snapshots)
     except InputError as error:
         text = f"{error.message}; without it, nothing can be verified or restored here"
         return Finding("warning", "encryption", text, name, error.remedy or "")
-    if keys is not None and settings.recipients and not set(keys.public_keys) & set(settings.recipients):
-        text = "snapshots.encryption.identity does not belong to any key in snapshots.encryption.recipients"
-        return Finding("error", "encryption", text, name, f"use the key of {', '.join(settings.recipients)}")
     return Finding("ok", "encryption", "new snapshots are encrypted, and their key is available", name)
 
 
@@ -218,8 +212,8 @@ def store_probe_findings(name: str, cluster: Cluster, settings: StoreSettings) -
             text += "; `snapshots undelete` has no earlier versions to recover here"
         findings.append(Finding("ok", "store test", text, name))
     for use, error in probe.errors.items():
-        # A machine that can't sign takes no backups, so its credentials need not write.
-        is_needed = use == "restores" or (use == "backups" and has_signing_key(cluster))
+        # A machine without a key has taken no backup yet, so its credentials may be meant only to read.
+        is_needed = use == "restores" or (use == "backups" and load_signing_key(cluster) is not None)
         level: FindingLevel = "error" if is_needed else "warning"
         findings.append(Finding(level, "store test", f"{use} would fail: {error.message}", name, error.remedy or ""))
     return findings
@@ -259,35 +253,20 @@ def old_encryption_findings(name: str, catalog: Catalog, cluster: Cluster) -> It
             yield Finding("warning", "encryption", text, name, remedy)
 
 
-#: Glob pattern for the directories of a cache, without the hidden ones of interrupted downloads.
-_COMPLETE_DOWNLOADS = "[!.]*"
-
-
 def release_access_findings(name: str, release: ReleaseSpec) -> list[Finding]:
     """Whether etcd's release is cached or available. Only the beginning of a tarball is downloaded.
 
     Raises:
         ReleaseError: The release is not available.
     """
-    title, request = f"etcd {release.version}", ReleaseRequest(ETCD_PRODUCT, release.version, worker_arch())
-    if release.version_set:
-        get_pinned_checksum(release, request)
-    cached = sorted(
-        path.name for path in release.cache.glob(f"{_COMPLETE_DOWNLOADS}/etcd-v{release.version}-linux-*.tar.gz")
-    )
-    if cached:
-        return [Finding("ok", "release", f"{title}: {', '.join(cached)} is in {release.cache}", name)]
-    sources = list_release_sources(ETCD_PRODUCT, release.source, release.version, worker_arch())
     try:
-        if not release.pins:
-            sources = (find_release_checksum(sources, request)[0],)
-        source = download_release_tarball(sources, BytesIO(), probe=True)
+        location = locate_etcd_release(release)
     except ReleaseError as error:
-        if release.version_set or not any(release.cache.glob(f"{_COMPLETE_DOWNLOADS}/etcd-v*-linux-*.tar.gz")):
+        if release.version_set or not list_cached_releases(release, "*"):
             raise
         text = f"{error.message} (only new clusters need this release; existing ones keep their version)"
         return [Finding("warning", "release", text, name, error.remedy or "")]
-    return [Finding("ok", "release", f"{title}: {source.redacted_tarball}", name)]
+    return [Finding("ok", "release", f"etcd {release.version}: {location}", name)]
 
 
 #: Name of the check of Prefect's API.

@@ -27,7 +27,7 @@ from deployments.cli.etcdctl_variables import (
 )
 from deployments.cli.output import print_message, print_report
 from deployments.cli.ssh_config import SshConfigEntry, run_openssh, split_destination
-from tasks.config.cluster import Host, is_loopback_address
+from tasks.config.cluster import Cluster, Host, is_loopback_address
 from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.current_cluster import set_current_cluster
 from tasks.config.load import parse_cluster
@@ -36,10 +36,13 @@ from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.config.snapshots import parse_store_location
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
-from tasks.local.state_dir import write_file_atomically
+from tasks.local.state_dir import may_create_files_in, write_file_atomically
 from tasks.output.blocks import Block, Command, Headline, Text
 from tasks.output.report import Report
+from tasks.snapshots.catalog.sidecars import current_user_at_host
 from tasks.snapshots.format.age_keys import DecryptionKeys
+from tasks.snapshots.format.signing import format_public_key, load_or_create_signing_key
+from tasks.untrusted_input import to_printable_text
 
 
 class InitReport(Report):
@@ -49,6 +52,7 @@ class InitReport(Report):
     is_existing_cluster: bool
     age_key: Path | None = None
     password_reference: str = ""
+    state_dir: Path | None = None  # where the CA will be; None if another tool has one
     next_flow: str = "check-cluster"  # for an existing cluster
 
     def render(self) -> Iterator[Block]:
@@ -61,6 +65,9 @@ class InitReport(Report):
             )
         if self.password_reference:
             yield Text(f"The password is not in the file: each run reads it from {self.password_reference}.")
+        yield Text(f"Keep a copy of {self.file} outside your data centre: another machine needs it to restore.")
+        if self.state_dir:
+            yield Text(f"After the bootstrap, do the same with the CA in {self.state_dir}, or encrypt the backups.")
         if self.is_existing_cluster:
             yield Headline(f"wrote {self.file} for the etcd that runs there. Its setup stays as it is. Next:")
             yield Command(format_command(self.next_flow, cluster=str(self.file)), indent=2)
@@ -70,7 +77,7 @@ class InitReport(Report):
 
 
 @click.command(
-    "init", cls=CommandWithProgress, examples=("prod-a 10.0.0.11 10.0.0.12 10.0.0.13", "prod-a --backups /srv/backups")
+    "init", cls=CommandWithProgress, examples=("prod-a 10.0.0.11 10.0.0.12 10.0.0.13", "prod-a --backups ~/backups")
 )
 @click.argument("name")
 @click.argument("hosts", nargs=-1, metavar="[HOST...]")
@@ -86,7 +93,14 @@ class InitReport(Report):
     help="With kubeadm: store its CAs and keys with each backup, encrypted with a new key, NAME-age.key. "
     "Default: ask on a terminal, otherwise no.",
 )
-def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: bool | None) -> int:
+@click.option(
+    "--server-name",
+    default="",
+    metavar="NAME",
+    help="Without hosts: the name in the members' certificates, if they are reached at another address, as through "
+    "`kubectl port-forward`.",
+)
+def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: bool | None, server_name: str) -> int:
     """Write a cluster file for hosts, or for a running etcd.
 
     For hosts, user, port and jump host are taken from your SSH configuration. Unknown host keys are shown, to
@@ -99,12 +113,21 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: b
         raise InputError(f"{file} exists already", remedy="choose another name, or edit that file")
     logins = {host: SshConfigEntry.from_ssh_config(host) for host in hosts}
     backups = backups or click.prompt(
-        "Directory, s3://BUCKET or azure://ACCOUNT/CONTAINER for backups", default="/srv/backups", err=True
+        "Directory, s3://BUCKET or azure://ACCOUNT/CONTAINER for backups", default="~/backups", err=True
     )
     if not hosts:
         if kubernetes_keys:
             raise InputError("--kubernetes-keys needs the hosts of the control plane", remedy="name them, or omit it")
-        return print_report(_init_from_etcdctl_variables(name, file, backups), as_json=False)
+        return print_report(_init_from_etcdctl_variables(name, file, backups, server_name), as_json=False)
+    if server_name:
+        raise InputError("--server-name is for a cluster that is reached without SSH", remedy="omit it, or the hosts")
+    return print_report(_init_from_hosts(name, file, logins, backups, kubernetes_keys), as_json=False)
+
+
+def _init_from_hosts(
+    name: str, file: Path, logins: Mapping[str, SshConfigEntry], backups: str, kubernetes_keys: bool | None
+) -> InitReport:
+    """Write the file for a new cluster on these hosts, or for the etcd that runs there."""
     cluster = parse_cluster(render_cluster_file(name, logins, backups).encode(), file, os.environ).cluster
     for login in dict.fromkeys(logins.values()):
         _trust_host_key(login)
@@ -114,9 +137,9 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: b
     if kubernetes_keys and not _is_kubeadm(existing):
         raise InputError("these hosts are not control-plane nodes of kubeadm", remedy="omit --kubernetes-keys")
     if not existing:
-        write_file_atomically(file, render_cluster_file(name, logins, backups).encode(), 0o644)
-        return print_report(InitReport(file=file, is_existing_cluster=False), as_json=False)
-    if lacking := [host for host in hosts if host not in existing]:
+        _write_cluster_file(cluster, file, render_cluster_file(name, logins, backups))
+        return InitReport(file=file, is_existing_cluster=False, state_dir=cluster.pki.state_dir)
+    if lacking := [host for host in logins if host not in existing]:
         message = f"etcd was found on {', '.join(existing)}, but not on {', '.join(lacking)}"
         raise InputError(message, remedy="start it there, or correct the login")
     pems = fetch_existing_client_cert(cluster.hosts[0])
@@ -131,20 +154,30 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: b
     client_login = parse_cluster(text.encode(), file, os.environ).cluster.client_login
     for part, pem in zip(_CERTIFICATE_FILES.values(), pems, strict=False):
         write_file_atomically(Path(f"{name}-{part}"), pem.encode(), 0o600)
-    write_file_atomically(file, text.encode(), 0o644)
-    report = InitReport(
+    _write_cluster_file(cluster, file, text)
+    return InitReport(
         file=file,
         is_existing_cluster=True,
         age_key=age_key_file if recipient else None,
         password_reference=str(client_login.password) if client_login else "",
     )
-    return print_report(report, as_json=False)
 
 
-def _init_from_etcdctl_variables(name: str, file: Path, backups: str) -> InitReport:
+def _write_cluster_file(cluster: Cluster, file: Path, text: str) -> None:
+    """Write a file that ends with the section ``snapshots``, and list this machine's signing key there."""
+    public_key = format_public_key(load_or_create_signing_key(cluster))
+    lines = (
+        "  signing:",
+        "    trusted_keys:".ljust(41) + "# the machines whose backups are trusted; others print their line",
+        f"      - {public_key}   # {to_printable_text(current_user_at_host())}",
+    )
+    write_file_atomically(file, (text + "\n".join((*lines, ""))).encode(), 0o644)
+
+
+def _init_from_etcdctl_variables(name: str, file: Path, backups: str, server_name: str) -> InitReport:
     """Write the file for the cluster that etcdctl reaches, if a backup of it is allowed."""
-    urls = read_endpoint_urls(os.environ)
-    cluster = parse_cluster(_render_endpoints_file(name, urls, backups).encode(), file, os.environ).cluster
+    urls = read_endpoint_urls(os.environ, server_name)
+    cluster = parse_cluster(_render_endpoints_file(name, urls, backups, server_name).encode(), file, os.environ).cluster
     set_current_cluster(cluster)
     try:
         urls, unreachable_members = verify_endpoints(cluster)
@@ -157,6 +190,8 @@ def _init_from_etcdctl_variables(name: str, file: Path, backups: str) -> InitRep
                 "export the ETCDCTL_* variables with which `etcdctl endpoint health` works, then run this again; to "
                 "build a new cluster, name its hosts"
             )
+            if cluster.client_certificate and not server_name:
+                error.remedy += "; if the members' certificates lack this address, add --server-name NAME"
         raise
     for member in unreachable_members:
         print_message(
@@ -166,16 +201,16 @@ def _init_from_etcdctl_variables(name: str, file: Path, backups: str) -> InitRep
             stderr=True,
         )
     _ensure_backup_directory(backups)
-    write_file_atomically(file, _render_endpoints_file(name, urls, backups).encode(), 0o644)
+    _write_cluster_file(cluster, file, _render_endpoints_file(name, urls, backups, server_name))
     reference = str(cluster.client_login.password) if cluster.client_login else ""
     return InitReport(file=file, is_existing_cluster=True, password_reference=reference, next_flow="snapshot-backup")
 
 
-def _render_endpoints_file(name: str, urls: list[str], backups: str) -> str:
+def _render_endpoints_file(name: str, urls: list[str], backups: str, server_name: str) -> str:
     lines = (
         f"name: {name}",
         f"endpoints: {format_yaml_value(urls)}",
-        *render_certificate_section(os.environ, urls),
+        *render_certificate_section(os.environ, urls, server_name),
         *render_login_section(os.environ),
         *_render_snapshots_section(backups),
         *_render_encryption(name, "", is_kubeadm=False),
@@ -184,13 +219,27 @@ def _render_endpoints_file(name: str, urls: list[str], backups: str) -> str:
 
 
 def _ensure_backup_directory(backups: str) -> None:
-    if not parse_store_location(backups) and not (directory := Path(backups).expanduser()).is_dir():
-        try:
-            click.confirm(f"The directory {directory} does not exist. Create it?", abort=True, err=True)
-        except click.Abort:  # also without a terminal
-            remedy = f"create it, then run this again: {shlex.join(['mkdir', '-p', '-m', '700', str(directory)])}"
-            raise InputError(f"the directory for backups, {directory}, does not exist", remedy=remedy) from None
+    if parse_store_location(backups):
+        return
+    directory = Path(backups).expanduser()
+    if not may_create_files_in(directory):
+        creation = shlex.join(["sudo", "install", "-d", "-m", "700", "-o", str(os.geteuid()), str(directory)])
+        raise InputError(
+            f"this user can't write to the directory for backups, {directory}",
+            remedy=f"choose another one, such as --backups ~/backups; or make it yours, and run this again: {creation}",
+        )
+    if directory.is_dir():
+        return
+    try:
+        click.confirm(f"The directory {directory} does not exist. Create it?", abort=True, err=True)
+    except click.Abort:  # also without a terminal
+        remedy = f"create it, then run this again: {shlex.join(['mkdir', '-p', '-m', '700', str(directory)])}"
+        raise InputError(f"the directory for backups, {directory}, does not exist", remedy=remedy) from None
+    try:
         directory.mkdir(mode=0o700, parents=True)
+    except OSError as error:
+        message = f"the directory for backups, {directory}, can't be created: {error.strerror}"
+        raise InputError(message, remedy="choose another one, such as --backups ~/backups") from error
 
 
 def _ask_to_store_kubernetes_keys(existing: Mapping[str, DiscoveredEtcd], answer: bool | None) -> bool:
@@ -274,17 +323,35 @@ def render_cluster_file(
 
 
 def _render_snapshots_section(backups: str) -> list[str]:
-    store = f"{{name: local, directory: {backups}}}"
+    store: dict[str, object] = {"name": "local", "directory": backups}
     if server := parse_store_location(backups):
         kind, settings = server
-        pairs = ", ".join(f"{key}: {value}" for key, value in settings.items())
-        store = f"{{name: offsite, {kind}: {{{pairs}}}}}"
+        if kind == "s3":
+            settings |= _read_s3_variables(os.environ)
+        store = {"name": "offsite", kind: settings}
     return [
         "snapshots:",
         f'  schedule: "H H/6 * * *"{"":16}# every six hours, '
         f"while `{format_command('serve', cluster=NO_CLUSTER)}` runs",
-        f"  stores: [{store}]",
+        f"  stores: [{format_yaml_value(store)}]",
     ]
+
+
+#: The variables that say where a bucket is, by the key in the cluster file; the first one that is set counts.
+_S3_VARIABLES = {
+    "endpoint": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
+    "region": ("AWS_REGION", "AWS_DEFAULT_REGION"),
+    "ca": ("AWS_CA_BUNDLE",),
+}
+
+
+def _read_s3_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """The settings for the cluster file: a worker, or a colleague's machine, does not have these variables."""
+    settings = {}
+    for key, variables in _S3_VARIABLES.items():
+        if values := [environ[variable] for variable in variables if environ.get(variable)]:
+            settings[key] = values[0]
+    return settings
 
 
 def _check_client_url_is_unambiguous(login: SshConfigEntry, etcd: DiscoveredEtcd) -> None:

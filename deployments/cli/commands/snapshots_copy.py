@@ -17,7 +17,6 @@ from deployments.cli.command_builder import (
     make_completer,
 )
 from deployments.cli.output import print_message, print_report
-from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.output.blocks import Block, Headline
 from tasks.output.report import RenderOnly, Report, ReportPart
@@ -27,7 +26,6 @@ from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import (
     SnapshotRepository,
-    load_existing_signing_key,
     open_repository,
     select_stores,
 )
@@ -38,7 +36,7 @@ from tasks.snapshots.download.store_copy import (
     copy_snapshot,
     find_snapshots_to_copy,
 )
-from tasks.snapshots.format.signing import SigningKey
+from tasks.snapshots.format.signing import ensure_signing_key
 
 
 class CopyResult(ReportPart):
@@ -92,7 +90,7 @@ def run_snapshots_copy(
         source_store, target_store = repository.stores[source], select_stores(repository.stores, target)[target]
         # Not from the repository, which treats an empty directory as belonging to another machine.
         target_catalog = read_catalog(target_store, cluster.name, source_catalog.trusted_keys)
-        key = _load_signing_key(cluster, required=bool(pin_reason))
+        key = ensure_signing_key(cluster)
         entries = [find_snapshot([source_catalog], snapshot) for snapshot in snapshots]
         if not entries:  # before the snapshots: retention keeps those that changes depend on
             change_files = copy_signed_objects(
@@ -102,7 +100,7 @@ def run_snapshots_copy(
                 print_message(f"not copied: {plural(count, 'manifest')} ({replace_unprintable(reason)})", stderr=True)
         for entry in entries or find_snapshots_to_copy(source_catalog, target_catalog):
             copy = copy_snapshot(entry, source_store, target_store, target_catalog, key, lambda: datetime.now(UTC))
-            if pin_reason and key is not None:
+            if pin_reason:
                 write_sidecar(target_store, make_pin_sidecar(entry.manifest, datetime.now(UTC), pin_reason), key)
             results.append(
                 CopyResult(snapshot=copy.snapshot, bytes=copy.bytes, confirmed_by=copy.proof, new=not copy.there_before)
@@ -119,16 +117,6 @@ def _get_catalog(repository: SnapshotRepository, store: str) -> Catalog:
     if store in repository.failed:
         raise repository.failed[store]
     return next(catalog for catalog in repository.catalogs if catalog.store == store)
-
-
-def _load_signing_key(cluster: Cluster, *, required: bool) -> SigningKey | None:
-    """Load the key that signs records; None if it is missing and not required, since a copy is useful without."""
-    try:
-        return load_existing_signing_key(cluster)
-    except InputError:
-        if required:
-            raise
-        return None
 
 
 def _describe_result(copy: CopyResult, target: str) -> str:

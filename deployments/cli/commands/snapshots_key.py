@@ -1,4 +1,4 @@
-"""``etcd-flows snapshots key``: the public key that verifies a cluster's manifests."""
+"""``etcd-flows snapshots key``: the public key with which this machine signs a cluster's backups."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from deployments.cli.command_builder import (
     cluster_argument,
     json_option,
 )
-from deployments.cli.output import print_message, print_report
+from deployments.cli.output import print_report
 from tasks.output.blocks import Block, Verbatim
 from tasks.output.report import Report
-from tasks.snapshots.format.signing import ensure_signing_key, format_public_key, load_current_public_key
+from tasks.snapshots.format.signing import ensure_signing_key, format_public_key
 
 
 class SigningKeyReport(Report):
@@ -33,10 +33,10 @@ class SigningKeyReport(Report):
 @cluster_argument
 @json_option
 def run_snapshots_key(cluster_name: str, *, as_json: bool) -> int:
-    """Print the public key that verifies snapshots, to be set as snapshots.signing.public_key on other machines."""
+    """Print the public key with which this machine signs, for snapshots.signing.trusted_keys.
+
+    If this machine has no key yet, one is created.
+    """
     cluster = load_cluster_with_secrets(cluster_name)
-    public_key = load_current_public_key(cluster)
-    if public_key is None:
-        public_key = format_public_key(ensure_signing_key(cluster))
-        print_message(f"created a new signing key in {cluster.pki.state_dir}: keep that directory safe", stderr=True)
+    public_key = format_public_key(ensure_signing_key(cluster))
     return print_report(SigningKeyReport(cluster=cluster.name, public_key=public_key), as_json=as_json)

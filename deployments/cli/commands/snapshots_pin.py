@@ -23,12 +23,13 @@ from tasks.snapshots.catalog.find import (
     find_snapshot,
 )
 from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.repository import SnapshotRepository, load_existing_signing_key, open_repository
+from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 from tasks.snapshots.catalog.sidecars import (
     make_pin_sidecar,
     make_unpin_sidecar,
     write_sidecar,
 )
+from tasks.snapshots.format.signing import ensure_signing_key
 
 
 class PinReport(Report):
@@ -67,7 +68,7 @@ def run_snapshots_pin(cluster_name: str, snapshot: str, reason: str, *, store: s
     """Pin a snapshot in all stores that have it, so that retention keeps it."""
     cluster = load_cluster_with_secrets(cluster_name)
     with open_repository(cluster, store) as repository:
-        key = load_existing_signing_key(cluster)
+        key = ensure_signing_key(cluster)
         copies = _find_all_copies(repository, snapshot)
         for copy in copies:
             write_sidecar(
@@ -87,7 +88,7 @@ def run_snapshots_unpin(cluster_name: str, snapshot: str, reason: str, *, store:
     """Unpin a snapshot, so that retention may remove it."""
     cluster = load_cluster_with_secrets(cluster_name)
     with open_repository(cluster, store) as repository:
-        key = load_existing_signing_key(cluster)
+        key = ensure_signing_key(cluster)
         copies = [copy for copy in _find_all_copies(repository, snapshot) if copy.pinned]
         if not copies:
             raise Refused(

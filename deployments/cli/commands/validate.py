@@ -20,6 +20,7 @@ from tasks.output.blocks import Block, Headline, Text
 from tasks.output.errors import render_error
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import plural
+from tasks.snapshots.format.age_keys import load_encryption_keys
 
 
 class ValidationReport(Report):
@@ -54,6 +55,7 @@ def run_validate(cluster_name: str, *, as_json: bool) -> int:
     """Check a cluster file and list all problems."""
     try:
         loaded = load_cluster(cluster_name)
+        load_encryption_keys(loaded.cluster.snapshots)  # refuses an identity that could not open the backups
         report = ValidationReport(problems=list(loaded.warnings), cluster=loaded.cluster)
     except ClusterFileError as error:
         report = ValidationReport(problems=list(error.problems))

@@ -85,6 +85,7 @@ def sync_shared_keys(cluster: Cluster) -> None:
         shared.synchronize()
     except InputError as error:  # a restore at night must not depend on Prefect
         if not (cluster.pki.state_dir / LAST_SYNC_FILE).exists():
-            raise
+            emit("warning", f"{error.message}; continuing without the keys that the workers share")
+            return
         emit("warning", f"{error.message}; continuing with this machine's copy of the keys")
     shared.sync_on_change()

@@ -25,7 +25,7 @@ from tasks.snapshots.catalog.inventory import (
 )
 from tasks.snapshots.catalog.lost_keys import LostKeys, find_newly_lost_keys
 from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.repository import ensure_backup_signing_key, read_repository
+from tasks.snapshots.catalog.repository import read_repository
 from tasks.snapshots.catalog.sidecars import (
     Sidecar,
     make_continued_sidecar,
@@ -35,7 +35,7 @@ from tasks.snapshots.catalog.sidecars import (
     write_sidecar,
 )
 from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.format.signing import load_trusted_public_keys
+from tasks.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.continuation import find_continued_heads, may_continue
 from tasks.timelines.inventory import DataCopy, DataHash, HashVerdict
@@ -205,5 +205,5 @@ def _write_sidecars(
     for catalog in catalogs:
         for entry in catalog.entries:
             if entry.id in snapshot_ids:
-                signing_key = ensure_backup_signing_key(cluster, stores)
+                signing_key = ensure_signing_key(cluster)
                 write_sidecar(stores[catalog.store], make_sidecar(entry.manifest), signing_key)

@@ -18,6 +18,7 @@ from tasks.config.commands import format_command
 from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
 from tasks.etcd.connect import MemberAddress, connect_member
 from tasks.etcd.connection import MemberConnection
+from tasks.etcd.errors import BehindProxy
 from tasks.etcd.members import (
     HashKV,
     MemberListEntry,
@@ -31,6 +32,8 @@ from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
 CaptureMethod = Literal["stream", "host"]
 
 #: Seconds for the small requests around a snapshot: the member is busy.
+#: Requests through a proxy; even if it chooses at random, it leaves out one of five members once in a thousand times.
+_PROXY_SAMPLES = 40
 _REQUEST_TIMEOUT_SECONDS = 10.0
 
 
@@ -154,7 +157,10 @@ class MemberSnapshotCapture(SnapshotCapture):
         self._notes: list[str] = []
         self._keys = self._count_keys()  # first: the member then has all writes that the cluster had
         self._status_before = connection.status()
+        self._is_proxy = False
         self._members = self._list_members()
+        if self._is_proxy:
+            self._status_before = self._sample_statuses()[0]
         self._hashkv = self._get_hash()
         self._snapshot = connection.start_snapshot(self._status_before.db_bytes)
         super().__init__(self._read_pieces(), self._snapshot.expected_bytes, self._facts)
@@ -172,7 +178,14 @@ class MemberSnapshotCapture(SnapshotCapture):
 
     def _facts(self) -> SnapshotSourceFacts:
         before, after = self._status_before, self._snapshot.read_start_status()
+        if self._is_proxy:
+            after = self._sample_statuses()[-1]
         return build_source_facts(self._via, before, after, self._hashkv, self._members, self._notes, self._keys)
+
+    def _sample_statuses(self) -> list[MemberStatus]:
+        """A proxy may take the snapshot from any member, so its revision is between the lowest and the highest."""
+        statuses = [self._connection.status() for _ in range(_PROXY_SAMPLES)]
+        return sorted(statuses, key=lambda status: status.revision)
 
     def _count_keys(self) -> int | None:
         if not self._connection.status().has_leader:  # the read would only time out
@@ -186,13 +199,17 @@ class MemberSnapshotCapture(SnapshotCapture):
     def _list_members(self) -> tuple[ManifestMember, ...]:
         try:
             return to_manifest_members(self._connection.list_members())
+        except BehindProxy:
+            self._is_proxy = True
+            self._notes.append("read through a gRPC proxy, so its member, the member list and its hash are unknown")
+            return ()
         except EtcdFlowsError as error:
             reason = error.message if self._status_before.has_leader else "there was no quorum"
         self._notes.append(f"the member list is that of the cluster file, since {reason}")
         return manifest_members_from_config(self._cluster, self._status_before)
 
     def _get_hash(self) -> HashKV | None:
-        if not may_hash_all_data(self._status_before.db_bytes):
+        if self._is_proxy or not may_hash_all_data(self._status_before.db_bytes):
             return None
         try:
             return self._connection.hash_kv()

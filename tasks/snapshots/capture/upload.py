@@ -25,6 +25,7 @@ from tasks.etcd.errors import LoginFailed, is_auth_error
 from tasks.etcd.ranking import RankedMember
 from tasks.output.progress import emit, report_if_slow
 from tasks.parallel import ContextThreadPool
+from tasks.pki.authority import load_ca_without_key
 from tasks.run import current_run
 from tasks.snapshots.capture.control_plane import ControlPlaneBackup, read_control_plane_backup
 from tasks.snapshots.capture.fanout import DeferredUpload, all_stores_failed_error
@@ -38,7 +39,6 @@ from tasks.snapshots.capture.progress import (
 )
 from tasks.snapshots.catalog.listing import find_vanished_snapshot, parse_manifest
 from tasks.snapshots.catalog.recovery_bundle import make_recovery_bundle, recovery_bundle_key
-from tasks.snapshots.catalog.repository import ensure_backup_signing_key
 from tasks.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys
 from tasks.snapshots.format.codec import SnapshotCodec, choose_compression
 from tasks.snapshots.format.manifest import (
@@ -50,7 +50,13 @@ from tasks.snapshots.format.manifest import (
     new_snapshot_id,
     snapshot_data_key,
 )
-from tasks.snapshots.format.signing import SigningKey, format_public_key, load_trusted_public_keys, sign_json
+from tasks.snapshots.format.signing import (
+    SigningKey,
+    ensure_signing_key,
+    format_public_key,
+    load_trusted_public_keys,
+    sign_json,
+)
 from tasks.snapshots.stores.base import ObjectUpload, SnapshotStore
 from tasks.timelines.record import Timeline
 from tasks.untrusted_input import to_printable_text, unreadable_record_error
@@ -144,7 +150,7 @@ class UploadTarget:
     ) -> UploadTarget:
         """Use the encryption that the cluster file sets; create the signing key if there is none."""
         encryption_keys = load_encryption_keys(cluster.snapshots)
-        return cls(stores, encryption_keys, ensure_backup_signing_key(cluster, stores), on_progress)
+        return cls(stores, encryption_keys, ensure_signing_key(cluster), on_progress)
 
 
 #: Starts reading a snapshot; see :func:`tasks.snapshots.capture.member.open_snapshot_capture`.
@@ -241,6 +247,7 @@ class _RecoveryBundle(NamedTuple):
 
     content: bytes = b""
     notes: tuple[str, ...] = ()
+    ca_fingerprint: str = ""  # of the CA whose key it has
 
 
 @dataclass(repr=False)
@@ -270,7 +277,7 @@ class _ManifestWriter:
             for name in new_names:
                 manifest = self._make_manifest(facts, transferred, transferred.stored[name])
                 store = self.target.stores[name]
-                self.pending[name] = self.pool.submit(self._write, store, manifest, self.bundle.content)
+                self.pending[name] = self.pool.submit(self._write, store, manifest, self.bundle)
         self._report_finished_stores(transferred)
 
     def finish(self, transferred: TransferStats) -> StoredSnapshot:
@@ -296,11 +303,15 @@ class _ManifestWriter:
         manifests = {name: self.manifests[name] for name in self.target.stores if name in self.manifests}
         return StoredSnapshot(manifests, self.errors | transferred.failed, transferred)
 
-    def _write(self, store: SnapshotStore, manifest: Manifest, bundle: bytes) -> Manifest:
-        if bundle:
-            store.put(recovery_bundle_key(self.snapshot_id), bundle)
-            has_keys = self.target.control_plane.files is not None
-            manifest = replace(manifest, bundle_sha256=sha256(bundle).hexdigest(), has_kubernetes_keys=has_keys)
+    def _write(self, store: SnapshotStore, manifest: Manifest, bundle: _RecoveryBundle) -> Manifest:
+        if bundle.content:
+            store.put(recovery_bundle_key(self.snapshot_id), bundle.content)
+            manifest = replace(
+                manifest,
+                bundle_sha256=sha256(bundle.content).hexdigest(),
+                bundled_ca=bundle.ca_fingerprint,
+                has_kubernetes_keys=self.target.control_plane.files is not None,
+            )
         document = sign_manifest(manifest, self.target.signing_key)
         with suppress(StoreConflict):  # ids are unique, so this snapshot was copied there in the meantime
             store.put(manifest_key(self.snapshot_id), document, only_new=True)
@@ -321,10 +332,12 @@ class _ManifestWriter:
                 now=datetime.now(UTC),
                 control_plane=self.target.control_plane.files,
             )
+            authority = load_ca_without_key(self.request.cluster)
         except EtcdFlowsError as error:  # that does not fail the backup
             return _RecoveryBundle(notes=(f"there is no recovery bundle: {error.message}",))
         problem = self.target.control_plane.problem
-        return _RecoveryBundle(content, (problem,) if problem else ())
+        ca_fingerprint = authority.fingerprint if authority and authority.can_issue else ""
+        return _RecoveryBundle(content, (problem,) if problem else (), ca_fingerprint)
 
     def _make_manifest(self, facts: SnapshotSourceFacts, transferred: TransferStats, proof: str) -> Manifest:
         request, codec = self.request, self.codec

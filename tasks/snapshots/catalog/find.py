@@ -234,9 +234,8 @@ RESTORE_BY_ID_ONLY_REASONS = {
 
 #: What to do on a machine that does not know the trusted key.
 NO_TRUSTED_KEY_REMEDY = (
-    "the public key that verifies snapshots is unknown here, so none is trusted: set snapshots.signing.public_key in "
-    "the cluster file (for `snapshots bundle --from`: --signer KEY) or snapshots.signing.private_key, or copy the "
-    "state directory (pki.state_dir) here"
+    "no key is trusted here: add the public key of the machine that took the backups (`snapshots key` prints it there) "
+    "to snapshots.signing.trusted_keys in the cluster file; for `snapshots bundle --from`, use --signer KEY"
 )
 
 
@@ -332,7 +331,7 @@ def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: R
     raise InputError(
         f"{target} is after snapshot {entry.id}, and no trusted changes between them are stored",
         remedy=f"give only the revision ('at {target}'); if an earlier key of yours signed the changes, add it to "
-        "snapshots.signing.previous_keys",
+        "snapshots.signing.trusted_keys",
     )
 
 
@@ -367,7 +366,11 @@ def no_snapshot_error(
     """Return the error that there is no valid snapshot, or none that meets a condition, with the likely reason."""
     stores = ", ".join(f"{catalog.store} ({catalog.where})" for catalog in catalogs)
     remedy = _no_snapshot_remedy(catalogs, later_backups)
-    return InputError(f"there is no valid snapshot{condition} in {stores}", remedy=remedy)
+    message = f"there is no valid snapshot{condition} in {stores}"
+    ignored = [manifest for catalog in catalogs for manifest in catalog.ignored]
+    if ignored and not _all_entries(catalogs):
+        message += f": {plural(len(ignored), 'manifest')} can't be used, the newest: {ignored[0].reason}"
+    return InputError(message, remedy=remedy)
 
 
 def check_nothing_newer_deleted(
@@ -406,6 +409,9 @@ def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[Cat
         return f"{lost.store}: {describe_lost_snapshots(lost)}. {lost_snapshots_remedy(lost)}"
     if any(catalog.trusted_keys is None and catalog.ignored for catalog in catalogs):
         return NO_TRUSTED_KEY_REMEDY
+    remedies = [manifest.remedy for catalog in catalogs for manifest in catalog.ignored if manifest.remedy]
+    if remedies and not _all_entries(catalogs):
+        return remedies[0]
     if later_backups:
         first = min(later_backups, key=lambda entry: entry.manifest.finished)
         ended = datetime.fromtimestamp(first.manifest.finished, UTC)

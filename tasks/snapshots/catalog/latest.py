@@ -73,6 +73,6 @@ def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry, option
                 f"{RecoveryTarget(time=catalog.untrusted_changes_until)}, are "
                 "signed by a key that is not trusted here",
                 remedy="add the key of the machine that stored them (`snapshots key` prints it there) to "
-                f"snapshots.signing.previous_keys in the cluster file; {use_older_remedy}",
+                f"snapshots.signing.trusted_keys in the cluster file; {use_older_remedy}",
             )
     return None

@@ -44,6 +44,9 @@ from tasks.snapshots.stores.phase import StorePhase
 MAX_CAPTURE_DURATION = timedelta(days=2)
 
 PRUNE_FLOW_NAME = "prune-snapshots"
+#: Name of the step that removes stored changes; the others have the id of their snapshot.
+_CHANGES_STEP = "changes"
+_MAX_NAMED_SNAPSHOTS = 10
 
 
 @dataclass(frozen=True)
@@ -180,16 +183,27 @@ def prune_store(store: SnapshotStore, steps: tuple[Step, ...]) -> Iterator[str]:
     Raises:
         StoreError: The store failed; the remaining steps were not applied.
     """
-    removed_count = 0
+    removed_names = []
     for step in steps:
         if apply_prune_step(store, step):
-            removed_count += 1
+            removed_names.append(step.name)
             yield step.name
-    summary = f"{plural(removed_count, 'item')} removed"
-    if removed_count < len(steps):
-        summary += f"; {plural(len(steps) - removed_count, 'other')} kept (changed in the meantime)"
+    summary = f"removed {describe_removed(removed_names)}"
+    if kept_count := len(steps) - len(removed_names):
+        summary += f"; {plural(kept_count, 'other')} kept (changed in the meantime)"
     if steps:
         emit("done", summary, host=store.name)
+
+
+def describe_removed(step_names: Sequence[str]) -> str:
+    """Name what steps of :func:`plan_prune` have removed; of many snapshots, only the first and the last."""
+    snapshot_ids = sorted(name for name in step_names if name != _CHANGES_STEP)
+    parts = list(snapshot_ids)
+    if len(snapshot_ids) > _MAX_NAMED_SNAPSHOTS:
+        parts = [f"{len(snapshot_ids)} snapshots from {snapshot_ids[0]} to {snapshot_ids[-1]}"]
+    if _CHANGES_STEP in step_names:
+        parts.append("old changes")
+    return ", ".join(parts) or "nothing"
 
 
 def apply_prune_step(store: SnapshotStore, step: Step) -> bool:
@@ -240,6 +254,7 @@ def make_retention_candidate(entry: CatalogEntry, *, base: bool = False) -> Rete
         entry.pinned,
         lineage=entry.manifest.etcd_cluster_id,
         revision=entry.manifest.revision_min,
+        has_reason=bool(entry.manifest.reason),
         is_base_snapshot=base,
     )
 
@@ -317,7 +332,7 @@ def _orphan_removal_step(review: RetentionReview, snapshot_id: str) -> Step:
 
 def _segment_removal_step(review: RetentionReview, segments: Sequence[ChangeSegment]) -> Step:
     action = RemoveStoreObjects(
-        "changes", tuple(segment.key for segment in segments), sum(segment.bytes for segment in segments)
+        _CHANGES_STEP, tuple(segment.key for segment in segments), sum(segment.bytes for segment in segments)
     )
     until = RecoveryTarget(time=max(segment.ended for segment in segments))
     summary = f"remove {plural(len(segments), 'file')} with changes until {until} ({format_size(action.bytes)})"
@@ -331,8 +346,8 @@ def _review_notes(review: RetentionReview) -> list[str]:
         notes.append(f"{review.store}: {lost}" + (f". {lost_snapshots_remedy(review.catalog)}" if is_certain else ""))
     if review.catalog.trusted_keys is None and review.catalog.ignored:
         notes.append(
-            f"{review.store}: the key that verifies snapshots is unknown, so none is trusted or removed; pin it: "
-            "snapshots.signing.public_key"
+            f"{review.store}: no key is trusted here, so no snapshot is removed; list the keys of your machines in "
+            "snapshots.signing.trusted_keys"
         )
     invalid = [decision for decision in review.decisions.with_verdict("keep") if decision.candidate.invalid_reason]
     if invalid and review.catalog.trusted_keys is not None:

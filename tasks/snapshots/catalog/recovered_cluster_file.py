@@ -44,7 +44,7 @@ class BackupLocation:
         return {
             "stores": [dict(self.store)],
             "encryption": {"identity": self.identity} if self.identity else {},
-            "signing": {"public_key": self.signer} if self.signer else {},
+            "signing": {"trusted_keys": [self.signer]} if self.signer else {},
         }
 
 
@@ -196,7 +196,6 @@ def _is_same_store(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
 
 
 def _trust_signer(snapshots: dict[str, Any], signer: str) -> None:
-    """Trust the key that has signed the backups. It is not pinned: without its private key, all backups would fail."""
+    """Trust the key that has signed the backups, even if the old file did not list it."""
     signing = snapshots["signing"] = snapshots.get("signing") or {}
-    public_keys = (*(signing.get("previous_keys") or ()), signing.pop("public_key", None), signer)
-    signing["previous_keys"] = list(dict.fromkeys(filter(None, public_keys)))
+    signing["trusted_keys"] = list(dict.fromkeys((*(signing.get("trusted_keys") or ()), signer)))

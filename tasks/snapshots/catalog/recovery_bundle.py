@@ -264,8 +264,8 @@ What is NOT in this bundle and must come from elsewhere:
 
  - The secrets that the cluster file refers to:
 {secrets}
- - The key that signs manifests. Put the public key above into snapshots.signing.previous_keys, and remove
-   snapshots.signing.public_key: the next backup makes a new key.
+ - The key that signs manifests. It is not needed: make sure that snapshots.signing.trusted_keys has the public key
+   above. The next backup makes a new key.
 {_MISSING_KUBERNETES_PARTS if has_kubernetes_keys else _MISSING_KUBERNETES_KEYS}
  - The hosts' operating systems, and the SSH keys to log in to them.
 """

@@ -20,10 +20,7 @@ from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.format.signing import (
-    SIGNING_KEY_FILE,
-    SigningKey,
-    ensure_signing_key,
-    has_signing_key,
+    load_signing_key,
     load_trusted_public_keys,
 )
 from tasks.snapshots.stores.base import SnapshotStore, unresponsive_store_error
@@ -198,10 +195,10 @@ def _check_directory_on_this_machine(cluster: Cluster, catalog: Catalog) -> Cata
     """Return the catalog, unless its directory is empty and the backups are taken on another machine.
 
     Raises:
-        StoreMissing: The directory is empty, and the key that signs backups is not on this machine.
+        StoreMissing: The directory is empty, the cluster file lists a machine that signs, and this one has no key.
     """
     directory = _find_empty_directory(cluster, catalog)
-    if directory is None or not cluster.snapshots.signing.public_key or has_signing_key(cluster):
+    if directory is None or not cluster.snapshots.signing.trusted_keys or load_signing_key(cluster):
         return catalog
     raise StoreMissing(
         f"store {catalog.store}: {directory} has no backups on this machine; they are made on another machine",
@@ -226,45 +223,3 @@ def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, S
             remedy=f"use one of these with {format_options('--store')}",
         )
     return {name: store for name, store in stores.items() if only in ("", name)}
-
-
-def ensure_backup_signing_key(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> SigningKey:
-    """Return the key that signs backups; create it for the first backup.
-
-    Raises:
-        InputError: The key can't be used. Or it is missing, and the stores have backups signed with another key:
-            machines with different keys would ignore each other's backups.
-    """
-    if not has_signing_key(cluster):
-        repository = read_repository(cluster, stores, load_trusted_public_keys(cluster))
-        ignored = [manifest for catalog in repository.catalogs for manifest in catalog.ignored]
-        if ignored:
-            raise InputError(
-                f"the key that signs this cluster's backups is not in {cluster.pki.state_dir}, but store "
-                f"{ignored[0].store} has backups ({ignored[0].key}: {ignored[0].reason})",
-                remedy=f"{_GET_KEYS_REMEDY}; only if the key is lost, add its public key to "
-                "snapshots.signing.previous_keys: a new one is then created",
-            )
-    return ensure_signing_key(cluster)
-
-
-_GET_KEYS_REMEDY = (
-    f"set snapshots.signing.private_key to a copy of {SIGNING_KEY_FILE} from the state directory of the machine that "
-    "takes the backups; or, with Prefect, set `shared: true` below `pki` in the cluster file, and check the cluster "
-    "once on that machine, which shares its keys"
-)
-
-
-def load_existing_signing_key(cluster: Cluster) -> SigningKey:
-    """Return the key that signs sidecars. Never creates one: its signatures would not be trusted.
-
-    Raises:
-        InputError: The key is not on this machine.
-    """
-    path = cluster.pki.state_dir / SIGNING_KEY_FILE
-    if cluster.snapshots.signing.private_key is None and not path.exists():
-        raise InputError(
-            f"the key that signs this cluster's snapshots is not in {path.parent}",
-            remedy=_GET_KEYS_REMEDY,
-        )
-    return ensure_signing_key(cluster)

@@ -13,7 +13,8 @@ There are three kinds of rules, the strongest first:
    :data:`SAFETY_SNAPSHOT_KEEP_DAYS`; they count for no other rule, since a few attempts at a restore would otherwise
    push out scheduled snapshots. The last snapshot before the cluster was restored or re-created is kept until
    :data:`SAFETY_SNAPSHOT_KEEP_DAYS` after the next restore or re-creation: if the cluster was started empty, it is the
-   last one with its data.
+   last one with its data. A manual backup that was given a reason is kept for as long as a safety snapshot: someone
+   wants this very state, which no later backup replaces.
 
 ``max_age`` overrides rule 3, and rule 2 for imported snapshots, but never rule 1.
 
@@ -90,6 +91,7 @@ def max_backup_age_for_cron(cron: str) -> timedelta:
 
 #: How long to keep a safety snapshot: by then, daily work has shown whether the restore was the right one.
 SAFETY_SNAPSHOT_KEEP_DAYS = 30
+KEPT_FOR_ITS_REASON = f"taken with a reason, kept for {plural(SAFETY_SNAPSHOT_KEEP_DAYS, 'day')}"
 #: Time before the newest snapshot for which hourly ones are kept, if the cluster file sets no number: with frequent
 #: backups, the last N cover only a short time.
 DEFAULT_HOURLY_RETENTION = timedelta(days=3)
@@ -112,6 +114,7 @@ class RetentionCandidate:
     locked_until: datetime | None = None  # the store refuses its removal until then (object lock), UTC
     lineage: str = ""  # etcd's cluster id, within which revisions only grow
     revision: int = 0  # lower bound of its revision
+    has_reason: bool = False  # whether the one who asked for it has said why
     is_base_snapshot: bool = False  # whether stored changes can't be restored without it
     is_needed_by_heads: bool = False  # see tasks.snapshots.catalog.inventory.find_snapshots_that_heads_need
 
@@ -222,6 +225,10 @@ def _snapshots_kept_by_rules(
     reasons_by_id = _snapshots_around_restores(regular, now)
     for candidate in regular[: settings.last]:
         reasons_by_id.setdefault(candidate.id, []).append(f"one of the last {settings.last}")
+    for candidate in regular:
+        is_recent = now - candidate.taken_at <= timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS)
+        if candidate.kind == "manual" and candidate.has_reason and is_recent:
+            reasons_by_id.setdefault(candidate.id, []).append(KEPT_FOR_ITS_REASON)
     for candidate, reason in _kept_by_time(regular, settings):
         reasons_by_id.setdefault(candidate.id, []).append(reason)
     day_before = [

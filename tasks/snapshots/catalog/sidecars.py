@@ -11,7 +11,8 @@ Whether a sidecar counts depends on who signed it:
 * A pin always counts, by its name: whoever can overwrite it must not be able to make retention remove the snapshot.
 
 A `split` says that the cluster was seen to have other data than the snapshot (rule 62), and a `continued` that a
-cluster with another id was seen to have all of it. They have to be signed, too.
+cluster with another id was seen to have all of it. A `failed-drill` records a drill whose failure says nothing about
+the snapshot. They have to be signed, too.
 
 A sidecar contains the SHA-256 of the stored bytes: it does not count for other data.
 """
@@ -40,7 +41,7 @@ from tasks.untrusted_input import to_printable_text
 VerificationLevel = Literal["stream", "stored", "opened", "restored"]
 VERIFICATION_LEVELS: tuple[VerificationLevel, ...] = ("stream", "stored", "opened", "restored")
 
-SidecarKind = Literal["verification", "pin", "unpin", "split", "continued"]
+SidecarKind = Literal["verification", "failed-drill", "pin", "unpin", "split", "continued"]
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,7 @@ class Sidecar:
     ok: bool = True
     contents: VerifiedContents | None = None
     seconds: float = 0.0
+    is_for_copy: bool = False  # of a verification: whether it only passes on the level of the original
     ends: tuple[str, ...] = ()  # of an unpin: ids of the pins that it ends
     is_for_lost_keys: bool = False  # of a pin: whether a backup has set it, see tasks.snapshots.catalog.lost_keys
     is_for_uncompared_data: bool = False  # of a pin: whether it is that of a rebuilt member whose writes may be lost
@@ -116,6 +118,11 @@ def make_verification_sidecar(
     """
     sidecar = _make_sidecar("verification", manifest, now, failure)
     return replace(sidecar, level=level, ok=not failure, contents=contents, seconds=round(seconds, 3))
+
+
+def make_failed_drill_sidecar(manifest: Manifest, now: datetime, failure: str) -> Sidecar:
+    """Create the sidecar that records a failed drill, and leaves the snapshot valid."""
+    return replace(_make_sidecar("failed-drill", manifest, now, failure), level="restored", ok=False)
 
 
 def make_pin_sidecar(manifest: Manifest, now: datetime, reason: str, *, is_for_lost_keys: bool = False) -> Sidecar:

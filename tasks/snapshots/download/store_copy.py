@@ -1,9 +1,8 @@
 """Copy snapshots from one store to another, and verify all data on the way.
 
-A copy is identical byte for byte, including the signed manifest: copying needs no private key, and the copy can be
-trusted like the original. Only what a trusted key signed is copied. The manifest does not show how the *target* store
-verified the data: that is recorded in a sidecar, if the signing key is available. So a copy keeps the verification
-level of its original.
+A copy is identical byte for byte, including the signed manifest, so it can be trusted like the original. Only what a
+trusted key signed is copied. The manifest does not show how the *target* store verified the data: that is recorded in
+a sidecar. So a copy keeps the verification level of its original.
 
 Each store has its own retention: the next prune there removes a copy that no rule keeps, unless it is pinned. Active
 pins are copied too.
@@ -62,7 +61,7 @@ def copy_snapshot(
     source: SnapshotStore,
     target: SnapshotStore,
     target_catalog: Catalog,
-    key: SigningKey | None,
+    key: SigningKey,
     now: Callable[[], datetime],
 ) -> CopiedSnapshot:
     """Copy one snapshot, or repair a copy that is known to be damaged.
@@ -71,7 +70,7 @@ def copy_snapshot(
 
     Args:
         target_catalog: The target's catalog.
-        key: Signs the sidecar that records the verification of the copy; None if it is not available.
+        key: Signs the sidecar that records the verification of the copy.
         now: Returns the current time.
 
     Raises:
@@ -110,12 +109,10 @@ def copy_snapshot(
     if not existing:
         with suppress(StoreConflict):  # ids are unique, so another run has stored it in the meantime
             target.put(manifest_key(entry.id), document, only_new=True)
-    if key is not None:
-        level: VerificationLevel = max("stored", entry.level, key=VERIFICATION_LEVELS.index)
-        sidecar = make_verification_sidecar(manifest, level, now())
-        write_sidecar(
-            target, replace(sidecar, reason=f"copied from {source.name} ({entry.level}), all bytes compared"), key
-        )
+    level: VerificationLevel = max("stored", entry.level, key=VERIFICATION_LEVELS.index)
+    sidecar = make_verification_sidecar(manifest, level, now())
+    reason = f"copied from {source.name} ({entry.level}), all bytes compared"
+    write_sidecar(target, replace(sidecar, reason=reason, is_for_copy=True), key)
     return CopiedSnapshot(entry.id, source.name, target.name, manifest.object_bytes, proof)
 
 

@@ -78,11 +78,39 @@ class DecryptionKeys:
 def load_encryption_keys(snapshots: SnapshotSettings) -> EncryptionKeys | None:
     """Return the keys that encrypt new snapshots; None if encryption is off.
 
+    Everything that is written to a store gets its keys here, so nothing is stored that our own identity can't open.
+
     Raises:
-        InputError: A recipient is invalid.
+        InputError: A recipient is invalid; or this machine has the identity, and it is not that of any recipient.
     """
     recipients = snapshots.encryption.recipients
-    return EncryptionKeys(recipients) if recipients else None
+    if not recipients:
+        return None
+    encryption_keys = EncryptionKeys(recipients)
+    own_keys = find_decryption_keys(snapshots)
+    if own_keys and set(own_keys.public_keys).isdisjoint(recipients):
+        raise InputError(
+            f"backups could not be decrypted with {snapshots.encryption.identity}: its public key "
+            f"{own_keys.public_keys[0]} is not in snapshots.encryption.recipients",
+            remedy=f"if that key is yours, add it there, and remove any recipient that you don't know; otherwise "
+            f"{missing_age_key_remedy(recipients)}",
+        )
+    return encryption_keys
+
+
+def find_decryption_keys(snapshots: SnapshotSettings) -> DecryptionKeys | None:
+    """Like :func:`load_decryption_keys`, but None also if this machine lacks the secret, as a worker well may.
+
+    Raises:
+        InputError: The identity is invalid.
+    """
+    if snapshots.encryption.identity is None:
+        return None
+    try:
+        resolve_secret(snapshots.encryption.identity)
+    except InputError:
+        return None
+    return load_decryption_keys(snapshots)
 
 
 def load_decryption_keys(snapshots: SnapshotSettings) -> DecryptionKeys | None:

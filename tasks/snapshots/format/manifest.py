@@ -107,6 +107,7 @@ class Manifest:
         for_changes: Whether continuous-backup took it, as the start of the changes that it stores.
         bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.snapshots.catalog.recovery_bundle`); empty if there
             is none.
+        bundled_ca: Fingerprint of the CA whose key that bundle has; empty if it has none.
         has_kubernetes_keys: Whether that bundle has the files of a control plane.
         kubernetes_versions: With kubeadm, the versions of the API servers on the members' hosts, the oldest first;
             several during an upgrade. Empty if unknown.
@@ -152,6 +153,7 @@ class Manifest:
     is_confirmed: bool = False
     for_changes: bool = False
     bundle_sha256: str = ""
+    bundled_ca: str = ""
     has_kubernetes_keys: bool = False
     kubernetes_versions: tuple[str, ...] = ()
 

@@ -8,7 +8,8 @@ The signature covers ``etcd-flows NAME``, a newline and the content. NAME is the
 can be renamed, or exchanged for another one. It is verified before anything in the content is parsed or decompressed.
 
 Only objects that a trusted key signed are used. Public-key encryption does not show who encrypted: anyone who can write
-to a store could add a snapshot. So the trusted key is in the cluster file or the state directory, never in the store.
+to a store could add a snapshot. So no key is trusted because a store has it: each machine signs with its own key, and
+trusts that one and those that the cluster file lists (rule 74).
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import json
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from cryptography.exceptions import InvalidSignature
@@ -26,12 +26,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
+from tasks.config.commands import format_options
 from tasks.config.secrets import resolve_secret
 from tasks.errors import InputError, ManifestError
 from tasks.local import state_dir
-from tasks.output.progress import emit
 from tasks.pki.certificates import private_key_to_pem
+from tasks.run import warn_once
 
 SIGNING_KEY_FILE = "snapshot-signing.key"
 
@@ -100,8 +100,8 @@ def verify_signed_object(name: str, data: bytes, trusted: str | None) -> bytes:
     if signer not in (trusted or "").split():
         raise ManifestError(
             f"signed by {signer}, which is not trusted here",
-            remedy="only if that is the key of a machine of yours (`snapshots key` prints it there): add it to "
-            "snapshots.signing.previous_keys in the cluster file",
+            remedy="only if you know that this is the key of a machine of yours (`snapshots key` prints it there): add "
+            "it to snapshots.signing.trusted_keys in the cluster file",
         )
     if not find_trusted_signer(name, content, base64.b64decode(signature_line[2]), signer):
         raise ManifestError("modified after the trusted key signed it", remedy=_TAMPERING_REMEDY)
@@ -132,107 +132,108 @@ _TAMPERING_REMEDY = (
 
 
 def ensure_signing_key(cluster: Cluster) -> SigningKey:
-    """Return the key that signs this cluster's manifests; create one in the state directory if there is none.
+    """Return the key with which this machine signs, and warn if the cluster file does not list it.
 
     Raises:
-        InputError: The key that the cluster file sets is unavailable or invalid, or does not match the pinned public
-            key.
-        PkiError: The state directory, or the key in it, can't be used.
+        InputError, PkiError: See :func:`load_or_create_signing_key`.
     """
-    settings = cluster.snapshots.signing
-    if settings.private_key is not None:
-        key_source = str(settings.private_key)
-        key = _parse_private_key(resolve_secret(settings.private_key).reveal().encode(), key_source)
-    else:
-        path = cluster.pki.state_dir / SIGNING_KEY_FILE
-        key_source, key = str(path), _read_or_create_key_file(path, settings.public_key, shared=cluster.pki.shared)
-    if settings.public_key not in (None, format_public_key(key)):
-        raise InputError(
-            f"the key in {key_source} belongs to {format_public_key(key)}, but snapshots.signing.public_key pins a "
-            "different key: its signatures would not be trusted",
-            remedy=f"use the private key of the pinned public key; or pin {format_public_key(key)}, and add "
-            "the previous one to snapshots.signing.previous_keys",
-        )
+    key = load_or_create_signing_key(cluster)
+    if format_public_key(key) not in cluster.snapshots.signing.trusted_keys:
+        warn_once(f"{UNLISTED_KEY_PROBLEM}: {format_line_to_add(cluster, key)}")
     return key
 
 
+def load_or_create_signing_key(cluster: Cluster) -> SigningKey:
+    """Return the key with which this machine signs; create one in the state directory if it has none.
+
+    Raises:
+        InputError: The key is invalid.
+        PkiError: The state directory, or the key in it, can't be used.
+    """
+    if key := load_signing_key(cluster):
+        return key
+    path = cluster.pki.state_dir / SIGNING_KEY_FILE
+    state_dir.ensure_state_dir(path.parent)
+    with state_dir.lock_directory(path.parent):
+        if key := _read_key_file(cluster):  # another process was faster
+            return key
+        key = SigningKey(Ed25519PrivateKey.generate())
+        state_dir.write_file_atomically(path, private_key_to_pem(key.private, None), 0o600)
+    return key
+
+
+def load_signing_key(cluster: Cluster) -> SigningKey | None:
+    """Return the key with which this machine signs; None if it has none yet.
+
+    A colleague's machine may lack the secret that the cluster file refers to. It then signs with a key of its own.
+
+    Raises:
+        InputError, PkiError: There is a key, but it can't be used.
+    """
+    return _read_referenced_key(cluster) or _read_key_file(cluster)
+
+
+def check_signing_secret(cluster: Cluster) -> None:
+    """For regular backups: check the secret that the cluster file refers to. A container loses any other key.
+
+    Raises:
+        InputError: It is not available.
+    """
+    if reference := cluster.snapshots.signing.private_key:
+        resolve_secret(reference)
+
+
 def load_trusted_public_keys(cluster: Cluster) -> str | None:
-    """Return the current and previous public signing keys, separated by spaces; None if none is known.
+    """Return this machine's public key and those in the cluster file, separated by spaces; None if there is none.
 
     Raises:
         InputError, PkiError: There is a private key, but it can't be used.
     """
-    public_keys = (load_current_public_key(cluster), *cluster.snapshots.signing.previous_keys)
-    return " ".join(key for key in public_keys if key) or None
+    own_key = load_signing_key(cluster)
+    own_public_keys = [format_public_key(own_key)] if own_key else []
+    return " ".join(dict.fromkeys((*own_public_keys, *cluster.snapshots.signing.trusted_keys))) or None
 
 
-def load_current_public_key(cluster: Cluster) -> str | None:
-    """Return the current public signing key: the pinned one, else that of the private key.
-
-    None if neither is known, as on a new machine without the state directory, or if the secret is not available:
-    reading needs no secret.
+def is_listed_machine(cluster: Cluster) -> bool:
+    """Whether the cluster file lists the key of this machine.
 
     Raises:
         InputError, PkiError: There is a private key, but it can't be used.
     """
-    settings = cluster.snapshots.signing
-    if settings.public_key is not None:
-        return settings.public_key
-    if settings.private_key is None:
-        existing_key = _read_key_file(cluster.pki.state_dir / SIGNING_KEY_FILE)
-        return format_public_key(existing_key) if existing_key else None
+    key = load_signing_key(cluster)
+    return key is not None and format_public_key(key) in cluster.snapshots.signing.trusted_keys
+
+
+UNLISTED_KEY_PROBLEM = "other machines ignore the backups of this one, since the cluster file does not list its key"
+
+
+def format_line_to_add(cluster: Cluster, key: SigningKey) -> str:
+    """Say which line makes the cluster file trust a key, and where it belongs."""
+    signing, public_key = cluster.snapshots.signing, format_public_key(key)
+    if signing.trusted_keys:
+        return f"add this line to snapshots.signing.trusted_keys: - {public_key}"
+    if signing.private_key:
+        return f"add this line to snapshots.signing: trusted_keys: [{public_key}]"
+    return f"add this line to the section snapshots: signing: {{trusted_keys: [{public_key}]}}"
+
+
+def _read_referenced_key(cluster: Cluster) -> SigningKey | None:
+    reference = cluster.snapshots.signing.private_key
+    if reference is None:
+        return None
     try:
-        secret = resolve_secret(settings.private_key)
+        secret = resolve_secret(reference)
     except InputError:
         return None
-    return format_public_key(_parse_private_key(secret.reveal().encode(), str(settings.private_key)))
+    return _parse_private_key(secret.reveal().encode(), str(reference))
 
 
-def has_signing_key(cluster: Cluster) -> bool:
-    """Whether the private key is on this machine; does not check that it is valid."""
-    if cluster.snapshots.signing.private_key is None:
-        return (cluster.pki.state_dir / SIGNING_KEY_FILE).is_file()
-    try:
-        resolve_secret(cluster.snapshots.signing.private_key)
-    except InputError:
-        return False
-    return True
-
-
-def _read_key_file(path: Path) -> SigningKey | None:
+def _read_key_file(cluster: Cluster) -> SigningKey | None:
+    path = cluster.pki.state_dir / SIGNING_KEY_FILE
     if not path.parent.exists():
         return None
     pem = state_dir.read_local_file(path, private=True)
     return _parse_private_key(pem, str(path)) if pem is not None else None
-
-
-_SHARING_HINT = (
-    "; in a container, or for backups from several machines, set snapshots.signing.private_key, or `shared: true` "
-    "below `pki`"
-)
-
-
-def _read_or_create_key_file(path: Path, pinned_public_key: str | None, *, shared: bool) -> SigningKey:
-    state_dir.ensure_state_dir(path.parent)
-    with state_dir.lock_directory(path.parent):
-        existing_key = _read_key_file(path)
-        if existing_key is not None:
-            return existing_key
-        if pinned_public_key is not None:
-            raise InputError(
-                f"snapshots.signing.public_key is pinned, but its private key is not at {path}",
-                remedy="put the key there (mode 0600), or set snapshots.signing.private_key to it; if it is "
-                "lost, move the pin to snapshots.signing.previous_keys to create a new key",
-            )
-        key = SigningKey(Ed25519PrivateKey.generate())
-        state_dir.write_file_atomically(path, private_key_to_pem(key.private, None), 0o600)
-    sharing_hint = "" if shared else _SHARING_HINT
-    emit(
-        "warning",
-        f"created a key in {path.parent} to sign snapshots{sharing_hint}. After a total loss, you need its public key: "
-        f"print it with `{format_command('snapshots key')}`",
-    )
-    return key
 
 
 def _parse_private_key(pem: bytes, key_source: str) -> SigningKey:
@@ -244,7 +245,7 @@ def _parse_private_key(pem: bytes, key_source: str) -> SigningKey:
     if not isinstance(key, Ed25519PrivateKey):
         raise InputError(
             f"{key_source} contains no unencrypted Ed25519 private key (PEM)",
-            remedy="copy the key from the machine that takes the backups; only if there are no backups yet, create "
-            "one: openssl genpkey -algorithm ed25519",
+            remedy="replace it by a new key, which `openssl genpkey -algorithm ed25519` prints; keep the previous "
+            "public key in snapshots.signing.trusted_keys",
         )
     return SigningKey(key)

@@ -87,6 +87,11 @@ class AzureStore:
         """Return the client for one object. Call it within :meth:`translate_errors`."""
         return self._get_container().get_blob_client(self._key_prefix + key)
 
+    def check_can_write(self) -> None:
+        """Check the secrets that the cluster file refers to. Whether there is a managed identity shows only later."""
+        with self.translate_errors(f"write to {self.where}"):
+            self._get_container()
+
     def upload(self, key: str, *, size_hint: int | None = None) -> AzureUpload:
         """Start writing a large object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
         return AzureUpload(self, check_object_key(key))

@@ -357,6 +357,9 @@ class SnapshotStore(Protocol):
     where: str
     record: LastSeenRecord
 
+    def check_can_write(self) -> None:
+        """Check what is known without a request: that there are credentials, or that the directory can be written."""
+
     def upload(self, key: str, *, size_hint: int | None = None) -> ObjectUpload:
         """Start writing a large object.
 

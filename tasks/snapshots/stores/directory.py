@@ -30,6 +30,7 @@ from tasks.config.commands import format_command
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 from tasks.local.durable import fsync_directory_fd
 from tasks.local.no_links import ForeignLinkError, NoSymlinkTree, inherit_owner
+from tasks.local.state_dir import may_create_files_in
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
     LastSeenRecord,
@@ -257,6 +258,15 @@ class DirectoryStore:
     def _iterate_with_timeout(self, items: Iterator[T], batch_size: int) -> Iterator[T]:
         while batch := self.in_time(lambda: tuple(islice(items, batch_size))):
             yield from batch
+
+    @_with_timeout
+    def check_can_write(self) -> None:
+        """Check that the directory is mounted, and that this user may write to it."""
+        with self.translate_errors(f"write to {self.where}"):
+            self._base.parent.stat()
+            self.record.check_directory_mounted()
+            if not may_create_files_in(Path(self.where)):
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
     @_with_timeout
     def upload(self, key: str, *, size_hint: int | None = None) -> DirectoryUpload:

@@ -131,6 +131,10 @@ class S3Store:
         self.where = self._bucket.where
         self.record = LastSeenRecord(record_file, name, self.where)
 
+    def check_can_write(self) -> None:
+        """Check that there are credentials."""
+        self._bucket.check_credentials()
+
     def upload(self, key: str, *, size_hint: int | None = None) -> S3Upload:
         """Start writing a large object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
         return S3Upload(self._bucket, check_object_key(key), size_hint)

@@ -157,6 +157,11 @@ class S3Bucket:
         ):
             yield
 
+    def check_credentials(self) -> None:
+        """Sign a request without sending it, which fails if there are no credentials."""
+        with self.translate_errors(f"write to {self.where}"):
+            self._get_client().generate_presigned_url("head_bucket", {"Bucket": self.settings.bucket})
+
     def call(self, operation: str, **params: Any) -> dict[str, Any]:
         """Send a request for this bucket and return the response; botocore retries temporary errors.
 

@@ -47,7 +47,8 @@ class VerificationQueue:
 
     chosen: tuple[CatalogEntry, ...]  # to open
     undecryptable: tuple[CatalogEntry, ...]  # that no available key decrypts
-    lacks_key: bool  # whether no available key decrypts the newest snapshot; keys of old ones may be lost
+    # Whether the newest snapshot is among those; keys of old ones may be lost
+    lacks_newest_key: bool
 
     def check_key_available(self) -> None:
         """Check that a key is available for the snapshots to open.
@@ -55,7 +56,7 @@ class VerificationQueue:
         Raises:
             InputError: No available key decrypts any of them, nor the newest snapshot.
         """
-        if self.undecryptable and not self.chosen and self.lacks_key:
+        if self.lacks_newest_key and not self.chosen:
             raise InputError(
                 f"no available key decrypts {plural(len(self.undecryptable), 'unverified snapshot')}; the newest "
                 f"is {self.undecryptable[0].id}",
@@ -86,8 +87,8 @@ def select_unverified_copies(catalogs: Iterable[Catalog], keys: DecryptionKeys |
     entries = [entry for entry in valid if not entry.verified]
     decryptable = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
     undecryptable = tuple(entry for entry in entries if not can_decrypt_snapshot(entry.manifest, keys))
-    lacks_key = bool(valid) and not can_decrypt_snapshot(valid[0].manifest, keys)
-    return VerificationQueue(decryptable, undecryptable, lacks_key)
+    lacks_newest_key = bool(undecryptable) and undecryptable[0].id == valid[0].id
+    return VerificationQueue(decryptable, undecryptable, lacks_newest_key)
 
 
 def can_decrypt_snapshot(manifest: Manifest, keys: DecryptionKeys | None) -> bool:

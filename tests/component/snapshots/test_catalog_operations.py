@@ -200,7 +200,7 @@ hosts:
 pki: {state_dir: ./state}
 snapshots:
   stores: [{name: local, directory: .}]
-  signing: {public_key: "%s"}
+  signing: {trusted_keys: ["%s"]}
   retention: {last: 1, hourly: 0, daily: 0, weekly: 0, monthly: 0, min_verified: 1}
 """
 

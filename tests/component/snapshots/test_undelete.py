@@ -211,7 +211,7 @@ def test_the_undelete_command_plans_and_recovers(
         "name": "prod-a",
         "hosts": [{"name": "etcd-01", "address": "192.0.2.11"}],
         "pki": {"state_dir": str(tmp_path / "state")},
-        "snapshots": {"stores": [{"name": "offsite", "s3": s3}], "signing": {"public_key": TRUSTED}},
+        "snapshots": {"stores": [{"name": "offsite", "s3": s3}], "signing": {"trusted_keys": [TRUSTED]}},
     }
     file = tmp_path / "prod-a.yaml"
     file.write_text(json.dumps(document))

@@ -148,7 +148,7 @@ def make_cluster(tmp_path: Path, store_names: tuple[str, ...] = ("local",), **se
     for name in ("state", *store_names):
         (tmp_path / name).mkdir(mode=0o700)
     stores = tuple(StoreSettings(name=name, directory=tmp_path / name) for name in store_names)
-    return sample_cluster(tmp_path / "state", stores=stores, signing={"previous_keys": (TRUSTED,)}, **settings)
+    return sample_cluster(tmp_path / "state", stores=stores, signing={"trusted_keys": (TRUSTED,)}, **settings)
 
 
 def store_of(cluster: Cluster, index: int = 0) -> DirectoryStore:

@@ -40,11 +40,13 @@ def test_the_newest_stay_and_the_others_are_stored_first(
 ) -> None:
     """/data/2 was stored after its last write, /data/3 before it."""
     store = DirectoryStore("local", tmp_path, "prod-a")
-    add_stored_snapshot(store, NOW, 1, kind="safety", source=f"{HOST.name}:/data/2")
-    add_stored_snapshot(store, NOW - timedelta(hours=1), 2, kind="safety", source=f"{HOST.name}:/data/3")
+    add_stored_snapshot(store, NOW, 1, kind="safety", source=f"{HOST.name}:/data/2", level="opened")
+    add_stored_snapshot(
+        store, NOW - timedelta(hours=1), 2, kind="safety", source=f"{HOST.name}:/data/3", level="opened"
+    )
     state, old_dirs = build_cluster_state(CLUSTER, {}), {HOST.name: (*OLD, UNUSED)}
     plan = plan_pruning(DataDirPruning(state, old_dirs, keep, read_store_catalog(store).entries))
-    assert [phase.task for phase in plan.phases] == ["store-data", "remove-data"]
+    assert [phase.task for phase in plan.phases] == ["store-data", "verify-copies", "remove-data"]
     assert not any(stage.on_failure for stage in plan.stages), "nothing is removed if storing fails"
     actions = [step.action for step in plan.steps]
     assert [action.path for action in actions if isinstance(action, StoreDataDirAsSnapshot)] == stored

@@ -36,7 +36,8 @@ def hosts(new_hosts: Callable[..., SimulatedHosts], tmp_path: Path) -> Simulated
 def test_a_snapshot_is_stored_before_the_members_are_stopped(delete_data: bool) -> None:
     """Also if the data is kept: a later run that deletes it finds no member to read it from."""
     plan = plan_example_destruction(delete_data=delete_data)
-    assert [phase.task for phase in plan.phases] == ["safety-snapshot", "stop-member", "uninstall-etcd"]
+    storing = ["safety-snapshot", "verify-copies"] if delete_data else ["safety-snapshot"]
+    assert [phase.task for phase in plan.phases] == [*storing, "stop-member", "uninstall-etcd"]
     assert not any(stage.on_failure for stage in plan.stages), "nothing is stopped if the snapshot fails"
 
 
@@ -50,7 +51,8 @@ def test_without_a_store_the_plan_warns_that_no_snapshot_is_stored(hosts: Simula
 def test_no_snapshot_is_planned_once_an_earlier_run_has_stopped_the_members(hosts: SimulatedHosts) -> None:
     for name, facts in hosts.facts.items():
         hosts.facts[name] = replace(facts, service=ServiceFact(known=True))
-    assert [phase.task for phase in plan_destroy(hosts.inspect(), delete_data=True).phases] == ["uninstall-etcd"]
+    plan = plan_destroy(hosts.inspect(), delete_data=True)
+    assert [phase.task for phase in plan.phases] == ["verify-copies", "uninstall-etcd"]
 
 
 def test_an_unfinished_restore_is_refused_unless_the_data_is_deleted() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import subprocess
 import threading
 from dataclasses import replace
@@ -289,6 +290,17 @@ def test_an_invalid_file_is_replaced_with_a_warning(tmp_path: Path) -> None:
     publish_metric_updates(cluster(textfile_directory=tmp_path), [run_result_metrics("backup", NOW, 1.0)], words.append)
     assert "can't be read" in words[0]
     assert len(parse_metrics_textfile(file.read_text())) == 4
+
+
+@pytest.mark.parametrize("impossible_time", ["+Inf", "NaN", "99999999999"])
+def test_an_impossible_time_in_the_file_does_not_hide_later_runs(tmp_path: Path, impossible_time: str) -> None:
+    file, monitored_cluster = tmp_path / "etcd_flows_prod-a.prom", cluster(textfile_directory=tmp_path)
+    publish_metric_updates(monitored_cluster, [run_result_metrics("backup", NOW, 1.0)], pytest.fail)
+    expected = file.read_text()
+    file.write_text(re.sub(r"(?m)^(\w+_timestamp_seconds\S*) .*$", rf"\1 {impossible_time}", expected))
+    assert file.read_text() != expected
+    publish_metric_updates(monitored_cluster, [run_result_metrics("backup", NOW, 1.0)], lambda warning: None)
+    assert file.read_text() == expected
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")

@@ -37,7 +37,7 @@ def cluster(tmp_path: Path, stores: object, release: ReleaseSpec) -> Cluster:
     """A cluster with these stores."""
     settings = SnapshotSettings(
         stores=tuple(StoreSettings(name=name, directory=tmp_path / name) for name in ("local", "offsite")),
-        signing=SigningSettings(public_key=TRUSTED),
+        signing=SigningSettings(trusted_keys=(TRUSTED,)),
     )
     state = PkiSettings(state_dir=tmp_path / "state")
     return replace(etcd_specs.make_cluster(), release=release, pki=state, snapshots=settings)

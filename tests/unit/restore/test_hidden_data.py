@@ -50,6 +50,7 @@ def test_latest_is_refused_if_a_store_is_a_directory_of_another_machine(
         (tmp_path / "local").mkdir()
     if with_key:
         cluster.pki.state_dir.mkdir(mode=0o700)
+        (cluster.pki.state_dir / SIGNING_KEY_FILE).touch(mode=0o600)
         (cluster.pki.state_dir / SIGNING_KEY_FILE).write_bytes(private_key_to_pem(KEY.private, None))
     with pytest.raises(Refused, match="store local is unavailable") as excinfo:
         fetch_choice(cluster, SnapshotChoice(), tmp_path / "one")

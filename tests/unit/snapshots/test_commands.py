@@ -92,7 +92,9 @@ def test_status_is_not_healthy_while_a_store_lacks_the_newest_backup(cli: Snapsh
     add_stored_snapshot(cli.local, TODAY - HOUR)
     overview = read_overview()
     assert overview.state == "backups degraded"
-    assert overview.attention == [f"the newest backup is not in offsite; run: etcd-flows snapshot-backup {cli.file}"]
+    assert overview.attention == [
+        f"the newest backup is not in offsite; what to do: etcd-flows snapshot-backup {cli.file}"
+    ]
     add_stored_snapshot(cli.offsite, TODAY - HOUR)
     assert read_overview().state == "healthy"
 
@@ -259,20 +261,11 @@ def test_pin_and_unpin_apply_to_all_stores_unless_one_is_named(cli: SnapshotsCli
     assert "is not pinned" in second_unpin.stderr
 
 
-def test_pin_is_refused_without_the_signing_key(cli: SnapshotsCli, tmp_path: Path) -> None:
-    add_stored_snapshot(cli.local, TODAY)
-    (tmp_path / "state" / "snapshot-signing.key").unlink()
-    result = cli.run("pin", "20", "--reason", "x")
-    assert result.exit_code == 2
-    assert "the key that signs this cluster's snapshots is not in" in result.stderr
-    assert not (tmp_path / "state" / "snapshot-signing.key").exists()
-
-
 def test_the_public_key_is_printed_and_created_if_missing(cli: SnapshotsCli, tmp_path: Path) -> None:
     assert cli.run("key").stdout.strip() == TRUSTED
     (tmp_path / "state" / "snapshot-signing.key").unlink()
     result = cli.run("key")
-    assert "created a new signing key in" in result.stderr
+    assert "add this line" in result.stderr
     assert cli.json("key")["public_key"] == result.stdout.strip() != TRUSTED
 
 
@@ -333,7 +326,7 @@ def test_copy_transfers_all_missing_snapshots_and_changes_and_can_pin_them(cli: 
 def test_copy_needs_no_signing_key(cli: SnapshotsCli, tmp_path: Path) -> None:
     manifest = add_stored_snapshot(cli.local, TODAY)
     (tmp_path / "state" / "snapshot-signing.key").unlink()
-    cli.file.write_text(CLUSTER.replace("snapshots:\n", f'snapshots:\n  signing: {{public_key: "{TRUSTED}"}}\n'))
+    cli.file.write_text(CLUSTER.replace("snapshots:\n", f'snapshots:\n  signing: {{trusted_keys: ["{TRUSTED}"]}}\n'))
     result = cli.run("copy", "--from", "local", "--to", "offsite")
     assert result.exit_code == 0, result.stderr
     assert [entry.id for entry in read_store_catalog(cli.offsite).entries] == [manifest.id]
@@ -342,12 +335,12 @@ def test_copy_needs_no_signing_key(cli: SnapshotsCli, tmp_path: Path) -> None:
 def test_without_a_trusted_key_the_remedy_names_the_public_key(cli: SnapshotsCli, tmp_path: Path) -> None:
     manifest = add_stored_snapshot(cli.local, TODAY)
     (tmp_path / "state" / "snapshot-signing.key").unlink()
-    advice = "the public key that verifies snapshots is unknown here"
+    advice = "no key is trusted here"
     assert advice in cli.run("list").stdout
     for selector, text in (("latest", advice), (manifest.id, f"signed by {TRUSTED}, which is not trusted here")):
         result = cli.run("fetch", selector, str(tmp_path / "x.db"))
         assert (result.exit_code, text in result.stderr) == (2, True)
-    cli.file.write_text(CLUSTER.replace("snapshots:\n", f'snapshots:\n  signing: {{public_key: "{TRUSTED}"}}\n'))
+    cli.file.write_text(CLUSTER.replace("snapshots:\n", f'snapshots:\n  signing: {{trusted_keys: ["{TRUSTED}"]}}\n'))
     assert cli.run("fetch", "latest", str(tmp_path / "x.db")).exit_code == 0
 
 

@@ -215,7 +215,7 @@ def test_an_unreadable_sidecar_causes_no_removal(store: DirectoryStore, failure:
 def cluster_without_hosts(retention: RetentionSettings) -> Cluster:
     """A cluster that trusts the snapshots of these tests, and has no host to ask for the time."""
     cluster = etcd_specs.make_cluster()
-    settings = cluster.snapshots.replace(retention=retention, signing=SigningSettings(public_key=TRUSTED))
+    settings = cluster.snapshots.replace(retention=retention, signing=SigningSettings(trusted_keys=(TRUSTED,)))
     return replace(cluster, hosts=(), snapshots=settings)
 
 
@@ -272,7 +272,7 @@ def test_without_a_trusted_key_nothing_is_removed_and_a_note_says_why(store: Dir
         add_stored_snapshot(store, NOW - age * DAY)
     plan = plan_prune("prod-a", [review_retention(store, read_store_catalog(store, None), KEEP_TWO, NOW)])
     assert plan.empty
-    assert "pin it: snapshots.signing.public_key" in plan.notes[0]
+    assert "snapshots.signing.trusted_keys" in plan.notes[0]
 
 
 def test_deleted_manifests_are_reported_and_their_data_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

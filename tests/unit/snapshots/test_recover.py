@@ -126,7 +126,7 @@ def test_the_new_cluster_file_has_the_new_hosts_store_and_keys(tmp_path: Path) -
     assert cluster.pki.state_dir == tmp_path / "state"
     assert cluster.pki.extra_sans == ("etcd.example.com",)
     assert [store_settings.name for store_settings in cluster.snapshots.stores] == ["recovered", "offsite"]
-    assert (cluster.snapshots.signing.public_key, cluster.snapshots.signing.previous_keys) == (None, (TRUSTED,))
+    assert cluster.snapshots.signing.trusted_keys == (TRUSTED,)
     assert cluster.snapshots.encryption.recipients
     assert changes == ()
 

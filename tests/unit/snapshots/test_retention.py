@@ -478,3 +478,20 @@ def test_the_highest_revision_is_kept_if_the_local_clock_is_behind() -> None:
     assert decide_retention(store, minimal_settings(), NOW, [candidate.id for candidate in store]).ids_to_remove == (
         store[1].id,
     )
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_reason", "days", "is_kept"),
+    [
+        ("manual", True, 29, True),
+        ("manual", True, 31, False),
+        ("manual", False, 1, False),
+        ("scheduled", True, 1, False),
+    ],
+)
+def test_a_manual_backup_with_a_reason_is_kept_for_30_days(
+    kind: SnapshotKind, has_reason: bool, days: int, is_kept: bool
+) -> None:
+    backup = RetentionCandidate("by-hand", NOW - timedelta(days=days), kind, has_reason=has_reason)
+    decisions = decide_retention([backup, RetentionCandidate("newest", NOW, "manual")], minimal_settings(), NOW)
+    assert ("by-hand" in decisions.ids_to_keep) == is_kept

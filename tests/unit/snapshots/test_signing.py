@@ -13,15 +13,17 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tasks.cluster.authority import ensure_ca_for_plan
+from tasks.config.load import parse_cluster
 from tasks.errors import InputError, ManifestError, PkiError
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.pki.certificates import private_key_to_pem
 from tasks.plans.model import AuthorityChange, make_plan
-from tasks.snapshots.catalog.repository import load_existing_signing_key
+from tasks.run import Run
 from tasks.snapshots.format.manifest import manifest_to_json
 from tasks.snapshots.format.signing import (
     SIGNING_KEY_FILE,
     SigningKey,
+    check_signing_secret,
     ensure_signing_key,
     format_public_key,
     load_trusted_public_keys,
@@ -104,11 +106,7 @@ def test_unsigned_data_is_refused(data: bytes) -> None:
 def test_the_first_backup_makes_a_private_key_and_later_ones_use_it(tmp_path: Path) -> None:
     cluster = sample_cluster(tmp_path / "state")
     assert load_trusted_public_keys(cluster) is None
-    events = list[ProgressEvent]()
-    with subscribe_to_progress(events.append):
-        key = ensure_signing_key(cluster)
-        assert ensure_signing_key(cluster)
-    assert ["you need its public key" in event.text for event in events] == [True], "whoever makes it says so"
+    key = ensure_signing_key(cluster)
     path = tmp_path / "state" / SIGNING_KEY_FILE
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
@@ -140,38 +138,39 @@ def test_a_key_by_reference_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.delenv("SIGNING")
     assert load_trusted_public_keys(cluster) is None
     with pytest.raises(InputError, match="is not set"):
-        ensure_signing_key(cluster)
+        check_signing_secret(cluster)
+    assert format_public_key(ensure_signing_key(cluster)) != TRUSTED, "a colleague without the secret can restore"
 
 
-def test_a_key_other_than_the_pinned_one_is_refused_before_it_signs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("SIGNING", private_key_to_pem(OTHER_KEY.private, None).decode())
-    cluster = sample_cluster(tmp_path, signing={"private_key": "env:SIGNING", "public_key": TRUSTED})
-    assert load_trusted_public_keys(cluster) == TRUSTED
-    with pytest.raises(InputError, match="its signatures would not be trusted"):
-        ensure_signing_key(cluster)
-
-
-def test_signatures_of_an_earlier_key_are_still_trusted(tmp_path: Path) -> None:
-    old = format_public_key(OTHER_KEY)
-    cluster = sample_cluster(tmp_path / "state", signing={"previous_keys": (old,)})
-    assert load_trusted_public_keys(cluster) == old
-    with pytest.raises(InputError, match="the key that signs this cluster's snapshots is not in"):
-        load_existing_signing_key(cluster)
-    new = ensure_signing_key(cluster)
+def test_a_machine_trusts_its_own_key_and_the_listed_ones(tmp_path: Path) -> None:
+    cluster = sample_cluster(tmp_path / "state", signing={"trusted_keys": (format_public_key(OTHER_KEY),)})
+    own_key = ensure_signing_key(cluster)
     trusted = load_trusted_public_keys(cluster)
-    assert [is_trusted(sign_object(NAME, b"data", key), trusted=trusted) for key in (OTHER_KEY, new, KEY)] == [
-        True,
-        True,
-        False,
-    ]
+    verdicts = [is_trusted(sign_object(NAME, b"data", key), trusted=trusted) for key in (OTHER_KEY, own_key, KEY)]
+    assert verdicts == [True, True, False]
 
 
-def test_with_a_pin_no_new_key_is_made(tmp_path: Path) -> None:
-    with pytest.raises(InputError, match="its private key is not at"):
-        ensure_signing_key(sample_cluster(tmp_path / "state", signing={"public_key": TRUSTED}))
-    assert not (tmp_path / "state" / SIGNING_KEY_FILE).exists()
+@pytest.mark.parametrize(
+    ("section", "indent"),
+    [
+        ("snapshots:\n", 2),
+        ("snapshots:\n  signing:\n    private_key: env:NOT_SET\n", 4),
+        (f"snapshots:\n  signing:\n    trusted_keys:\n      - {TRUSTED}\n", 6),
+    ],
+)
+def test_an_unlisted_machine_prints_once_the_line_that_lists_it(tmp_path: Path, section: str, indent: int) -> None:
+    def sign_twice(text: str) -> list[str]:
+        cluster = parse_cluster(text.encode(), tmp_path / "prod-a.yaml", {"HOME": str(tmp_path)}).cluster
+        events = list[ProgressEvent]()
+        with Run(), subscribe_to_progress(events.append):
+            ensure_signing_key(cluster)
+            ensure_signing_key(cluster)
+        return [event.text for event in events]
+
+    text = f"name: prod-a\nendpoints: ['http://10.0.0.1:2379']\n{section}"
+    (warning,) = sign_twice(text)
+    line = warning.partition("add this line")[2].partition(": ")[2]
+    assert sign_twice(f"{text}{' ' * indent}{line}\n") == []
 
 
 def test_keys_that_cannot_sign_are_refused_without_being_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

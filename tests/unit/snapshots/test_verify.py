@@ -174,9 +174,7 @@ def test_a_wrong_key_an_unavailable_store_or_a_missing_directory_is_not_damage(
 
 def copy_only_snapshot(store: DirectoryStore, offsite: DirectoryStore, **extra: Any) -> Any:
     at = extra.get("at", NOW + 2 * HOUR)
-    return copy_snapshot(
-        only_snapshot(store), store, offsite, read_store_catalog(offsite), extra.get("key", KEY), lambda: at
-    )
+    return copy_snapshot(only_snapshot(store), store, offsite, read_store_catalog(offsite), KEY, lambda: at)
 
 
 def test_a_copy_has_the_same_bytes_and_verification_level(store: DirectoryStore, offsite: DirectoryStore) -> None:
@@ -189,12 +187,6 @@ def test_a_copy_has_the_same_bytes_and_verification_level(store: DirectoryStore,
     entry = only_snapshot(offsite)
     assert (entry.level, entry.pinned, entry.invalid_reason) == ("opened", True, "")
     assert copy_only_snapshot(store, offsite).there_before
-
-
-def test_a_copy_made_without_the_signing_key_is_trusted(store: DirectoryStore, offsite: DirectoryStore) -> None:
-    add_stored_snapshot(store, level="opened")
-    copy_only_snapshot(store, offsite, key=None)
-    assert (only_snapshot(offsite).level, only_snapshot(offsite).sidecars) == ("stored", ())
 
 
 def test_changed_bytes_are_not_copied(store: DirectoryStore, offsite: DirectoryStore) -> None:

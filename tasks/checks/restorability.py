@@ -1,0 +1,107 @@
+"""Whether the cluster could be restored now, also from another machine: a part of being healthy (rule 75)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from tasks.checks.inspection import HealthInspection
+from tasks.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
+from tasks.cluster.needs import check_any_store_writable, check_snapshot_keys, collect_error, missing_program_errors
+from tasks.config.cluster import Cluster
+from tasks.config.commands import format_command
+from tasks.errors import EtcdFlowsError
+from tasks.findings import Finding, FindingLevel
+from tasks.hosts.facts import HostFacts
+from tasks.pki.authority import load_ca
+from tasks.pki.plan import missing_ca_key_remedy
+from tasks.releases.etcd_tools import locate_etcd_release
+from tasks.restore.hooks import check_hook_secrets
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.format.signing import UNLISTED_KEY_PROBLEM, format_line_to_add, is_listed_machine, load_signing_key
+from tasks.snapshots.verify.findings import RESTORE_CHECK, stored_backup_findings
+
+#: What is said instead of "healthy" if only backups or restores are in doubt.
+BACKUPS_NEED_ATTENTION = "serving, but backups need attention"
+
+
+def need_backups_attention(findings: Iterable[Finding]) -> bool:
+    """Whether a restore might fail, or lose more than it should; the cluster is then not called healthy."""
+    return any(
+        finding.check in ("backups", RESTORE_CHECK) and finding.level in ("warning", "error") for finding in findings
+    )
+
+
+def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> list[Finding]:
+    """Report what would stop a restore: in the stores, on this machine, or on the hosts.
+
+    Args:
+        catalogs: Of the stores that could be read, with this cluster's snapshots.
+    """
+    cluster, facts = inspection.cluster, inspection.facts
+    findings = [_to_finding("error", error) for error in missing_program_errors(facts)]
+    if not cluster.snapshots.stores:
+        return findings
+    findings += stored_backup_findings(cluster, catalogs)
+    findings += [_to_finding("warning", error) for error in _list_missing_needs(cluster)]
+    try:
+        findings += _unlisted_key_findings(cluster)
+        findings += _ca_findings(cluster, facts, catalogs)
+    except EtcdFlowsError as error:
+        findings.append(_to_finding("warning", error))
+    return list(dict.fromkeys(findings))
+
+
+def _to_finding(level: FindingLevel, error: EtcdFlowsError) -> Finding:
+    return Finding(level, RESTORE_CHECK, f"a restore could not start: {error.message}", error.host, error.remedy or "")
+
+
+def _list_missing_needs(cluster: Cluster) -> list[EtcdFlowsError]:
+    errors = collect_error(lambda: check_snapshot_keys(cluster))
+    errors += collect_error(lambda: check_any_store_writable(cluster))
+    if cluster.hosts:
+        errors += collect_error(lambda: check_hook_secrets(cluster))
+        errors += collect_error(lambda: locate_etcd_release(cluster.release))
+    return errors
+
+
+def _unlisted_key_findings(cluster: Cluster) -> Iterator[Finding]:
+    key = load_signing_key(cluster)
+    if key and not is_listed_machine(cluster):
+        yield Finding("warning", RESTORE_CHECK, UNLISTED_KEY_PROBLEM, None, format_line_to_add(cluster, key))
+
+
+def _ca_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Sequence[Catalog]) -> Iterator[Finding]:
+    """Reinstalled hosts need certificates of the CA that clients trust.
+
+    Raises:
+        PkiError, InputError: This machine has the CA's key, but can't use it.
+    """
+    if cluster.is_externally_managed:
+        return
+    fingerprints = find_ca_fingerprints(cluster, facts)
+    if not fingerprints:  # there is no cluster yet, or no host responds
+        return
+    directory, authority = cluster.pki.state_dir, load_ca(cluster.pki)
+    is_here = authority is not None and authority.key is not None and authority.fingerprint in fingerprints
+    snapshots = list_snapshots_with_ca(catalogs, fingerprints)
+    newest_ids = {catalog.newest_backup.id for catalog in catalogs if catalog.newest_backup}
+    if any(snapshot.id in newest_ids for snapshot in snapshots):
+        yield Finding("ok", RESTORE_CHECK, "the CA is in the recovery bundle of the newest backup")
+    elif is_here and cluster.snapshots.encryption.enabled:
+        text = f"the CA is only in {directory}, until the next backup from this machine"
+        yield Finding("skipped", RESTORE_CHECK, text, None, format_command("snapshot-backup", cluster=cluster))
+    elif is_here:
+        text = "whether the CA would survive this machine is unknown: only encrypted backups contain it"
+        remedy = f"keep a copy of {directory} outside your data centre, or set snapshots.encryption"
+        yield Finding("skipped", RESTORE_CHECK, text, None, remedy)
+    elif snapshots:
+        text = f"the CA's key is not in {directory}, and only in backups up to {snapshots[0].id}, which will expire"
+        bundle = format_command("snapshots bundle", "found", "--snapshot", snapshots[0].id, cluster=cluster)
+        remedy = f"run `{bundle}`, and copy ca.crt and ca.key from found/state to the machine that takes the backups"
+        yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+    else:
+        text = (
+            f"the CA's key is neither in {directory} nor in a backup, so reinstalled hosts could not get certificates"
+        )
+        remedy = missing_ca_key_remedy(cluster.with_only_hosts(facts), facts)
+        yield Finding("warning", RESTORE_CHECK, text, None, remedy)

@@ -1,0 +1,122 @@
+"""``init`` for an etcd that is not reached directly, and with places for backups that need more than their name."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tasks.config.release import RELEASES_VARIABLE
+from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tests.lab.system import wait_until
+from tests.support.cli.cluster_cli import CLI, ROOT
+from tests.support.etcd.members import require_binaries
+from tests.support.existing_clusters.kubeadm import KubeadmEtcd, run_kubeadm_etcd
+from tests.support.ports import free_port
+
+pytestmark = pytest.mark.component
+
+#: No certificate has this address.
+FORWARDED_ADDRESS = "127.0.0.77"
+
+
+@dataclass
+class Operator:
+    """Someone in whose shell etcdctl reaches the cluster."""
+
+    home: Path
+    environ: dict[str, str]
+
+    def run(self, *words: str, code: int = 0) -> str:
+        """Run a command, and return its output."""
+        result = subprocess.run(
+            [*CLI, *words], cwd=self.home, env=self.environ, capture_output=True, text=True, timeout=120, check=False
+        )
+        assert result.returncode == code, result.stdout + result.stderr
+        return result.stdout + result.stderr
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubeadmEtcd]:
+    with run_kubeadm_etcd(tmp_path_factory.mktemp("kubeadm"), DEFAULT_ETCD_VERSION) as running_cluster:
+        running_cluster.etcdctl("put", "greeting", "hello")
+        yield running_cluster
+
+
+@pytest.fixture
+def operator(cluster: KubeadmEtcd, tmp_path: Path, etcd_release_dir: Path) -> Operator:
+    (tmp_path / "backups").mkdir()
+    environ = {
+        "HOME": str(tmp_path),
+        "PATH": os.environ["PATH"],
+        "PYTHONPATH": str(ROOT),
+        RELEASES_VARIABLE: str(etcd_release_dir),
+        "ETCDCTL_ENDPOINTS": cluster.endpoints[0],
+        "ETCDCTL_CACERT": str(cluster.certificates / "ca.crt"),
+        "ETCDCTL_CERT": str(cluster.certificates / "healthcheck-client.crt"),
+        "ETCDCTL_KEY": str(cluster.certificates / "healthcheck-client.key"),
+    }
+    return Operator(tmp_path, environ)
+
+
+@contextmanager
+def run_etcd_relay(address: str, port: int, *words: str) -> Iterator[None]:
+    """Run etcd's gateway or its gRPC proxy at an address."""
+    command = [str(require_binaries(DEFAULT_ETCD_VERSION) / "etcd"), *words, f"--listen-addr={address}:{port}"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            wait_until("the relay listens", lambda: is_listening(address, port), 30)
+            yield
+        finally:
+            process.kill()
+
+
+def is_listening(address: str, port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((address, port)) == 0
+
+
+def test_behind_a_grpc_proxy_backups_can_be_restored(cluster: KubeadmEtcd, operator: Operator) -> None:
+    port = free_port()
+    files = {name: operator.environ.pop(f"ETCDCTL_{name.upper()}") for name in ("cacert", "cert", "key")}
+    options = [f"--endpoints={','.join(cluster.endpoints)}", *(f"--{name}={path}" for name, path in files.items())]
+    operator.environ["ETCDCTL_ENDPOINTS"] = f"127.0.0.1:{port}"
+    with run_etcd_relay("127.0.0.1", port, "grpc-proxy", "start", *options):
+        assert "it is a gRPC proxy" in operator.run("init", "prod-a", "--backups", "backups")
+        assert "read through a gRPC proxy" in operator.run("snapshot-backup", "prod-a")
+        assert "the state of the cluster is unknown" in operator.run("check-cluster", "prod-a", code=1)
+    assert "was restored successfully" in operator.run("restore-drill", "prod-a")
+
+
+def test_behind_a_forwarded_port_the_certificate_is_verified_for_the_given_name(
+    cluster: KubeadmEtcd, operator: Operator
+) -> None:
+    port, init = free_port(), ("init", "prod-a", "--backups", "backups")
+    operator.environ["ETCDCTL_ENDPOINTS"] = f"https://{FORWARDED_ADDRESS}:{port}"
+    with run_etcd_relay(FORWARDED_ADDRESS, port, "gateway", "start", f"--endpoints={cluster.endpoints[0]}"):
+        assert "--server-name" in operator.run(*init, code=1)
+        operator.run(*init, "--server-name", "another.example.com", code=1)
+        operator.run(*init, "--server-name", "127.0.0.1")
+        operator.run("snapshot-backup", "prod-a")
+        check = operator.run("check-cluster", "prod-a", code=1)
+    assert "prod-a: 1 error;" in check, "only that the certificates are valid for a day"
+
+
+def test_the_location_of_a_bucket_is_taken_from_the_environment(operator: Operator) -> None:
+    operator.environ |= {"AWS_ENDPOINT_URL": "https://s3.example.com", "AWS_DEFAULT_REGION": "garage"}
+    operator.run("init", "prod-a", "--backups", "s3://etcd-backups")
+    (store,) = yaml.safe_load((operator.home / "prod-a.yaml").read_text())["snapshots"]["stores"]
+    assert store["s3"] == {"bucket": "etcd-backups", "endpoint": "https://s3.example.com", "region": "garage"}
+
+
+def test_a_directory_that_cannot_be_created_is_named(operator: Operator) -> None:
+    (operator.home / "a-file").touch()  # even root can't write below it
+    assert "can't write to the directory for backups" in operator.run("init", "a", "--backups", "a-file/b", code=2)
+    assert not (operator.home / "a.yaml").exists()

@@ -1,0 +1,90 @@
+"""What check-cluster and `status` conclude from the stores about a restore."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tasks.snapshots.catalog.sidecars import make_failed_drill_sidecar, write_sidecar
+from tasks.snapshots.format.manifest import Manifest
+from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.snapshots.verify.findings import stored_backup_findings
+from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
+from tests.support.snapshots.samples import sample_cluster
+from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog
+
+STRANGER = str(OTHER_IDENTITY.to_public())
+EARLIER = NOW - timedelta(days=1)
+
+
+def judge(tmp_path: Path, *stores: DirectoryStore, **settings: Any) -> list[tuple[str, str]]:
+    cluster = sample_cluster(tmp_path / "state", **settings)
+    findings = stored_backup_findings(cluster, [read_store_catalog(store) for store in stores])
+    return [(finding.level, finding.text) for finding in findings]
+
+
+@pytest.mark.parametrize(
+    ("has_identity", "opened_for", "newest_for", "level", "text"),
+    [
+        (True, (), (RECIPIENT, STRANGER), "ok", "can decrypt"),
+        (True, (RECIPIENT,), (STRANGER,), "error", "can't be decrypted with env:AGE_KEY"),
+        (False, (), (RECIPIENT,), "warning", "nobody has opened any of the encrypted backups since 2026-11-24"),
+        (False, (RECIPIENT,), (RECIPIENT,), "skipped", "nobody has opened a backup since 2026-11-23 15:30"),
+        (False, (RECIPIENT,), (RECIPIENT, STRANGER), "skipped", "nobody has opened a backup since"),
+        (False, (RECIPIENT, STRANGER), (STRANGER,), "warning", "their key may not exist"),
+    ],
+)
+def test_a_backup_counts_as_readable_only_if_one_of_its_keys_is_known_to_exist(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    has_identity: bool,
+    opened_for: tuple[str, ...],
+    newest_for: tuple[str, ...],
+    level: str,
+    text: str,
+) -> None:
+    if has_identity:
+        monkeypatch.setenv("AGE_KEY", IDENTITY)
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    add_stored_snapshot(
+        store, EARLIER, level="opened", recipients=opened_for, encryption="age" if opened_for else "none"
+    )
+    add_stored_snapshot(store, NOW, encryption="age", recipients=newest_for)
+    ((actual_level, actual_text),) = judge(tmp_path, store, encryption={"identity": "env:AGE_KEY"})
+    assert actual_level == level
+    assert text in actual_text
+
+
+def test_a_store_without_the_newest_backup_is_named(tmp_path: Path) -> None:
+    local, offsite = (DirectoryStore(name, tmp_path / name, "prod-a") for name in ("local", "offsite"))
+    for store, taken in ((local, EARLIER), (offsite, EARLIER), (local, NOW)):
+        add_stored_snapshot(store, taken)
+    assert judge(tmp_path, local, offsite) == [("warning", "the newest backup is not in offsite")]
+
+
+def fail_drill(store: DirectoryStore, manifest: Manifest, when: datetime) -> None:
+    write_sidecar(store, make_failed_drill_sidecar(manifest, when, "etcd does not start"), KEY)
+
+
+@pytest.mark.parametrize(
+    ("add_drills", "levels"),
+    [
+        (lambda store, manifest: fail_drill(store, manifest, NOW), ["error"]),
+        (lambda store, manifest: fail_drill(store, manifest, EARLIER), []),
+        (lambda store, manifest: fail_drill(store, manifest, datetime.now(UTC) + timedelta(days=9)), []),
+        (lambda store, _: add_stored_snapshot(store, NOW, level="restored", failure="damaged"), ["error"]),
+    ],
+    ids=["after the one that passed", "before it", "dated in the future", "with a damaged snapshot"],
+)
+def test_only_the_last_drill_counts(
+    tmp_path: Path, add_drills: Callable[[DirectoryStore, Manifest], object], levels: list[str]
+) -> None:
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    manifest = add_stored_snapshot(store, EARLIER, level="restored")
+    add_drills(store, manifest)
+    assert [level for level, _ in judge(tmp_path, store)] == levels
+    assert not read_store_catalog(store).entries[-1].invalid_reason
