@@ -62,8 +62,8 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         return bootstrap_control_plane(state, snapshot_request.owner, snapshot_request.request, options.api_endpoint)
     check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
-    ca_owner = snapshot_request.owner if snapshot_request and not options.clone else cluster
-    recover_ca(state.cluster, state.facts, ca_owner)  # on a machine that lacks it
+    if not options.clone:  # a clone gets a CA of its own
+        recover_ca(state.cluster, state.facts, options.store, snapshot_request.owner if snapshot_request else None)
     if snapshot_request:
         checks.check_all_hosts_reachable(state, waived_checks)
         if not is_created_from_snapshot(state, snapshot_request.owner, snapshot_request.request):

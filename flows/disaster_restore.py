@@ -59,7 +59,7 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
     if may_be_skipped:
         check_repeated_id(state, request.choice, repeat_command)
     check_restore_allowed(state, request)
-    recover_ca(state.cluster, state.facts)  # on a machine that lacks it
+    recover_ca(state.cluster, state.facts, request.choice.store)  # on a machine that lacks it
 
     with restore_scratch_dir(cluster) as scratch:
         fetched = fetch_restore_source(state, request, scratch)

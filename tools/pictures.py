@@ -31,7 +31,7 @@ from PIL import Image
 from playwright.sync_api import Locator, Page, expect, sync_playwright
 
 from deployments.cli.commands import demo
-from deployments.cli.commands.demo import render_demo_cluster_file
+from deployments.cli.commands.demo import list_signing_key, render_demo_cluster_file
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from flows.declarations.deployments import deployment_name
 from tests.lab import releases
@@ -147,8 +147,10 @@ def write_cluster_file(directory: Path) -> None:
     text = text.replace("source: ./release", f"source: {releases.ensure_mirror()}")
     text = re.sub(r"\./(cache|operator|backups)", f"{directory}/\\1", text)
     text = text.replace("/backups}]", f"/backups}}, {{name: offsite, directory: {directory}/offsite}}]")
-    text = text.replace("snapshots:\n", "snapshots:\n  schedule: 0 */6 * * *\n") + "drill: {rto: 0.05m}\n"
-    (directory / "clusters" / f"{CLUSTER}.yaml").write_text(text)
+    text = text.replace("snapshots:\n", "snapshots:\n  schedule: 0 */6 * * *\n")
+    file = directory / "clusters" / f"{CLUSTER}.yaml"
+    file.write_text("drill: {rto: 0.05m}\n" + text)
+    list_signing_key(file)
 
 
 class Pictures:

@@ -18,7 +18,15 @@ from typing import Self
 
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
-from tasks.errors import EtcdFlowsError, InputError, PkiError, SnapshotDamaged, StoreCorrupt, StoreError
+from tasks.errors import (
+    DecryptionError,
+    EtcdFlowsError,
+    InputError,
+    PkiError,
+    SnapshotDamaged,
+    StoreCorrupt,
+    StoreError,
+)
 from tasks.etcd.client import EtcdClient
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
@@ -230,21 +238,28 @@ def _random_selector(catalogs: Iterable[Catalog]) -> str:
 
 @task("record-result")
 def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> bool:
-    """Store the signed result of a drill, and return whether that was possible. Without a usable key, only warn."""
+    """Store the signed result of a drill, and return whether that was possible.
+
+    Otherwise only warn: this machine's credentials may be meant only to read.
+    """
     try:
-        signing_key = ensure_signing_key(repository.cluster)
-    except (InputError, PkiError) as error:
+        _write_drill_records(repository, entry, outcome)
+    except (InputError, PkiError, StoreError) as error:
         emit("warning", f"not recorded: {error.message}")
         return False
+    return True
+
+
+def _write_drill_records(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> None:
+    signing_key = ensure_signing_key(repository.cluster)
     store, now = repository.stores[entry.store], datetime.now(UTC)
     if entry.recovery_target and outcome.damage and outcome.level != "stored":  # the snapshot itself may be valid
         write_sidecar(store, make_failed_drill_sidecar(entry.manifest, now, outcome.damage), signing_key)
-        return True
+        return
     # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
     for level in dict.fromkeys(("restored", outcome.level)):
         result = replace(outcome, level=level)
         record_verification(entry, store, result, signing_key, datetime.now(UTC))
-    return True
 
 
 @contextmanager
@@ -255,7 +270,7 @@ def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> 
     """
     try:
         yield
-    except (InputError, StoreError):
+    except (InputError, DecryptionError, StoreError):
         raise
     except EtcdFlowsError as error:
         with suppress(EtcdFlowsError):  # the first error matters more

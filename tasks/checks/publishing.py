@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from tasks.checks.data import has_uncompared_data
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.overview import format_errors, publish_inspection, publish_unknown_state
+from tasks.checks.restorability import need_backups_attention
 from tasks.checks.summary import publish_backup_overview
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_command
@@ -87,7 +88,7 @@ def publish_health(cluster: Cluster, inspection: HealthInspection, findings: Seq
     is_healthy = not errors and advice.action == "none"
     if not is_healthy:
         publish_event("cluster.unhealthy", cluster.name, payload)
-    elif not has_uncompared_data(findings):
+    elif not has_uncompared_data(findings) and not need_backups_attention(findings):
         publish_event("cluster.healthy", cluster.name, payload)
     publish_inspection(inspection, findings, current_run().started)
     publish_backup_overview(cluster)

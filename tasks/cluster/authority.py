@@ -30,7 +30,7 @@ from tasks.snapshots.format.signing import load_or_create_signing_key
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
 
 
-def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], owner: Cluster | None = None) -> None:
+def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = "", owner: Cluster | None = None) -> None:
     """If this machine lacks the CA's key, get it from the recovery bundle of a backup. Call it before planning.
 
     Hosts then get certificates that the existing clients trust, and this machine's backups have the CA, too. A failure
@@ -38,23 +38,26 @@ def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], owner: Cluster 
 
     Args:
         facts: Of the hosts that respond. If they have a CA, only that one is recovered.
-        owner: The cluster in whose stores the backups are; by default the same one.
+        store: Read only this store; empty for all.
+        owner: The cluster in whose stores the backups are; by default the same one. Another cluster's CA is never
+            taken: whoever has a certificate of one cluster would get into the other.
     """
-    authority = load_ca_without_key(cluster)
-    if cluster.is_externally_managed or (authority and authority.can_issue):
+    authority, owner = load_ca_without_key(cluster), owner or cluster
+    if cluster.is_externally_managed or owner.name != cluster.name or (authority and authority.can_issue):
         return
     try:
-        _import_ca_from_bundle(cluster, facts, owner or cluster)
+        _import_ca_from_bundle(cluster, facts, store, owner)
     except EtcdFlowsError as error:
         emit("warning", f"the CA could not be recovered from a backup: {error.message}")
 
 
-def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], owner: Cluster) -> None:
+def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], store: str, owner: Cluster) -> None:
     keys = find_decryption_keys(owner.snapshots)
     if keys is None or not owner.snapshots.stores:
         return
-    with open_repository(owner) as repository:
-        snapshots = list_snapshots_with_ca(repository.catalogs, find_ca_fingerprints(cluster, facts))
+    fingerprints = find_ca_fingerprints(cluster, facts)
+    with open_repository(owner, store) as repository:
+        snapshots = list_snapshots_with_ca(repository.catalogs, fingerprints)
         decryptable = [snapshot for snapshot in snapshots if can_decrypt_snapshot(snapshot.manifest, keys)]
         opened = open_first_bundle(repository, keys, decryptable)
     if opened is None:
@@ -66,6 +69,10 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], own
         import_ca_certificate(cluster.pki, hosts_pem or bundle.files["ca.crt"])
     import_ca_key(cluster.pki, bundle.files["ca.key"])
     emit("info", f"recovered the CA from the bundle of snapshot {snapshot.id} into {cluster.pki.state_dir}")
+    ensure_operator_certificate(cluster, load_ca(cluster.pki))
+    newest_backups = [catalog.newest_backup for catalog in repository.catalogs if catalog.newest_backup]
+    if not fingerprints and any(backup.taken_at > snapshot.taken_at for backup in newest_backups):
+        emit("warning", "later backups do not have the CA: if it was replaced since, clients no longer trust this one")
 
 
 def find_ca_fingerprints(cluster: Cluster, facts: Mapping[str, HostFacts]) -> set[str]:

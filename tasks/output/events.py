@@ -70,7 +70,7 @@ EVENT_DESCRIPTIONS: Mapping[str, tuple[str, str]] = {
     ),
     "schedule.paused": ("a scheduled run was skipped, as the cluster's schedules are paused", "until (ISO 8601)"),
     "cluster.healthy": (
-        "a check found equal data, and no error",
+        "a check found equal data, no error, and nothing that would stop a restore",
         "errors (none), advice (state of the cluster)",
     ),
     "cluster.unhealthy": (

@@ -20,6 +20,7 @@ from typing import Literal
 from tasks.errors import Refused
 from tasks.local import state_dir
 from tasks.local.durable import remove_durably
+from tasks.output.progress import emit
 
 #: The text of each key file, by file name.
 KeyFileContents = dict[str, str]
@@ -63,7 +64,7 @@ class SharedKeys:
         """Copy the keys to the side that has not changed since both were the same.
 
         Raises:
-            Refused: Both have changed.
+            Refused: Both have changed, or they have different CAs.
             InputError: The shared store is unavailable.
             PkiError: The state directory can't be used.
         """
@@ -89,8 +90,12 @@ class SharedKeys:
             newer_side = "local"
         else:
             newer_side = side_with_newer_keys(local, last_hash, remote or None)
+        backup_dir = f"replaced-{_hash_key_files(local)[:8]}"
+        if newer_side == "both" and not last_hash and local.get("ca.key") in (None, remote.get("ca.key")):
+            # This machine has had to restore without the shared store. No host depends on the keys that it has made.
+            self._set_aside(local, self.directory / backup_dir)
+            newer_side = "remote"
         if newer_side == "both":
-            backup_dir = f"replaced-{_hash_key_files(local)[:8]}"
             raise Refused(
                 f"the keys in {self.directory} and those in {self.name} are not the same, and both may be in use",
                 remedy=f"to use those in {self.name}, move the others away: "
@@ -110,6 +115,12 @@ class SharedKeys:
                 state_dir.write_file_atomically(self.directory / name, files[name].encode(), mode)
         record = f"{_hash_key_files(files)} {changed_at}"
         state_dir.write_file_atomically(self.directory / LAST_SYNC_FILE, record.encode(), 0o600)
+
+    def _set_aside(self, files: KeyFileContents, backup_dir: Path) -> None:
+        state_dir.ensure_state_dir(backup_dir)
+        for name, text in files.items():
+            state_dir.write_file_atomically(backup_dir / name, text.encode(), SHARED_KEY_FILE_MODES[name])
+        emit("warning", f"this machine now uses the keys in {self.name}; its own ones are in {backup_dir}")
 
     def _read_last_sync(self) -> tuple[str, int]:
         """Hash of the keys at the last synchronization, and when they were changed; empty and 0 if there was none."""

@@ -13,6 +13,7 @@ from tasks.advice.restore import format_salvage_command
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.cluster.failed_runs import noting_damage, read_failed_runs
 from tasks.cluster.inventory import format_restore_command, read_running_members
+from tasks.cluster.readable_snapshots import check_can_decrypt_new_snapshots
 from tasks.cluster.state import (
     UNMANAGED_TIMELINE,
     ClusterState,
@@ -309,6 +310,7 @@ def _try_to_store(cluster: Cluster, store: Callable[[], str]) -> str:
     if not cluster.snapshots.stores:
         return ""
     try:
+        check_can_decrypt_new_snapshots(cluster)  # the hosts get the data as it is read back from the store
         return store()
     except (StoreError, InputError, PkiError) as error:
         emit("warning", f"the data is restored without being stored as a snapshot first: {error.message}")

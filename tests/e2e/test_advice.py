@@ -238,7 +238,7 @@ def test_members_that_restart_during_a_check_are_not_taken_for_reset(trio: Runni
             backups = check_backups(inspection)
     finally:
         close_all_connections()
-    assert [finding.level for finding in backups.findings] == ["ok"]
+    assert [finding.level for finding in backups.findings if finding.check == "backups"] == ["ok"]
     assert follow_advice(trio) == ["bootstrap-cluster"]
 
 

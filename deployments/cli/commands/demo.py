@@ -44,6 +44,7 @@ from tasks.overrides import Override
 from tasks.polling import poll_for
 from tasks.releases.etcd_tools import fetch_etcd_release, worker_arch
 from tasks.releases.etcd_versions import ETCD_BINARIES, version_features
+from tasks.snapshots.format.signing import format_public_key, load_or_create_signing_key
 
 DEMO_CLUSTER_NAME = "demo"
 DEMO_MEMBERS = ("etcd-01", "etcd-02", "etcd-03")
@@ -227,6 +228,7 @@ def run_demo(directory: Path | None, *, keep: bool, ui: bool) -> int:
             demo = Demo(root)
             version, source = choose_demo_release(root)
             demo.file.write_text(render_demo_cluster_file(root, version, source))
+            list_signing_key(demo.file)
             (root / "backups").mkdir(exist_ok=True)
             if ui:
                 _run_with_ui(demo, version)
@@ -415,6 +417,12 @@ pki: {{state_dir: ./operator}}          # the CA and its key; members never get 
 snapshots:
   stores: [{{name: local, directory: ./backups}}]
 """
+
+
+def list_signing_key(file: Path) -> None:
+    """Add this machine's key to a cluster file that ends with the section ``snapshots``, as ``init`` does."""
+    public_key = format_public_key(load_or_create_signing_key(load_cluster(str(file)).cluster))
+    file.write_text(f"{file.read_text()}  signing: {{trusted_keys: [{public_key}]}}\n")
 
 
 # --- processes --------------------------------------------------------------------------------------------------------

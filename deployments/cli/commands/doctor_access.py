@@ -212,11 +212,17 @@ def store_probe_findings(name: str, cluster: Cluster, settings: StoreSettings) -
             text += "; `snapshots undelete` has no earlier versions to recover here"
         findings.append(Finding("ok", "store test", text, name))
     for use, error in probe.errors.items():
-        # A machine without a key has taken no backup yet, so its credentials may be meant only to read.
-        is_needed = use == "restores" or (use == "backups" and load_signing_key(cluster) is not None)
+        is_needed = use == "restores" or (use == "backups" and _takes_backups(cluster))
         level: FindingLevel = "error" if is_needed else "warning"
         findings.append(Finding(level, "store test", f"{use} would fail: {error.message}", name, error.remedy or ""))
     return findings
+
+
+def _takes_backups(cluster: Cluster) -> bool:
+    """Whether this machine is meant to take backups. The credentials of others may be meant only to read."""
+    if cluster.snapshots.signing.trusted_keys:
+        return is_listed_machine(cluster)
+    return load_signing_key(cluster) is not None
 
 
 def store_catalog_finding(name: str, catalog: Catalog, now: datetime, listing: str = "") -> Finding:

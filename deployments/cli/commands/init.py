@@ -65,7 +65,8 @@ class InitReport(Report):
             )
         if self.password_reference:
             yield Text(f"The password is not in the file: each run reads it from {self.password_reference}.")
-        yield Text(f"Keep a copy of {self.file} outside your data centre: another machine needs it to restore.")
+        files = f"{self.file} and of the certificates that it names" if self.is_existing_cluster else self.file
+        yield Text(f"Keep a copy of {files} outside your data centre, for a restore from another machine.")
         if self.state_dir:
             yield Text(f"After the bootstrap, do the same with the CA in {self.state_dir}, or encrypt the backups.")
         if self.is_existing_cluster:
@@ -341,7 +342,6 @@ def _render_snapshots_section(backups: str) -> list[str]:
 _S3_VARIABLES = {
     "endpoint": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
     "region": ("AWS_REGION", "AWS_DEFAULT_REGION"),
-    "ca": ("AWS_CA_BUNDLE",),
 }
 
 

@@ -68,4 +68,4 @@ def test_unusable_certificates_are_reported_and_the_advice_repairs_them(
     assert all(finding in error["text"] for error in errors), errors
     verb, _, *words = shlex.split(report["command"])[1:]
     members.run(verb, *words)
-    assert "healthy" in members.run("check-cluster")["headline"]
+    assert members.run("check-cluster")["action"] == "none"

@@ -111,7 +111,7 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "renew": FlowKind(("renew-certificates", "--all"), 15, 1),
     "rotate-ca": FlowKind(("rotate-ca", "--stage", "trust"), 30, 1),
     "verify": FlowKind(("verify-snapshots",), 4, 1),
-    "prune": FlowKind(("prune-data-dirs", "--keep", "0"), 8, 1),
+    "prune": FlowKind(("prune-data-dirs", "--keep", "0"), 11, 1),
 }
 #: The events that don't happen to an existing cluster: addresses, certificates and programs belong to the other tool.
 _ONLY_IN_OWN_CLUSTERS = frozenset({"new-address", "expire", "remove", "upgrade", "renew", "rotate-ca"})

@@ -143,6 +143,10 @@ class Site:
         run_on_hosts(self.hosts, lambda host: host.add_disk(_DATA_DISK_MIB, DATA_DISK))
         self._empty_images = self._save_images("empty")
         self._create_cluster(version)
+        content = yaml.safe_load(product.file.read_text())
+        public_key = product.run_ok("key", program=(*CLI, "snapshots")).json["public_key"]
+        content["snapshots"]["signing"] = {"trusted_keys": [public_key]}  # or the cluster is never called healthy
+        product.write(content)
         for _ in range(2):  # so that one is left if the newest is damaged
             product.run_ok("snapshot-backup")
         run_on_hosts(self.hosts, LabHost.power_cut)

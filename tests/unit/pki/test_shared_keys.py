@@ -71,6 +71,16 @@ def test_lost_key_files_are_restored_from_the_shared_store(store: SharedStore) -
             (only_machine.directory / name).unlink()
 
 
+def test_a_machine_that_has_restored_without_the_store_joins_later_and_keeps_its_own_key(store: SharedStore) -> None:
+    worker, laptop = store.machine("worker"), store.machine("laptop")
+    write(worker, ca="1", **{"snapshot-signing": "shared"})
+    worker.synchronize()
+    write(laptop, **{"snapshot-signing": "own"})
+    laptop.synchronize()
+    assert (key(laptop), key(laptop, "snapshot-signing")) == (b"1", b"shared")
+    assert [path.read_text() for path in laptop.directory.glob("replaced-*/*")] == ["own"]
+
+
 def test_keys_that_may_be_in_use_are_never_replaced(store: SharedStore) -> None:
     first, second = store.machine("first"), store.machine("second")
     write(first, ca="1")
