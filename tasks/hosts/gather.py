@@ -20,6 +20,7 @@ from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, Ho
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.kinds.base import HostKind
 from tasks.hosts.log_header import parse_log_header
+from tasks.hosts.programs import REQUIRED_PROGRAMS
 from tasks.hosts.static_pods import StaticPod, parse_static_pod
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
@@ -27,12 +28,6 @@ from tasks.untrusted_input import build_validated, translate_parse_errors
 
 _FUNCTIONS = load_script(__file__, "observe.sh")
 _MAX_MANIFESTS, _MAX_MANIFEST_BYTES = 64, 65536  # kubeadm writes four, of up to 4 KB
-#: Programs that etcd-flows calls on a host.
-_REQUIRED_PROGRAMS = (
-    "base64 cat chmod chown date dd df dirname env find flock gzip head id install ln mkdir mktemp mv nproc "
-    "readlink rm "
-    "rmdir setpriv sha256sum sleep sort stat sync tail tar timeout touch tr uname wc"
-)
 
 
 @dataclass(frozen=True)
@@ -85,7 +80,7 @@ def build_facts_script(query: FactQuery) -> str:
     kind = query.kind
     calls = [
         "report_host",
-        " ".join(["report_tools", _REQUIRED_PROGRAMS, *kind.required_programs]),
+        " ".join(["report_tools", REQUIRED_PROGRAMS, *kind.required_programs]),
         f"report_programs {shlex.quote(query.programs)}",
     ]
     for number, path in enumerate(query.paths):

@@ -13,13 +13,23 @@ from tasks.advice.restore import format_salvage_command
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.cluster.failed_runs import noting_damage, read_failed_runs
 from tasks.cluster.inventory import format_restore_command, read_running_members
+from tasks.cluster.readable_snapshots import check_can_decrypt_new_snapshots
 from tasks.cluster.state import (
     UNMANAGED_TIMELINE,
     ClusterState,
 )
 from tasks.config.cluster import Cluster
 from tasks.config.commands import format_options
-from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, StoreError
+from tasks.errors import (
+    EtcdFlowsError,
+    InputError,
+    PkiError,
+    Refused,
+    SnapshotDamaged,
+    SnapshotError,
+    StoreCorrupt,
+    StoreError,
+)
 from tasks.etcd.members import MemberStatus
 from tasks.install.identity import find_cluster_uuid, timeline_to_sign
 from tasks.next_steps import NextStep, run_step
@@ -293,15 +303,16 @@ def _fetch_from_copy(
 
 
 def _try_to_store(cluster: Cluster, store: Callable[[], str]) -> str:
-    """Store the data to restore, and return the snapshot's id; empty if there is no store that accepts it.
+    """Store the data to restore, and return the snapshot's id; empty if no store accepts it, or a key is unusable.
 
     The restore does not depend on that: it changes no existing directory, and gives the data to every host.
     """
     if not cluster.snapshots.stores:
         return ""
     try:
+        check_can_decrypt_new_snapshots(cluster)  # the hosts get the data as it is read back from the store
         return store()
-    except StoreError as error:
+    except (StoreError, InputError, PkiError) as error:
         emit("warning", f"the data is restored without being stored as a snapshot first: {error.message}")
         return ""
 
