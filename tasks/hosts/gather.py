@@ -177,7 +177,7 @@ def _parse_facts(query: FactQuery, lines: FactLines, began: float, ended: float)
         memory_bytes=int(lines.first_number("memory_kib") or 0) * 1024,
         clock_offset=offset,
         clock_error=error,
-        missing_tools=tuple(row[0] for row in lines.rows("missing", 1)),
+        missing_tools=_read_missing_programs(lines),
         etcd_version=version[1] if version else None,
         etcd_kept=tuple(row[0] for row in lines.rows("etcd_kept", 1)),
         etcd_user=lines.first("user") == "yes",
@@ -305,3 +305,9 @@ def _parse_manifests(lines: FactLines) -> tuple[StaticPod, ...]:
         for aside, path, content in lines.rows("manifest", 3)[:_MAX_MANIFESTS]
     )
     return tuple(pod for pod in pods if pod)
+
+
+def _read_missing_programs(lines: FactLines) -> tuple[str, ...]:
+    """Without those that the host has no use for: ``useradd`` is needed only until etcd's user exists."""
+    needless_programs = ["useradd"] if lines.first("user") == "yes" else []
+    return tuple(row[0] for row in lines.rows("missing", 1) if row[0] not in needless_programs)

@@ -70,7 +70,7 @@ def operator(cluster: KubeadmEtcd, tmp_path: Path, etcd_release_dir: Path) -> Op
 def run_etcd_relay(address: str, port: int, *words: str) -> Iterator[None]:
     """Run etcd's gateway or its gRPC proxy at an address."""
     command = [str(require_binaries(DEFAULT_ETCD_VERSION) / "etcd"), *words, f"--listen-addr={address}:{port}"]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+    with subprocess.Popen(command) as process:
         try:
             wait_until("the relay listens", lambda: is_listening(address, port), 30)
             yield
@@ -85,8 +85,10 @@ def is_listening(address: str, port: int) -> bool:
 
 def test_behind_a_grpc_proxy_backups_can_be_restored(cluster: KubeadmEtcd, operator: Operator) -> None:
     port = free_port()
-    files = {name: operator.environ.pop(f"ETCDCTL_{name.upper()}") for name in ("cacert", "cert", "key")}
-    options = [f"--endpoints={','.join(cluster.endpoints)}", *(f"--{name}={path}" for name, path in files.items())]
+    options = [f"--endpoints={','.join(cluster.endpoints)}"]
+    for option, name in {"cacert": "ca.crt", "cert": "proxy.crt", "key": "proxy.key"}.items():
+        options.append(f"--{option}={cluster.certificates / name}")
+        del operator.environ[f"ETCDCTL_{option.upper()}"]  # the proxy's clients use no TLS
     operator.environ["ETCDCTL_ENDPOINTS"] = f"127.0.0.1:{port}"
     with run_etcd_relay("127.0.0.1", port, "grpc-proxy", "start", *options):
         assert "it is a gRPC proxy" in operator.run("init", "prod-a", "--backups", "backups")

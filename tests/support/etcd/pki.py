@@ -15,7 +15,9 @@ _NOW = datetime.datetime.now(datetime.UTC)
 
 
 def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
+    # etcd's gRPC proxy refuses a certificate with a common name.
+    attribute = NameOID.ORGANIZATION_NAME if text == "proxy" else NameOID.COMMON_NAME
+    return x509.Name([x509.NameAttribute(attribute, text)])
 
 
 def _builder(name: str, issuer: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:

@@ -99,7 +99,7 @@ class KubeadmEtcd:
 @contextmanager
 def run_kubeadm_etcd(root: Path, version: str, *flags: str) -> Iterator[KubeadmEtcd]:
     """Run the cluster during the block, with additional flags for etcd."""
-    certificates = pki.write_certificates(root / "pki/etcd", "healthcheck-client")
+    certificates = pki.write_certificates(root / "pki/etcd", "healthcheck-client", "proxy")
     ports = [free_ports(3) for _ in range(3)]
     initial = ",".join(f"cp-{number}=https://127.0.0.1:{peer}" for number, (_, peer, _) in enumerate(ports, 1))
     commands = []
