@@ -97,7 +97,7 @@ def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     assert "belongs to the cluster 'prod-a'" in refusal.output
     assert copy.run_ok(*begin, "--clone").json["restored"]["clone"]
     assert read_all_keys(staging) == values
-    assert (copy.state_dir / "ca.crt").read_text() != (new.state_dir / "ca.crt").read_text()
+    assert (copy.state_dir / "ca.crt").read_text() != ca.read_text()
     assert read_timeline(staging)["uuid"] != uuid
     assert read_revision(staging) < 1000, "not raised"
     assert_healthy([staging])
