@@ -236,6 +236,15 @@ class DataComparison:
         largest = max(sides, key=rank, default=None)
         return largest[0] if largest else None
 
+    @property
+    def may_have_newer_previous_data(self) -> bool:
+        """Whether a member may have had all of :attr:`previous_data` and more, which a compaction hides."""
+        previous_data = self.previous_data
+        if previous_data is None:
+            return False
+        member_copies = [copy for copy in self.compared if copy.host and copy.timeline == previous_data.timeline]
+        return any(copy.is_assumed and copy.revision > previous_data.revision for copy in member_copies)
+
 
 def _sort_newest_first(copies: Iterable[ComparedCopy]) -> tuple[ComparedCopy, ...]:
     return tuple(sorted(copies, key=lambda copy: (-copy.revision, copy.name)))

@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from tests.support.robustness import effects, health, statements
 from tests.support.robustness.observations import (
     STORE,
-    Copy,
     MemberReport,
     SiteObservation,
     Write,
@@ -95,9 +94,7 @@ class Judge:
         self._last_fault = fault
         self._is_split |= fault.is_traceless
         if fault.is_reset:
-            # The client has written again since the hosts have booted; the reset has not undone these writes.
-            reset_copies = [copy for host, copy in after.member_copies.items() if host in fault.hosts]
-            self._before_reset = after.acknowledged.keys() - _collect_common_writes(reset_copies)
+            self._before_reset = set(after.acknowledged)
         for write in after.acknowledged.keys() - before.acknowledged.keys():
             self._holders[write].update(fault.hosts)
         self._observe(after)
@@ -199,6 +196,8 @@ class Judge:
         if vanished := absent_writes - self._destroyed - collect_logged_writes(copies):
             evidence = f"{describe_writes(vanished)} are gone after `{' '.join(self._last_command)}`"
             raise Violation(Rule.LAST_COPY_KEPT, evidence)
+        # A reset has not undone what the members have got back from the others, or have accepted since they booted.
+        self._before_reset -= _collect_writes_of_most(observation, len(self._host_names))
         self._hidden |= self._before_reset & _find_hidden_writes(observation)
         self._note_committed_plan(observation)
         self._traceless &= self._destroyed
@@ -388,11 +387,6 @@ def _find_hidden_writes(observation: SiteObservation) -> set[Write]:
         if any(copy.revision >= snapshot.revision and copy.compacted != snapshot.compacted for copy in member_copies)
     ]
     return collect_writes(passed_snapshots) - collect_logged_writes(member_copies)
-
-
-def _collect_common_writes(copies: Sequence[Copy]) -> set[Write]:
-    """The writes that each of the copies has."""
-    return {write for write in collect_writes(copies) if all(write in copy.writes for copy in copies)}
 
 
 def _collect_writes_of_most(observation: SiteObservation, member_count: int) -> set[Write]:

@@ -178,7 +178,10 @@ class Operator:
         for host in self._site.hosts:
             if not host.running or host.name in self._site.unplugged:
                 self._site.note(f"by hand: a new machine for {host.name}")
-                self._recorder.apply_fault(OutsideChange((host.name,)), partial(self._site.replace_machine, host))
+                # As after the fault `empty`: the members of another tool form the same cluster again, without data.
+                is_reset = self._site.is_existing
+                change = OutsideChange((host.name,), is_traceless=is_reset, is_reset=is_reset)
+                self._recorder.apply_fault(change, partial(self._site.replace_machine, host))
 
     def _run_with_choices(self, command: Words) -> bool:
         """Run an advised command, and choose among its options. Return False if it was refused without any."""
