@@ -54,7 +54,7 @@ def bootstrap_control_plane(
     cluster = state.cluster
     check_control_plane_request(request, endpoint)
     with restore_scratch_dir(cluster) as scratch:
-        source = fetch_source_of(owner, cluster, request, scratch)
+        source = fetch_source_of(owner, request, scratch)
         control_plane = fetch_lost_control_plane(owner, cluster, source, request.choice.store, endpoint)
         check_hosts_can_become_nodes(cluster, control_plane)
         state = refresh_state(state, control_plane.add_manifests(cluster, state.facts))
@@ -62,7 +62,12 @@ def bootstrap_control_plane(
         plan = plan_control_plane_restore(restore, control_plane)
         publish_plan(plan)
         if request.plan_only:
-            return RestoreReport(plan=PlanModel.from_plan(plan), applied=False, loss=LossModel.from_plan(restore))
+            return RestoreReport(
+                plan=PlanModel.from_plan(plan),
+                applied=False,
+                loss=LossModel.from_plan(restore),
+                cluster_argument=restore.cluster.cli_argument,
+            )
 
         def plan_again(facts: Mapping[str, HostFacts]) -> Plan:
             check_hosts_can_become_nodes(cluster, control_plane)

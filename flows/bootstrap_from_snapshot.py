@@ -21,9 +21,8 @@ from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
-from tasks.config.current_cluster import set_current_cluster
 from tasks.errors import InputError
+from tasks.messages import Message, Options, list_options
 from tasks.monitoring.targets import update_prometheus_targets
 from tasks.overrides import Override
 from tasks.plans.executor import stop_with_state
@@ -58,14 +57,19 @@ def bootstrap_from_snapshot(
     """
     owner, request = snapshot_request
     with restore_scratch_dir(state.cluster) as scratch:
-        source = fetch_source_of(owner, state.cluster, request, scratch)
+        source = fetch_source_of(owner, request, scratch)
         restore = prepare_restore(state, source, request, scratch)
         plan = plan_bootstrap_from_snapshot(restore)
         findings = run_preflight_for_plan(state, plan, waived_checks)
         plan = add_waiver_notes(plan, findings)
         publish_plan(plan)
         if request.plan_only:
-            return RestoreReport(plan=PlanModel.from_plan(plan), applied=False, loss=LossModel.from_plan(restore))
+            return RestoreReport(
+                plan=PlanModel.from_plan(plan),
+                applied=False,
+                loss=LossModel.from_plan(restore),
+                cluster_argument=restore.cluster.cli_argument,
+            )
         check_preflight_passed(findings)
 
         outcome = apply_plan(
@@ -109,10 +113,14 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
         overrides = {*options.accept} - {Override.NO_SAFETY_SNAPSHOT, Override.EMPTY_CLUSTER}
         if options.from_cluster or options.store or options.clone or overrides:
             raise InputError(
-                f"{format_options('--from-cluster')}, {format_options('--store')}, {format_options('--clone')} "
-                f"and {format_options('--accept')} (except {Override.NO_SAFETY_SNAPSHOT} and "
-                f"{Override.EMPTY_CLUSTER}) require {format_options('--from-snapshot')}",
-                remedy=f"add {format_options('--from-snapshot', 'latest')}, or omit these options",
+                Message(
+                    list_options("--from-cluster", "--store", "--clone"),
+                    " and ",
+                    Options("--accept"),
+                    f" (except {Override.NO_SAFETY_SNAPSHOT} and {Override.EMPTY_CLUSTER}) require ",
+                    Options("--from-snapshot"),
+                ),
+                remedy=Message("add ", Options("--from-snapshot", "latest"), ", or omit these options"),
             )
         return None
     choice = SnapshotChoice(snapshot=name, store=options.store, option="--from-snapshot")
@@ -120,7 +128,6 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
         choice = replace(choice, snapshot="", file=name)
     owner = load_cluster_parameter(options.from_cluster).cluster if options.from_cluster else cluster
     check_store_configured(owner, choice)
-    set_current_cluster(cluster)  # loading the owner's file has made messages be about that cluster
     accept = (*options.accept, Override.OTHER_CLUSTER, Override.NO_BUMP) if options.clone else options.accept
     request = RestoreRequest(choice, accept, plan_only=options.plan_only, creates_cluster=True, clone=options.clone)
     return SnapshotRequest(owner, request)

@@ -16,7 +16,7 @@ from functools import partial
 from flows.declarations.backups import DisasterRestore
 from flows.reports.restore import (
     RestoreReport,
-    format_repeat_command,
+    build_repeat_command,
     report_completed_restore,
     report_restore,
     report_restore_plan,
@@ -53,7 +53,7 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
 
     state = inspect_cluster(cluster, request.lost_hosts)
     may_be_skipped = not options.again and not options.plan_only
-    repeat_command = format_repeat_command(cluster, options)
+    repeat_command = build_repeat_command(cluster, options)
     if may_be_skipped:
         check_repeated_id(state, request.choice, repeat_command)
     check_restore_allowed(state, request)

@@ -8,7 +8,7 @@ cluster file says. All raise an :class:`~tasks.errors.EtcdFlowsError` that says 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 
 from prefect import task
 from prefect.cache_policies import NO_CACHE
@@ -20,6 +20,7 @@ from flows.runtime.load import load_cluster_with_keys
 from flows.runtime.prefect.run import write_progress_to_run_log
 from flows.snapshot_backup import snapshot_backup
 from tasks.config.cluster import Cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.run import Run, current_run
 from tasks.shared_steps import operations
@@ -29,8 +30,8 @@ from tasks.ssh.pool import keep_connections_open
 @task(name="list-members", task_run_name="list members of {cluster}", cache_policy=NO_CACHE)
 def list_members(cluster: str) -> list[str]:
     """Return the names of all members, the leader last."""
-    with _own_run():
-        return operations.list_members_leader_last(_load(cluster, "list_members"))
+    with _own_run(), _load(cluster, "list_members") as loaded:
+        return operations.list_members_leader_last(loaded)
 
 
 @task(name="run-command", task_run_name="run command {member}", cache_policy=NO_CACHE)
@@ -42,25 +43,21 @@ def run_command(cluster: str, member: str, command: str, timeout: float = 600) -
     Args:
         timeout: Seconds after which the host ends the command.
     """
-    with _own_run():
-        return operations.run_host_command(
-            operations.find_host(_load(cluster, "run_command"), member), command, timeout
-        )
+    with _own_run(), _load(cluster, "run_command") as loaded:
+        return operations.run_host_command(operations.find_host(loaded, member), command, timeout)
 
 
 @task(name="stop-member", task_run_name="stop {member}", cache_policy=NO_CACHE)
 def stop_member(cluster: str, member: str) -> None:
     """Move the leadership away from a member, and stop it; refused unless all other members are healthy."""
-    with _own_run():
-        loaded = _load(cluster, "stop_member")
+    with _own_run(), _load(cluster, "stop_member") as loaded:
         operations.stop_one_member(loaded, operations.find_host(loaded, member))
 
 
 @task(name="start-member", task_run_name="start {member}", cache_policy=NO_CACHE)
 def start_member(cluster: str, member: str) -> None:
     """Start a member unless it runs, and wait until it serves reads and writes."""
-    with _own_run():
-        loaded = _load(cluster, "start_member")
+    with _own_run(), _load(cluster, "start_member") as loaded:
         operations.start_one_member(loaded, operations.find_host(loaded, member))
 
 
@@ -71,8 +68,7 @@ def reboot_host(cluster: str, member: str, timeout: float = 900) -> None:
     Args:
         timeout: Seconds to wait for the host.
     """
-    with _own_run():
-        loaded = _load(cluster, "reboot_host")
+    with _own_run(), _load(cluster, "reboot_host") as loaded:
         operations.reboot_one_host(loaded, operations.find_host(loaded, member), timeout)
 
 
@@ -83,8 +79,8 @@ def wait_until_healthy(cluster: str, timeout: float = 300) -> None:
     Args:
         timeout: Seconds to wait.
     """
-    with _own_run():
-        operations.wait_for_healthy_cluster(_load(cluster, "wait_until_healthy"), timeout)
+    with _own_run(), _load(cluster, "wait_until_healthy") as loaded:
+        operations.wait_for_healthy_cluster(loaded, timeout)
 
 
 @task(name="take-snapshot", task_run_name="back up {cluster}", cache_policy=NO_CACHE)
@@ -113,5 +109,6 @@ def _own_run() -> Iterator[None]:
         yield
 
 
-def _load(cluster: str, task_name: str) -> Cluster:
-    return load_cluster_with_keys(cluster, "hosts", task_name).cluster
+def _load(cluster: str, task_name: str) -> AbstractContextManager[Cluster]:
+    """Read the cluster file, for a block that works on that cluster."""
+    return use_cluster(load_cluster_with_keys(cluster, "hosts", task_name).cluster)

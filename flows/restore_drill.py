@@ -30,6 +30,7 @@ from tasks.backup.drill import (
 from tasks.config.cluster import Cluster
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
 from tasks.kubernetes.stored_keys import verify_stored_keys
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.run import task
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
@@ -72,7 +73,9 @@ def drill_selected_state(
     except DecryptionError as error:
         if selector != "random":
             raise
-        emit("warning", f"{error.message}: perhaps the key was changed since; restoring the newest state instead")
+        emit(
+            "warning", Message(error.message, ": perhaps the key was changed since; restoring the newest state instead")
+        )
         return drill_selected_state(repository, "latest", scratch_parent)
 
 

@@ -25,7 +25,6 @@ from tasks.cluster.inspect import inspect_cluster, inspect_members
 from tasks.cluster.safety_snapshot import check_safety_snapshot_store, plan_final_backup, plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
 from tasks.errors import InputError
 from tasks.hosts.facts import HostFacts
 from tasks.keys.apply import KeyWriteProgress
@@ -45,6 +44,7 @@ from tasks.keys.selection import build_key_selection, select_all_keys, select_de
 from tasks.keys.source import KeySource, open_keyspaces
 from tasks.keys.undelete import DeletedNamespace, open_state_before_deletion
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.messages import Message, Options, list_options
 from tasks.output.progress import emit_blocks
 from tasks.plans.model import Phase, Plan, Stage, make_plan
 
@@ -68,11 +68,14 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
         selection = build_key_selection(*options.selectors, options.kubernetes_prefix)
     if bool(options.snapshot) == bool(options.undo):
         raise InputError(
-            (
-                f"exactly one of {format_options('--from')}, {format_options('--undo')} and "
-                f"{format_options('--undelete')} is required"
+            Message(
+                "exactly one of ",
+                list_options("--from", "--undo"),
+                " and ",
+                Options("--undelete"),
+                " is required",
             ),
-            remedy=f"add {format_options('--from', 'latest')}",
+            remedy=Message("add ", Options("--from", "latest")),
         )
     policy = KeyRestorePolicy(options.on_conflict, options.delete_extra, options.with_leased, options.accept)
     source = KeySource(options.snapshot, "", options.store, options.scratch)
@@ -87,7 +90,7 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
     check_conflicts(comparison, policy)
     comparison = preserve_revision(cluster, comparison)  # the cluster may compact it before the plan is applied
     if options.confirm:
-        note = f"{format_options('--confirm')} has no effect here: this command only creates the plan"
+        note = Message(Options("--confirm"), " has no effect here: this command only creates the plan")
         comparison = comparison.with_warnings([*comparison.plan.warnings, note])
     return KeysComparedReport.from_comparison(cluster, comparison, options)
 

@@ -31,8 +31,8 @@ from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
 from tasks.errors import raise_if_errors
+from tasks.messages import Message, Options
 from tasks.pki.plan import plan_certificates
 from tasks.plans.model import Plan, make_plan
 from tasks.plans.render import publish_plan
@@ -86,7 +86,7 @@ def plan_trust_stage(state: ClusterState, rotation: CaRotation, now: datetime) -
     steps = ca_rotation.plan_trust_steps(state, add=(rotation.signer.cert, rotation.next_ca))
     notes = ca_rotation.trust_stage_notes(cluster, rotation)
     if state.quorum is None and ca_rotation.has_expired_ca(rotation, now):
-        outage = f"the CA has expired, so the members serve clients only after {format_options('--stage', 'issue')}"
+        outage = Message("the CA has expired, so the members serve clients only after ", Options("--stage", "issue"))
         return make_plan(FLOW, cluster.name, [ca_rotation.plan_restarts_in_parallel(steps)], [outage, *notes])
     return make_plan(FLOW, cluster.name, ca_rotation.plan_restarts_one_by_one(state, steps), notes)
 

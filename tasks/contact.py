@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from tasks.config.current_cluster import get_retry_settings
 from tasks.errors import EtcdFlowsError
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.output.units import format_duration
 
@@ -49,7 +50,11 @@ class Contact:
             if self._silent_since is None:
                 self._silent_since = time.monotonic()
                 limit = format_duration(settings.outage_timeout)
-                emit("warning", f"contact lost: {error.message}; tasks are retried for up to {limit}", host=self._name)
+                emit(
+                    "warning",
+                    Message("contact lost: ", error.message, f"; tasks are retried for up to {limit}"),
+                    host=self._name,
+                )
             return self._silent_since + settings.outage_timeout
 
     def _record_response(self) -> None:

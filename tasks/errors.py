@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Self
+from typing import Self, overload
 
 from tasks.host_names import format_host_names
+from tasks.messages import NO_COMMAND, Message, join_messages
 from tasks.next_steps import NextStep, format_steps
 
 #: What moves the cursor, changes colors or reorders text on a terminal; line breaks and tabs are allowed.
@@ -26,20 +27,34 @@ def replace_control_chars(text: str) -> str:
     return _CONTROL.sub("\ufffd", text)
 
 
-def to_single_line(text: str) -> str:
+@overload
+def to_single_line(text: str) -> str: ...
+@overload
+def to_single_line(text: Message) -> Message: ...
+def to_single_line(text: str | Message) -> str | Message:
     """As :func:`replace_control_chars`, and show line breaks as bars, so that no text can pass for a line of ours."""
-    return replace_control_chars(text.strip("\n").replace("\n", " | "))
+    trimmed_text = text.lstrip("\n").rstrip("\n")
+    if isinstance(trimmed_text, Message):
+        return trimmed_text.map_text(_replace_line_breaks)
+    return _replace_line_breaks(trimmed_text)
+
+
+def _replace_line_breaks(text: str) -> str:
+    return replace_control_chars(text.replace("\n", " | "))
 
 
 class EtcdFlowsError(Exception):
     """Base class of all errors that etcd-flows raises on purpose. Each of its texts becomes a single line.
 
+    To pass another error on, give it to :meth:`caused_by`; never copy its text into the title.
+
     Args:
-        message: What failed and why, in one sentence, without secrets.
+        title: What failed and why, in one sentence, without secrets.
         state: The current state ("nothing was changed", "members keep running").
         remedy: What to correct.
 
     Attributes:
+        causes: The errors that this one passes on, each with its class, its host and its remedy.
         command: The command that continues the work once that is corrected, if the flow knows it.
         steps, alternatives: The remedy as data; empty unless :meth:`with_steps` has set it.
         retry_deadline: If a host or a store did not respond: until when (``time.monotonic``) it is worth waiting for.
@@ -47,30 +62,69 @@ class EtcdFlowsError(Exception):
 
     exit_code = 1
     usual_state: str | None = None
-    command = ""
+    causes: tuple[EtcdFlowsError, ...] = ()
+    command: Message = NO_COMMAND
     steps: tuple[NextStep, ...] = ()
     alternatives: tuple[NextStep, ...] = ()
     has_multiline_message = False  # only for lines that we have put together ourselves
     retry_deadline: float | None = None
 
     def __init__(
-        self, message: str, *, host: str | None = None, state: str | None = None, remedy: str | None = None
+        self,
+        title: str | Message,
+        *,
+        host: str | None = None,
+        state: str | Message | None = None,
+        remedy: str | Message | None = None,
     ) -> None:
-        self.message = replace_control_chars(message) if self.has_multiline_message else to_single_line(message)
-        super().__init__(self.message)
+        self.title = replace_control_chars(str(title)) if self.has_multiline_message else to_single_line(title)
+        super().__init__(str(self.title))
         self.host = host
         self.state = to_single_line(state) if state else self.usual_state
         self.remedy = to_single_line(remedy) if remedy else remedy
 
     @property
-    def summary(self) -> str:
+    def message(self) -> str | Message:
+        """What failed and why, in one line: the title, and then each different cause."""
+        if not self.causes:
+            return self.title
+        reasons = join_reasons(self.causes)
+        return Message(self.title, ": ", reasons) if self.title else reasons
+
+    @property
+    def summary(self) -> str | Message:
         """The message, with the host's name in front if the error is about one host."""
-        return f"{self.host}: {self.message}" if self.host else self.message
+        return f"{self.host}: " + self.message if self.host else self.message
+
+    @property
+    def text(self) -> Message:
+        """The summary, and below it a line each for the state, the remedy and the command."""
+        return Message(self.summary, self._format_advice("\n  "))
+
+    def _format_advice(self, line_start: str) -> Message:
+        lines = (("state", self.state), ("what to do", self.remedy), ("then run", self.command))
+        return Message(*(Message(f"{line_start}{label}: ", text) for label, text in lines if text))
 
     def __str__(self) -> str:
-        parts = (("state", self.state), ("what to do", self.remedy), ("then run", self.command))
-        advice = "".join(f"\n  {label}: {text}" for label, text in parts if text)
-        return f"{self.summary}{advice}"
+        return str(self.text)
+
+    def caused_by(self, *causes: EtcdFlowsError) -> Self:
+        """Set the errors that this one passes on, and return it. If it has no remedy of its own, it gets theirs."""
+        self.causes = causes
+        self.remedy = self.remedy or join_remedies(causes) or None
+        return self
+
+    @classmethod
+    def from_cause(
+        cls,
+        cause: EtcdFlowsError,
+        *,
+        host: str | None = None,
+        state: str | None = None,
+        remedy: str | Message | None = None,
+    ) -> Self:
+        """Pass an error on as one of this class, without a title of its own; see :meth:`caused_by`."""
+        return cls("", host=host, state=state, remedy=remedy).caused_by(cause)
 
     def with_steps(self, steps: Sequence[NextStep], alternatives: Sequence[NextStep] = ()) -> Self:
         """Set a remedy that has several steps, or alternatives, and return this error."""
@@ -78,7 +132,7 @@ class EtcdFlowsError(Exception):
         self.remedy = to_single_line(format_steps(steps, alternatives)) or None
         return self
 
-    def or_else(self, alternative: str) -> EtcdFlowsError:
+    def or_else(self, alternative: str | Message) -> EtcdFlowsError:
         """Return this error. For a host that may be permanently lost, add ``alternative`` to the remedy."""
         return self
 
@@ -114,10 +168,11 @@ class HostError(EtcdFlowsError):
 class TransientHostError(HostError):
     """A failure that may be temporary (network, timeout, lost connection): worth a retry."""
 
-    def or_else(self, alternative: str) -> EtcdFlowsError:
+    def or_else(self, alternative: str | Message) -> EtcdFlowsError:
         """Return a copy whose remedy also says what to do if the host is permanently lost."""
-        remedy = "; ".join(part for part in (self.remedy, f"if the host is permanently lost, {alternative}") if part)
-        return type(self)(self.message, host=self.host, state=self.state, remedy=remedy)
+        if_lost = Message("if the host is permanently lost, ", alternative)
+        remedy = Message(self.remedy, "; ", if_lost) if self.remedy else if_lost
+        return type(self)(self.title, host=self.host, state=self.state, remedy=remedy).caused_by(*self.causes)
 
 
 class HostUnreachable(TransientHostError):
@@ -137,7 +192,15 @@ class RequestTooLarge(HostError):
 
 
 class CommandFailed(HostError):
-    """A command failed on the host."""
+    """A command failed on the host.
+
+    Attributes:
+        code: Its exit code, if that is the reason.
+        last_lines: The end of what it has then written to stderr, in one line.
+    """
+
+    code: int | None = None
+    last_lines = ""
 
 
 class LockLost(HostError):
@@ -199,8 +262,9 @@ class ChangesUnreadable(SnapshotDamaged):
         other: How to use the changes nevertheless, for the remedy.
     """
 
-    def __init__(self, message: str, before: str, other: str, **details: str) -> None:
-        super().__init__(message, remedy=f"{other}; or use the last state before these changes: {before}", **details)
+    def __init__(self, title: str | Message, before: str, other: str | Message, **details: str) -> None:
+        remedy = Message(other, f"; or use the last state before these changes: {before}")
+        super().__init__(title, remedy=remedy, **details)
         self.before, self.other = before, other
 
 
@@ -213,18 +277,37 @@ class DecryptionError(SnapshotError):
 
 
 class MultipleErrors(EtcdFlowsError):
-    """Several errors, for example from several hosts."""
+    """Several errors, for example from several hosts. They are its causes, and each is shown with its own remedy."""
 
-    def __init__(self, message: str, errors: Sequence[EtcdFlowsError]) -> None:
-        super().__init__(message)
-        self.title = self.message
-        self.errors = tuple(errors)
+    def __init__(self, title: str, errors: Sequence[EtcdFlowsError]) -> None:
+        super().__init__(title)
+        self.causes = tuple(errors)
         self.exit_code = max(error.exit_code for error in errors)
-        self.message = f"{message}: {'; '.join(error.summary for error in errors)}"  # where only the message is shown
 
-    def __str__(self) -> str:
-        shared_advice = super().__str__().removeprefix(self.message).replace("\n  ", "\n")
-        return "\n".join([self.title, *(f"- {error}" for error in self.errors)]) + shared_advice
+    @property
+    def errors(self) -> tuple[EtcdFlowsError, ...]:
+        """The errors that it groups."""
+        return self.causes
+
+    @property
+    def message(self) -> Message:
+        """The title, and then the summary of each error."""
+        return Message(self.title, ": ", join_messages("; ", (cause.summary for cause in self.causes)))
+
+    @property
+    def text(self) -> Message:
+        """The title, a list of all errors, and the advice that they share."""
+        return Message(self.title, *(Message("\n- ", cause.text) for cause in self.causes), self._format_advice("\n"))
+
+
+def join_reasons(errors: Iterable[EtcdFlowsError]) -> Message:
+    """Return the different messages of these errors in one line."""
+    return join_messages("; ", dict.fromkeys(error.message for error in errors))
+
+
+def join_remedies(errors: Iterable[EtcdFlowsError]) -> Message:
+    """Return the different remedies of these errors in one line; empty if none has one."""
+    return join_messages("; ", dict.fromkeys(error.remedy for error in errors if error.remedy))
 
 
 def raise_if_errors(
@@ -243,7 +326,7 @@ def raise_if_errors(
 
 def merge_identical_errors(errors: Iterable[Refused]) -> list[Refused]:
     """Merge the errors that have the same message and remedy into one that names all their hosts."""
-    host_names_by_text = dict[tuple[str, str | None], list[str]]()
+    host_names_by_text = dict[tuple[str | Message, str | Message | None], list[str]]()
     for error in errors:
         host_names_by_text.setdefault((error.message, error.remedy), []).append(error.host or "")
     return [

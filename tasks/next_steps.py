@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from tasks.messages import NO_COMMAND, Command, Message, join_messages
+
 #: In the order in which they have to be done.
 NextStepKind = Literal[
     "wait",  # until another run has ended
@@ -31,20 +33,15 @@ class NextStep:
     kind: NextStepKind
     """`run` needs only its command. With `choose`, a person has to pick one of the alternatives; with `review`, correct
     the reported cause if it is on the host. All other kinds are manual work that the text describes."""
-    text: str
+    text: str | Message
     """What to do, without the command."""
-    command: str = ""
+    command: Command = NO_COMMAND
     """Command of etcd-flows; empty if there is none."""
     members: tuple[str, ...] = ()
     """Names of the members on whose hosts the manual work is done."""
 
-    @property
-    def flow(self) -> str:
-        """Name of the flow that the command runs; empty if there is no command."""
-        return self.command.split()[1] if self.command else ""
 
-
-def run_step(text: str, command: str) -> NextStep:
+def run_step(text: str | Message, command: Command) -> NextStep:
     """Return a step that needs nothing but its command."""
     return NextStep("run", text, command)
 
@@ -58,13 +55,13 @@ def label_steps(steps: Sequence[NextStep], alternatives: Sequence[NextStep]) -> 
     return labelled_steps
 
 
-def format_steps(steps: Sequence[NextStep], alternatives: Sequence[NextStep] = ()) -> str:
+def format_steps(steps: Sequence[NextStep], alternatives: Sequence[NextStep] = ()) -> Message:
     """Format steps as one line, for logs, events and JSON. A command is in backticks, unless the line ends after it."""
     labelled_steps = label_steps(steps, alternatives)
     sentences = []
     for position, (label, step) in enumerate(labelled_steps, 1):
-        sentence = f"{label} {step.text}" if len(labelled_steps) > 1 else step.text
+        sentence = Message(f"{label} ", step.text) if len(labelled_steps) > 1 else Message(step.text)
         if step.command:
-            sentence += f": {step.command}" if position == len(labelled_steps) else f": `{step.command}`"
+            sentence += Message(": ", step.command if position == len(labelled_steps) else step.command.in_backticks)
         sentences.append(sentence)
-    return ". ".join(sentences)
+    return join_messages(". ", sentences)

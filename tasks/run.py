@@ -14,7 +14,7 @@ from __future__ import annotations
 import inspect
 import threading
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
@@ -25,6 +25,8 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from tasks.config.current_cluster import get_retry_settings
 from tasks.errors import EtcdFlowsError
+from tasks.messages import Message
+from tasks.output.blocks import Block, map_texts
 from tasks.output.overview_line import LinePart, LineSubject
 from tasks.output.progress import warn_about_retry
 from tasks.output.snapshot_list import SnapshotList
@@ -220,9 +222,13 @@ class Run:
     def publish_line(self, part: LinePart) -> None:
         """Replace a part of a cluster's line on the overview page. Returns immediately."""
 
-    def format_advice(self, text: str) -> str:
-        """Return a message as Prefect's UI shows it; there, commands may be deployments."""
-        return text
+    def format_message(self, message: str | Message) -> str:
+        """Return a message as text for what this run publishes; in Prefect's UI, commands may be deployments."""
+        return str(message)
+
+    def format_messages_in(self, blocks: Iterable[Block]) -> list[Block]:
+        """Return the blocks, with :meth:`format_message` applied to each of their messages."""
+        return [map_texts(block, self.format_message) for block in blocks]
 
     def publish_snapshots(self, snapshots: SnapshotList) -> None:
         """Replace the page with a cluster's snapshots, and the choices in its forms. Returns immediately."""

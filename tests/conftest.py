@@ -13,7 +13,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from tasks.config.current_cluster import set_current_cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.config.retries import RetrySettings
 from tests.lab import releases
 from tests.lab.hosts import LabHost
@@ -55,19 +55,17 @@ def pytest_configure(config: pytest.Config) -> None:
         del os.environ[name]
     home = tempfile.TemporaryDirectory(prefix="etcd-flows-tests-prefect-", ignore_cleanup_errors=True)
     config.add_cleanup(home.cleanup)
-    check_commands()
+    check_commands(has_own_threads=True)
     os.environ["PREFECT_HOME"] = home.name
     os.environ.setdefault(FIRST_RUNS, home.name)  # set by the main process, for all workers
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup() -> None:
-    """Set the cluster that printed commands name, and short delays between retries, for tests that load no cluster
-    file.
-    """
-    set_current_cluster(
-        replace(etcd_specs.make_cluster(), source=None, retries=RetrySettings(attempts=6, delays=(0.05,)))
-    )
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[None, object, object]:
+    """Give tasks that a test calls outside of any flow a cluster for their commands, and short delays for retries."""
+    cluster = replace(etcd_specs.make_cluster(), source=None, retries=RetrySettings(attempts=6, delays=(0.05,)))
+    with use_cluster(cluster):
+        return (yield)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -236,7 +236,7 @@ def _options(declaration: type[FlowOptions]) -> Iterator[str]:
     context = click.Context(command, info_name=command.name)
     usage = {parameter.name: _parameter_usage(parameter, context) for parameter in command.params}
     rows = [
-        (usage.get(option.name, ""), f"`{option.name}`", _default(option), option.help)
+        (usage.get(option.name, ""), f"`{option.name}`", _default(option), str(option.help))
         for option in declaration.options()
     ]
     yield "## Options"

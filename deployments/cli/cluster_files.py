@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
+import click
+
 from deployments.cli.output import print_message
 from tasks.config.cluster import Cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.config.load import FOREIGN_FILE_HINT, load_cluster
 from tasks.config.ownership import describe_foreign_control
 from tasks.config.secrets import set_secret_block_reader
@@ -130,19 +134,30 @@ def duplicate_cluster_errors(clusters: Iterable[Cluster], file_names: Collection
     return errors
 
 
+def work_on_cluster(cluster: Cluster) -> Cluster:
+    """Work on this cluster until the running command ends, and return it."""
+    return click.get_current_context().with_resource(use_cluster(cluster))
+
+
 def load_cluster_with_secrets(cluster_name: str) -> Cluster:
-    """Read and check the cluster file.
+    """Read and check the cluster file, and work on that cluster until the running command ends.
 
     Raises:
         InputError: The file is invalid; contains all its problems.
     """
-    set_secret_block_reader(_read_block)
-    cluster = load_cluster(cluster_name).cluster
-    if cluster.pki.shared:
-        from flows.runtime.prefect.blocks import sync_shared_keys
+    return click.get_current_context().with_resource(use_cluster_file(cluster_name))
 
-        sync_shared_keys(cluster)
-    return cluster
+
+@contextmanager
+def use_cluster_file(cluster_name: str) -> Iterator[Cluster]:
+    """As :func:`load_cluster_with_secrets`, but only while the block runs."""
+    set_secret_block_reader(_read_block)
+    with use_cluster(load_cluster(cluster_name).cluster) as cluster:
+        if cluster.pki.shared:
+            from flows.runtime.prefect.blocks import sync_shared_keys
+
+            sync_shared_keys(cluster)
+        yield cluster
 
 
 def _read_block(name: str) -> str:

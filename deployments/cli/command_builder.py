@@ -203,6 +203,6 @@ def _build_click_option(option: FlowOption) -> Any:
         multiple=is_repeatable,
         metavar=option.metavar,
         shell_complete=make_completer(option.metavar),
-        help=option.help,
+        help=str(option.help),
         **settings,
     )

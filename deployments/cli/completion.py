@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import click
 from click.shell_completion import CompletionItem
 
-from deployments.cli.cluster_files import load_cluster_with_secrets
+from deployments.cli.cluster_files import use_cluster_file
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.output.units import format_age
@@ -22,12 +22,12 @@ def complete_member_or_snapshot(context: click.Context, incomplete: str, kind: s
     """
     try:
         # Before the value of an option, click has not assigned the arguments yet.
-        cluster = load_cluster_with_secrets(context.params["cluster_name"] or context.args[0])
-        items = (
-            [CompletionItem(member.name) for member in cluster.members]
-            if kind == "member"
-            else _list_snapshots(cluster)
-        )
+        with use_cluster_file(context.params["cluster_name"] or context.args[0]) as cluster:
+            items = (
+                [CompletionItem(member.name) for member in cluster.members]
+                if kind == "member"
+                else _list_snapshots(cluster)
+            )
     except (EtcdFlowsError, KeyError, IndexError):
         return []
     return [item for item in items if item.value.startswith(incomplete)]

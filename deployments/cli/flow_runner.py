@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 
 from deployments.cli.output import print_error, print_message, print_report, show_progress
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.output.report import FlowFailed, Report
 
 if TYPE_CHECKING:
@@ -41,9 +41,11 @@ def run_flow_command(
         module_name: The flow's module in ``flows``, which is also the name of its function.
         parameters: The flow's options by name, as in Prefect.
     """
+    cluster_argument = cluster_name
     try:
         _interrupt_on_signals()
-        load_cluster(cluster_name)  # report problems before any import that takes time
+        # Problems in the file are reported before any import that takes time.
+        cluster_argument = load_cluster(cluster_name).cluster.cli_argument
         with show_progress(verbose=verbose, quiet=as_json):
             api = _find_responding_api(verbose)
             flow = _import_flow(module_name)
@@ -57,11 +59,11 @@ def run_flow_command(
         return print_error(error, as_json=as_json)
     except KeyboardInterrupt:
         next_step = (
-            f"`{format_command('check-cluster')}` shows how to continue"
+            Message(Command("check-cluster", cluster=cluster_argument).in_backticks, " shows how to continue")
             if module_name == "disaster_restore"
             else "run the same command again"
         )
-        _print_stderr(f"interrupted: {next_step}")
+        _print_stderr(Message("interrupted: ", next_step))
         return 1
     return print_report(report, as_json=as_json, verbose=verbose)
 
@@ -127,8 +129,11 @@ def _find_responding_api(verbose: bool) -> PrefectApi | None:
         return None
     if api.served:
         _print_stderr(
-            f"this run is visible in the UI of `{format_command('serve', cluster=NO_CLUSTER)}`: "
-            f"{api.url.removesuffix('/api')}"
+            Message(
+                "this run is visible in the UI of ",
+                Command("serve", cluster=NO_CLUSTER).in_backticks,
+                f": {api.url.removesuffix('/api')}",
+            )
         )
     use_prefect_api(api, verbose=verbose)
     return api
@@ -160,7 +165,7 @@ def _interrupt(_number: int, _frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def _print_stderr(text: str) -> None:
+def _print_stderr(text: str | Message) -> None:
     """Print on stderr. A closed terminal, or a log on a full disk, must not interrupt a run."""
     with suppress(OSError):
         print_message(text, stderr=True)

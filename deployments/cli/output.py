@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TextIO
 import click
 
 from tasks.errors import EtcdFlowsError
+from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Text, Tone
 from tasks.output.errors import ErrorReport, render_error
 from tasks.output.plain import format_plain
@@ -49,7 +50,7 @@ def print_blocks(blocks: Iterable[Block], *, stderr: bool = False) -> None:
         click.echo(text, err=stderr)
 
 
-def print_message(text: str, tone: Tone = "neutral", *, stderr: bool = False) -> None:
+def print_message(text: str | Message, tone: Tone = "neutral", *, stderr: bool = False) -> None:
     """Print a sentence that is not part of a report."""
     print_blocks([Text(text, tone)], stderr=stderr)
 
@@ -158,7 +159,7 @@ def show_progress(*, verbose: bool = False, quiet: bool = False) -> Iterator[Non
             return
         with suppress(OSError):  # a closed terminal, or a log on a full disk, must not interrupt a run
             if terminal and event.transfer:
-                terminal.update_bar(event.host, event.text, event.transfer)
+                terminal.update_bar(event.host, str(event.text), event.transfer)
             else:
                 print_blocks(_render_event(event), stderr=True)
 

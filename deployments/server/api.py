@@ -22,11 +22,11 @@ from urllib.parse import urlsplit, urlunsplit
 from pydantic_core import from_json
 
 from tasks.bounded_http import read_response
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.ownership import PREFECT_SETTINGS_FILES, describe_foreign_control, is_trusted_user
 from tasks.config.values import PathContext
 from tasks.errors import EtcdFlowsError, InputError, PkiError
 from tasks.local.state_dir import write_file_atomically
+from tasks.messages import NO_CLUSTER, Command, Message
 
 if TYPE_CHECKING:
     import httpx
@@ -73,7 +73,8 @@ class LocalPrefectServer:
             credentials = f"admin:{secrets.token_urlsafe(24)}"
             write_file_atomically(self.auth_file, f"{credentials}\n".encode(), 0o600)
         except (OSError, PkiError) as error:
-            message = f"{self.directory} can't be used: {error.strerror if isinstance(error, OSError) else error}"
+            reason = error.strerror if isinstance(error, OSError) else error.message
+            message = Message(f"{self.directory} can't be used: ", reason or "")
             raise InputError(message, remedy="use another directory: --state") from error
         return credentials
 
@@ -136,9 +137,10 @@ def configure_prefect_client() -> str:
     if not url:
         raise InputError(
             "no Prefect API is configured",
-            remedy=(
-                f"start one with `{format_command('serve', cluster=NO_CLUSTER)}`, "
-                "or set PREFECT_API_URL (and PREFECT_API_AUTH_STRING)"
+            remedy=Message(
+                "start one with ",
+                Command("serve", cluster=NO_CLUSTER).in_backticks,
+                ", or set PREFECT_API_URL (and PREFECT_API_AUTH_STRING)",
             ),
         )
     return url
@@ -171,10 +173,10 @@ def translate_api_errors(url: str, state: str = "") -> Iterator[None]:
             raise PrefectApiError(
                 f"the Prefect API at {url} rejects these credentials",
                 state="nothing was done",
-                remedy=(
-                    "set PREFECT_API_AUTH_STRING; "
-                    f"`{format_command('serve', cluster=NO_CLUSTER)}` keeps it in the file "
-                    "`auth` in its --state directory"
+                remedy=Message(
+                    "set PREFECT_API_AUTH_STRING; ",
+                    Command("serve", cluster=NO_CLUSTER).in_backticks,
+                    " keeps it in the file `auth` in its --state directory",
                 ),
             ) from error
         if state or code >= 500:

@@ -28,8 +28,8 @@ from flows.declarations import FLOWS
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 from tasks.config.cluster import Cluster
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.errors import InputError
+from tasks.messages import NO_CLUSTER, Command
 from tasks.output.units import format_duration
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
 
@@ -214,6 +214,8 @@ def missed_backup_automation(file: str, within: timedelta, cluster_name: str) ->
     """An alert if a cluster has had no complete backup for this time, named after its file, as its deployments are."""
     events = {"etcd-flows.snapshot.completed", "etcd-flows.schedule.paused"}
     waited = format_duration(within.total_seconds())
+    list_command = Command("snapshots list", cluster=file)
+    remove_command = Command("deploy", "--remove", file, cluster=NO_CLUSTER)
     return AutomationSpec(
         f"{_MISSED_BACKUP_PREFIX}{file}",
         _build_trigger(
@@ -222,8 +224,7 @@ def missed_backup_automation(file: str, within: timedelta, cluster_name: str) ->
         (),
         f"No etcd backup of {cluster_name}",
         f"{cluster_name} has had no complete backup for {waited}. Is a worker running? "
-        f"`{format_command('snapshots list', cluster=file)}` shows what there is. If the cluster no longer exists: "
-        f"`{format_command('deploy', '--remove', file, cluster=NO_CLUSTER)}`",
+        f"`{list_command!s}` shows what there is. If the cluster no longer exists: `{remove_command!s}`",
     )
 
 

@@ -38,9 +38,9 @@ from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.overview import update_overview_page
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices, set_form_snapshot_choices
 from tasks.config.cluster import Cluster
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.errors import InputError
-from tasks.output.blocks import Block, Command, Text
+from tasks.messages import NO_CLUSTER, Command
+from tasks.output.blocks import Block, CommandLine, Text
 from tasks.output.progress import ProgressMeter
 from tasks.output.units import plural
 
@@ -105,16 +105,14 @@ class RegistrationPlan:
         if other_clusters:
             yield Text(f"other registered clusters, unchanged: {', '.join(other_clusters)}", indent=2)
             purpose = f"to unregister one that no longer exists, such as {other_clusters[0]}"
-            yield Command(
-                format_command("deploy", "--remove", other_clusters[0], cluster=NO_CLUSTER), purpose, indent=2
-            )
+            yield CommandLine(Command("deploy", "--remove", other_clusters[0], cluster=NO_CLUSTER), purpose, indent=2)
         for cluster_name, schedules in self.left.items():
             text = (
                 f"{cluster_name} is left as it is: registering it from here would remove the schedules of {schedules}"
             )
             yield Text(text, "warning", indent=2)
             purpose = "to remove them anyway, if the cluster file and state directory here are up to date"
-            yield Command(format_command("deploy", cluster=cluster_name), purpose, indent=2)
+            yield CommandLine(Command("deploy", cluster=cluster_name), purpose, indent=2)
 
     def _render_change(self, name: str) -> Iterator[Block]:
         """A cluster's own deployment has its schedule in the same line, a shared one has a line for each cluster."""

@@ -16,9 +16,9 @@ from flows.declarations.options import (
     scratch_option,
     store_option,
 )
-from tasks.config.commands import format_options
 from tasks.config.schedule import expand_hashed_cron
 from tasks.errors import InputError
+from tasks.messages import Message, Options, list_options
 from tasks.overrides import Override
 
 if TYPE_CHECKING:
@@ -120,9 +120,12 @@ class PruneSnapshots(FlowOptions):
     )
     store: str = store_option("Remove from this store only; by default from all stores.")
     remove: tuple[str, ...] = option(
-        "Also remove this snapshot, for example a damaged or imported one that no rule removes. If only some "
-        f"of its copies are invalid, the valid ones are kept, unless {format_options('--store')} names their "
-        "store. Repeatable.",
+        Message(
+            "Also remove this snapshot, for example a damaged or imported one that no rule removes. If only some of "
+            "its copies are invalid, the valid ones are kept, unless ",
+            Options("--store"),
+            " names their store. Repeatable.",
+        ),
         (),
         metavar="ID",
     )
@@ -278,8 +281,12 @@ class RestoreKeys(FlowOptions):
         metavar="REVISION[..REVISION]",
     )
     undelete: str = option(
-        "Restore this deleted Kubernetes namespace with its objects and volumes, as it was before its "
-        f"deletion. With {format_options('--confirm')}, the plan is applied in the same run.",
+        Message(
+            "Restore this deleted Kubernetes namespace with its objects and volumes, as it was before its deletion. "
+            "With ",
+            Options("--confirm"),
+            ", the plan is applied in the same run.",
+        ),
         "",
         metavar="NAMESPACE",
     )
@@ -291,26 +298,29 @@ class RestoreKeys(FlowOptions):
         "Select this Kubernetes resource: pods, deployments.apps, widgets.example.com.", (), flags=("--resource",)
     )
     namespaces: tuple[str, ...] = option(
-        f"Select only objects in this namespace; without {format_options('--resource')}, all of them.",
+        Message("Select only objects in this namespace; without ", Options("--resource"), ", all of them."),
         (),
         flags=("--namespace", "-n"),
     )
     names: tuple[str, ...] = option("Select only objects of this name.", (), flags=("--name",))
     kubernetes_prefix: str = option("Prefix of all keys of the API server (its --etcd-prefix).", "/registry")
     on_conflict: Literal["skip", "overwrite", "fail"] = option(
-        f"What to do with keys that have a different value now, or with {format_options('--undo')} were "
-        "changed again since: keep them (skip), restore the old state (overwrite), or refuse the whole plan "
-        "(fail).",
+        Message(
+            "What to do with keys that have a different value now, or with ",
+            Options("--undo"),
+            " were changed again since: keep them (skip), restore the old state (overwrite), or refuse the whole plan "
+            "(fail).",
+        ),
         "skip",
     )
     delete_extra: bool = option("Delete selected keys that the snapshot does not have.", False)
     with_leased: bool = option("Also restore keys that had a lease; they are restored without it.", False)
     plan_only: bool = plan_only_option(
-        f"Show the plan and change nothing; this is the default without {format_options('--apply')}."
+        Message("Show the plan and change nothing; this is the default without ", Options("--apply"), ".")
     )
     apply: str = option("Apply the plan with this digest, as shown by an earlier comparison.", "", metavar="DIGEST")
     confirm: str = option(
-        f"Name of the cluster, as confirmation; required with {format_options('--apply')}.", "", metavar="NAME"
+        Message("Name of the cluster, as confirmation; required with ", Options("--apply"), "."), "", metavar="NAME"
     )
     store: str = store_option()
     scratch: str = scratch_option()
@@ -329,7 +339,7 @@ class RestoreKeys(FlowOptions):
         super().__init__(**values)
         if self.plan_only and self.apply:
             raise InputError(
-                f"{format_options('--plan')} and {format_options('--apply')} exclude each other",
+                Message(Options("--plan"), " and ", Options("--apply"), " exclude each other"),
                 remedy="use one of them",
             )
         plan_overrides = {Override.OLD_ENCRYPTION_KEY, Override.LEAVE_OUT_TAKEN}.intersection(self.accept)
@@ -337,23 +347,27 @@ class RestoreKeys(FlowOptions):
         changes_plan = has_rules or plan_overrides or self.kubernetes_prefix != "/registry"
         if self.apply and (self.snapshot or self.undo or any(self.selectors) or changes_plan):
             raise InputError(
-                f"{format_options('--apply')} can't be combined with a state, keys, or rules for them",
-                remedy=f"use {format_options('--apply')} and {format_options('--confirm')} only, or create a new plan",
+                Message(Options("--apply"), " can't be combined with a state, keys, or rules for them"),
+                remedy=Message(
+                    "use ", Options("--apply"), " and ", Options("--confirm"), " only, or create a new plan"
+                ),
             )
         if self.undo and self.delete_extra:
             raise InputError(
-                f"{format_options('--delete-extra')} can't be combined with {format_options('--undo')}",
+                Message(Options("--delete-extra"), " can't be combined with ", Options("--undo")),
                 remedy="leave it out: an undo deletes the keys that its revisions have created, and no others",
             )
         if self.undelete and (self.undo or self.apply or self.resources or self.namespaces or self.names):
             raise InputError(
-                (
-                    f"{format_options('--undelete')} can't be combined with {format_options('--undo')}, "
-                    f"{format_options('--apply')}, {format_options('--resource')}, "
-                    f"{format_options('--namespace')} or {format_options('--name')}"
+                Message(
+                    Options("--undelete"),
+                    " can't be combined with ",
+                    list_options("--undo", "--apply", "--resource", "--namespace"),
+                    " or ",
+                    Options("--name"),
                 ),
-                remedy=(
-                    f"leave them out; {format_options('--key')} and {format_options('--prefix')} select further keys"
+                remedy=Message(
+                    "leave them out; ", Options("--key"), " and ", Options("--prefix"), " select further keys"
                 ),
             )
 

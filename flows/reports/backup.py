@@ -10,6 +10,7 @@ from pydantic import SkipValidation
 from flows.reports.common import PlanModel
 from tasks.backup.phases import Backup
 from tasks.backup.run import PublishedBackup
+from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size, plural
@@ -33,7 +34,7 @@ class BackupPlanModel(PlanModel):
 
     method: CaptureMethod
     """`stream`: over gRPC. `host`: saved on the member's host, and copied over SSH."""
-    why: str
+    why: str | Message
     """Why that method is used."""
     sources: list[SourceMemberModel]
     """Best first."""
@@ -70,8 +71,8 @@ class PlannedBackupReport(Report):
 class UploadFailure(ReportPart):
     """Why a store did not get the snapshot."""
 
-    message: str
-    remedy: str | None
+    message: str | Message
+    remedy: str | Message | None
 
 
 class BackupReport(Report):
@@ -87,16 +88,16 @@ class BackupReport(Report):
     stores: dict[str, SkipValidation[Manifest]]
     """Manifests by the store's name."""
     failed: dict[str, UploadFailure]
-    failed_afterwards: list[str]
+    failed_afterwards: list[str | Message]
     """What failed after the snapshot was stored."""
-    warnings: list[str]
+    warnings: list[str | Message]
     """That many keys were deleted since the previous backup, or which snapshots a confirmation has given up."""
     removed: dict[str, list[str]]
     """Ids that retention removed, by the store's name."""
     held_seconds: Seconds
     """Time to read from the member; it can't free pages meanwhile."""
     seconds: Seconds
-    metrics_error: str
+    metrics_error: str | Message
     """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
     completed: RenderOnly[CompletedBackup]
 
@@ -154,8 +155,8 @@ class BackupReport(Report):
         yield Notes(manifest.notes, label="note")
         yield Notes(self.warnings, label="warning", tone="warning")
         if self.metrics_error:
-            yield Notes([f"not reported to Prometheus: {self.metrics_error}"], label="warning", tone="warning")
-        upload_failures = [f"{name}: {error}" for name, error in self.completed.failed.items()]
+            yield Notes([Message("not reported to Prometheus: ", self.metrics_error)], label="warning", tone="warning")
+        upload_failures = [Message(f"{name}: ", error.text) for name, error in self.completed.failed.items()]
         yield Notes([*upload_failures, *self.failed_afterwards], label="FAILED", tone="error")
 
     def render_details(self) -> Iterator[Block]:
@@ -180,10 +181,12 @@ class BackupReport(Report):
         return Table.of(headings, rows, narrow_columns=headings[:-1])
 
 
-def _list_warnings(backup: Backup) -> list[str]:
-    warnings = [f"given up, but still stored: {copy.description}" for copy in backup.comparison.given_up]
+def _list_warnings(backup: Backup) -> list[str | Message]:
+    warnings: list[str | Message] = [
+        f"given up, but still stored: {copy.description}" for copy in backup.comparison.given_up
+    ]
     if lost_keys := backup.comparison.lost_keys:
-        warnings.append(f"{lost_keys.text}; {lost_keys.remedy(backup.cluster)}")
+        warnings.append(Message(f"{lost_keys.text}; ", lost_keys.remedy(backup.cluster)))
     return warnings
 
 

@@ -12,10 +12,10 @@ from tasks.cluster.facts import gather_certificate_facts
 from tasks.cluster.member_status import require_healthy_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.findings import Finding, worst_finding_level
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.monitoring.targets import update_prometheus_targets
-from tasks.output.blocks import Block, Command, Headline, Notes, Text
+from tasks.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.output.findings import format_remedies
 from tasks.output.report import RenderOnly
 from tasks.output.units import plural
@@ -31,13 +31,14 @@ class BootstrapReport(PlannedReport):
     members: list[MemberModel] = Field(default_factory=list)
     """Empty with --plan."""
     preflight: list[Finding] = Field(default_factory=list)
-    hooks_failed: dict[str, str] = Field(default_factory=dict)
+    hooks_failed: dict[str, str | Message] = Field(default_factory=dict)
     """Why hooks failed that an earlier restore has left to run, by name."""
     previous_data: list[str] = Field(default_factory=list)
     """Ids of the snapshots with the data from before an interrupted restore, which this run has finished."""
     loss: LossModel | None = None
     """What that restore has lost; null if this run has finished none."""
-    first_steps: RenderOnly[tuple[Command, ...]] = ()
+    cluster_argument: RenderOnly[str] = NO_CLUSTER  # a plan needs none
+    first_steps: RenderOnly[tuple[CommandLine, ...]] = ()
 
     @property
     def exit_code(self) -> int:
@@ -50,7 +51,7 @@ class BootstrapReport(PlannedReport):
         """See :class:`~tasks.output.report.Report`."""
         if errors := [finding for finding in self.preflight if finding.level == "error"]:
             yield from self.plan.render()
-            remedies = [line.strip() for line in format_remedies(self.plan.cluster, errors)]
+            remedies = [line.lstrip(" ") for line in format_remedies(self.plan.cluster, errors)]
             yield Notes(remedies, title="this plan would be refused; what to do first:", tone="error")
         elif not self.members:
             yield from self.render_summary("done")
@@ -58,7 +59,7 @@ class BootstrapReport(PlannedReport):
             yield Headline(f"{self.plan.cluster}: {self._result()}", "ok")
             yield render_members(self.members)
             yield self.plan.render_notes()
-            yield from render_failed_hooks(self.hooks_failed)
+            yield from render_failed_hooks(self.hooks_failed, self.cluster_argument)
             if self.loss:
                 yield from self.loss.render()
             yield Text("")
@@ -104,6 +105,7 @@ def report_bootstrap(
         hooks_failed=outcome.failed_hooks if outcome else {},
         previous_data=_list_previous_data(comparison) if comparison else [],
         loss=LossModel.from_result(comparison) if comparison else None,
+        cluster_argument=cluster.cli_argument,
         first_steps=tuple(_first_steps(cluster)) if is_new else (),
     )
 
@@ -112,10 +114,10 @@ def _list_previous_data(comparison: DataComparison) -> list[str]:
     return list(dict.fromkeys(copy.snapshot for copy in comparison.compared if copy.host and copy.snapshot))
 
 
-def _first_steps(cluster: Cluster) -> Iterator[Command]:
+def _first_steps(cluster: Cluster) -> Iterator[CommandLine]:
     """What to do with a new cluster."""
-    yield Command(format_command("client-certificate", "my-app", cluster=cluster), "to connect an application")
+    yield CommandLine(Command("client-certificate", "my-app", cluster=cluster), "to connect an application")
     purpose = "to take the first backup"
     if not cluster.snapshots.stores:
         purpose = "there are no backups: add snapshots.stores to the cluster file, then run"
-    yield Command(format_command("snapshot-backup", cluster=cluster), purpose)
+    yield CommandLine(Command("snapshot-backup", cluster=cluster), purpose)

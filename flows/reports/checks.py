@@ -11,6 +11,7 @@ from tasks.advice.model import Advice, AdvisedAction
 from tasks.checks.data import DATA_NOT_COMPARED, has_uncompared_data
 from tasks.errors import to_single_line
 from tasks.findings import Finding, FindingLevel, worst_finding_level
+from tasks.messages import Message
 from tasks.next_steps import NextStep
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.findings import findings_table, format_remedies
@@ -51,7 +52,7 @@ class FindingsReport(Report):
         """Yield the first error as a headline, if there is one."""
         for finding in self.findings:
             if finding.level == "error":
-                yield Headline(f"{self.cluster}: {finding.summary}", "error")
+                yield Headline(Message(f"{self.cluster}: ", finding.summary), "error")
                 yield Text("")
                 return
 
@@ -88,15 +89,15 @@ class PreflightReport(FindingsReport):
 class CheckReport(FindingsReport):
     """Output of check-cluster."""
 
-    headline: str
+    headline: str | Message
     """State of the cluster in one sentence."""
-    details: tuple[str, ...]
+    details: tuple[str | Message, ...]
     """What logs, hosts, stores and failed runs have reported about it, one line each."""
     steps: tuple[NextStep, ...]
     """What to do, in this order."""
     alternatives: tuple[NextStep, ...]
     """What a person may do instead; the text of each says when."""
-    command: str
+    command: str | Message
     """Command of the last step; empty if it has none. It can succeed only after the steps before it."""
     action: AdvisedAction
     """Kind of the problem; `none` for a healthy cluster."""
@@ -135,8 +136,8 @@ class CheckReport(FindingsReport):
         if self.advice.action == "none":
             yield from self.render_first_error()
         else:
-            yield Headline(f"{self.cluster}: {self.headline}", "error")
-            yield Notes([f"  - {to_single_line(line)}" for line in self.details])
+            yield Headline(Message(f"{self.cluster}: ", self.headline), "error")
+            yield Notes([Message("  - ", to_single_line(line)) for line in self.details])
             yield from render_steps(self.steps, self.alternatives, indent=2)
             yield Text("")
         is_verified = self.exit_code or not has_uncompared_data(self.findings)

@@ -6,14 +6,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
+from tasks.messages import Message, Options
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_size
 from tasks.pki.renewal import host_cert_expiries
-from tasks.plans.model import Outcome, Plan
+from tasks.plans.model import Outcome, PhaseRole, Plan
 from tasks.plans.render import render_plan
 
 
@@ -24,7 +24,7 @@ class StepModel(ReportPart):
     """Name of the host or store; empty if the step concerns the whole cluster."""
     name: str
     summary: str
-    why: str
+    why: str | Message
     changes: list[str]
 
 
@@ -35,6 +35,7 @@ class PhaseModel(ReportPart):
     task: str
     """Name of its task in Prefect, such as stop-member."""
     steps: list[StepModel]
+    role: RenderOnly[PhaseRole | None]
 
 
 class PlanModel(ReportPart):
@@ -46,7 +47,7 @@ class PlanModel(ReportPart):
     """Plans with the same digest do the same."""
     empty: bool
     """Whether there is nothing to do."""
-    notes: list[str]
+    notes: list[str | Message]
     phases: list[PhaseModel]
     blocks: RenderOnly[tuple[Block, ...]]
 
@@ -56,7 +57,7 @@ class PlanModel(ReportPart):
         phases = []
         for phase in plan.phases:
             steps = [StepModel.model_validate(step, from_attributes=True) for step in phase.steps]
-            phases.append(PhaseModel(name=phase.name, task=phase.task, steps=steps))
+            phases.append(PhaseModel(name=phase.name, task=phase.task, steps=steps, role=phase.role))
         return cls(
             flow=plan.flow,
             cluster=plan.cluster,
@@ -100,8 +101,8 @@ class PlannedReport(Report):
             return
         yield from self.plan.render()
         if not self.plan.empty:
-            plan_option = format_options("--plan")
-            yield Text(f"nothing was changed; to apply this plan, run the same command without {plan_option}")
+            plan_option = Options("--plan")
+            yield Text(Message("nothing was changed; to apply this plan, run the same command without ", plan_option))
 
 
 class PhaseTiming(ReportPart):

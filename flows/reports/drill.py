@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from flows.reports.common import PhaseTiming
 from tasks.backup.drill import DrillOutcome, DrillRecord, build_drills_table
 from tasks.config.cluster import Cluster
+from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.output.units import format_duration, plural
@@ -25,7 +26,7 @@ class DrillReport(Report):
     passed: bool
     why_failed: str
     """Empty if it passed."""
-    remedy: str
+    remedy: str | Message
     revision: int | None
     hash: int | None
     key_count: NamedKeys[int | None]
@@ -38,9 +39,9 @@ class DrillReport(Report):
     """Whether the store has a record of the drill."""
     rto_seconds: float | None
     """Maximum from the cluster file (drill.rto)."""
-    metrics_error: str
+    metrics_error: str | Message
     """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
-    warnings: list[str]
+    warnings: list[str | Message]
     """About backups that can be restored, but lack most of the keys of an earlier one."""
     earlier_drills: RenderOnly[Sequence[DrillRecord]]
 
@@ -52,7 +53,7 @@ class DrillReport(Report):
         earlier_drills: Sequence[DrillRecord],
         *,
         recorded: bool,
-        metrics_error: str,
+        metrics_error: str | Message,
         lost_keys: Sequence[LostKeys] = (),
     ) -> DrillReport:
         """Describe a drill; ``earlier_drills`` are newest first."""
@@ -74,7 +75,7 @@ class DrillReport(Report):
             recorded=recorded,
             rto_seconds=cluster.drill.rto_seconds,
             metrics_error=metrics_error,
-            warnings=[f"{loss.text}; {loss.remedy(cluster)}" for loss in lost_keys],
+            warnings=[Message(f"{loss.text}; ", loss.remedy(cluster)) for loss in lost_keys],
             earlier_drills=earlier_drills,
         )
 
@@ -88,7 +89,7 @@ class DrillReport(Report):
         subject = f"{self.cluster}: snapshot {self.snapshot} from store {self.store}"
         if not self.passed:
             yield Headline(f"{subject} FAILED VERIFICATION: {self.why_failed}", "error")
-            yield Text(f"what to do: {self.remedy}", indent=2)
+            yield Text(Message("what to do: ", self.remedy), indent=2)
             return
         headline = f"{subject} was restored successfully in {format_duration(self.seconds)}"
         yield Headline(headline, "warning" if self.warnings else "ok")
@@ -105,5 +106,5 @@ class DrillReport(Report):
             else:
                 yield Text(f"LONGER THAN {limit}", "warning", indent=2)
         if self.metrics_error:
-            yield Notes([f"not reported to Prometheus: {self.metrics_error}"], label="warning", tone="warning")
+            yield Notes([Message("not reported to Prometheus: ", self.metrics_error)], label="warning", tone="warning")
         yield build_drills_table(self.earlier_drills[:_MAX_EARLIER_DRILLS], "earlier drills:")

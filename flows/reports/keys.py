@@ -7,36 +7,36 @@ from typing import Any, Literal
 
 from flows.declarations.backups import RestoreKeys
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.keys.apply import KeyWriteProgress
 from tasks.keys.compare import RESTART_CONTROLLERS_WARNING, KeyComparison
 from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
 from tasks.keys.phases import WRITE_KEYS
 from tasks.keys.plan import SavedKeyPlan
-from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
+from tasks.messages import Command, Message, Options
+from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
 from tasks.output.keys import KeyName, format_key
 from tasks.output.report import NamedKeys, RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size, plural, replace_unprintable
 from tasks.plans.model import Outcome
 
 #: For each outcome, its name in the table, and an explanation.
-_OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, str]] = {
+_OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, str | Message]] = {
     "add": ("to be added", ""),
     "overwrite": ("to be overwritten", "have a different value now, which will be lost"),
     "delete": ("to be deleted", "did not exist then"),
     "unchanged": ("unchanged", ""),
     "conflict": (
         "unchanged: conflict",
-        f"were changed later; {format_options('--on-conflict', 'overwrite')} restores the old state",
+        Message("were changed later; ", Options("--on-conflict", "overwrite"), " restores the old state"),
     ),
-    "extra": ("unchanged: not in the snapshot", f"{format_options('--delete-extra')} deletes them"),
+    "extra": ("unchanged: not in the snapshot", Message(Options("--delete-extra"), " deletes them")),
     "leased": (
         "unchanged: bound to a lease",
-        f"have or had a lease; {format_options('--with-leased')} restores them without it",
+        Message("have or had a lease; ", Options("--with-leased"), " restores them without it"),
     ),
     "controlled": (
         "unchanged: controlled",
-        f"are left to their controller; except for Pods, {format_options('--key')} restores one nevertheless",
+        Message("are left to their controller; except for Pods, ", Options("--key"), " restores one nevertheless"),
     ),
     "obsolete": ("unchanged: obsolete", "Kubernetes would delete them again"),
     "terminating": ("unchanged: terminating", "Kubernetes was already deleting them, and would do so again"),
@@ -104,7 +104,7 @@ class KeysReport(Report):
     chosen: list[str]
     """Options that select the keys."""
     counts: dict[KeyOutcome, OutcomeTotals]
-    warnings: list[str]
+    warnings: list[str | Message]
     requested_by: RenderOnly[str]
     reason: RenderOnly[str]
 
@@ -138,7 +138,7 @@ class KeysComparedReport(KeysReport):
     applied: Literal[False] = False
     prefixes: list[PrefixWrites]
     compared_keys: NamedKeys[list[ComparedKey]]
-    apply_command: RenderOnly[str]
+    apply_command: RenderOnly[str | Message]
 
     @classmethod
     def from_comparison(cls, cluster: Cluster, comparison: KeyComparison, options: RestoreKeys) -> KeysComparedReport:
@@ -159,9 +159,7 @@ class KeysComparedReport(KeysReport):
             )
             for listed in comparison.listed_changes
         ]
-        command = format_command(
-            "restore-keys", "--apply", comparison.plan.short, "--confirm", cluster.name, cluster=cluster
-        )
+        command = Command("restore-keys", "--apply", comparison.plan.short, "--confirm", cluster.name, cluster=cluster)
         return cls(
             **_common_fields(comparison.plan, options), prefixes=prefixes, compared_keys=keys, apply_command=command
         )
@@ -189,7 +187,7 @@ class KeysComparedReport(KeysReport):
         yield Text("")
         if self.has_writes:
             yield Text("Nothing was changed. To apply this plan (kept for two weeks):")
-            yield Command(self.apply_command, indent=2)
+            yield CommandLine(self.apply_command, indent=2)
         else:
             yield Text("nothing to do")
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
-from tasks.cluster.safety_snapshot import SAFETY_SNAPSHOT_TASK
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
-from tasks.maintenance.old_data_dirs import REMOVE_DATA_TASK, DataDirPruning, OldDataDir, describe_old_data_dir
+from tasks.maintenance.old_data_dirs import DataDirPruning, OldDataDir, describe_old_data_dir
 from tasks.membership.join import MemberJoin
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.monitoring.targets import PublishedMembers
-from tasks.output.blocks import Block, Command, Headline, Notes, Text
+from tasks.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.output.report import RenderOnly, ReportPart
 from tasks.plans.model import Outcome, Plan, StoredDataDir
 from tasks.timelines.inventory import HashVerdict
@@ -32,6 +31,7 @@ class JoinReport(PlannedReport):
     """`equal`: the other members have all its writes. `different`: it has writes that they lack. `not-compared`: that
     is unknown."""
     seconds: RenderOnly[float] = 0.0
+    cluster_argument: RenderOnly[str] = NO_CLUSTER  # a plan needs none
 
     @classmethod
     def not_applied(cls, plan: Plan, host: Host) -> JoinReport:
@@ -58,6 +58,7 @@ class JoinReport(PlannedReport):
             previous_data_dir=join.previous_data_dir,
             previous_data_verdict=verdict,
             seconds=seconds,
+            cluster_argument=members.cluster.cli_argument,
         )
 
     def render(self) -> Iterator[Block]:
@@ -84,22 +85,24 @@ class JoinReport(PlannedReport):
             warning = f"UNKNOWN whether {self.member} had writes that the other members lack; its data is in {place}"
         yield Notes([warning], label="warning", tone="warning")
         if self.previous_data:
-            comparison = format_command("restore-keys", "--from", self.previous_data, "--prefix", "")
-            yield Command(comparison, "to see which keys differ, without changing any")
+            comparison = Command(
+                "restore-keys", "--from", self.previous_data, "--prefix", "", cluster=self.cluster_argument
+            )
+            yield CommandLine(comparison, "to see which keys differ, without changing any")
 
 
 class RemovalReport(PlannedReport):
     """Output of remove-member."""
 
     member: str
-    next: str
+    next: str | Message
     """What to change in the cluster file afterwards."""
 
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""
         yield from self.render_summary(f"{self.member} was removed")
         if self.applied or self.plan.empty:
-            yield Text(f"now {self.next}")
+            yield Text(Message("now ", self.next))
 
 
 class DestroyReport(PlannedReport):
@@ -107,16 +110,16 @@ class DestroyReport(PlannedReport):
 
     safety_snapshot: str = ""
     """Id of the snapshot that was stored before the members were stopped; empty if none was."""
-    restore_command: str = ""
+    restore_command: str | Message = ""
     """If the data was deleted, the command that creates the cluster again from that snapshot."""
 
     @classmethod
     def from_outcome(cls, cluster: Cluster, plan: Plan, outcome: Outcome | None, *, delete_data: bool) -> DestroyReport:
         """Report a plan that was applied; ``outcome`` is that of the members' hosts, None if they needed nothing."""
         snapshot_id = outcome.safety_snapshot if outcome else ""
-        restore_command = ""
+        restore_command: str | Message = ""
         if snapshot_id and delete_data:  # "latest" is the newest regular backup, which is older
-            restore_command = format_command("bootstrap-cluster", "--from-snapshot", snapshot_id, cluster=cluster)
+            restore_command = Command("bootstrap-cluster", "--from-snapshot", snapshot_id, cluster=cluster)
         return cls(
             plan=PlanModel.from_plan(plan),
             applied=not plan.empty,
@@ -129,8 +132,8 @@ class DestroyReport(PlannedReport):
         yield from super().render()
         if self.safety_snapshot:
             yield Notes([f"stored first: {self.safety_snapshot}"], label="note")
-            yield Command(self.restore_command, "to restore it")
-        elif self.applied and any(phase.task == SAFETY_SNAPSHOT_TASK for phase in self.plan.phases):
+            yield CommandLine(self.restore_command, "to restore it")
+        elif self.applied and any(phase.role == "store-safety-snapshot" for phase in self.plan.phases):
             yield Notes(["NO snapshot could be stored first"], label="warning", tone="warning")
 
 
@@ -183,7 +186,7 @@ class PruneDataDirsReport(PlannedReport):
         if self.applied:
             yield Headline(f"{self.plan.cluster}: done", "ok")
             for phase in self.plan.phases:
-                if phase.task == REMOVE_DATA_TASK:
+                if phase.role == "remove-old-data":
                     yield from (Text(f"{step.host}: {step.summary}", indent=2) for step in phase.steps)
             yield self.plan.render_notes()
             return

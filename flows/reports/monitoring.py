@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from flows.reports.common import PlannedReport
 from tasks.monitoring.access import MonitoringAccess
 from tasks.monitoring.verification import ScrapeTarget
-from tasks.output.blocks import Block, Command, Headline, Table, Text
+from tasks.output.blocks import Block, CommandLine, Headline, Table, Text
 
 
 class MonitoringReport(PlannedReport):
@@ -52,4 +52,4 @@ def _render_access(access: MonitoringAccess) -> Iterator[Block]:
         yield Text(f"{title}: {url}")
     if access.grafana_user:
         yield Text(f"log in to Grafana as {access.grafana_user}, with the password in {access.grafana_password_source}")
-    yield Command(access.tunnel, "to reach them from your machine, keep this running")
+    yield CommandLine(access.tunnel, "to reach them from your machine, keep this running")

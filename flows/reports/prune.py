@@ -14,6 +14,7 @@ from tasks.backup.pruning import (
     format_retention_rows,
 )
 from tasks.errors import EtcdFlowsError
+from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Table, Text
 from tasks.output.report import RenderOnly, ReportPart
 from tasks.output.units import format_size, plural
@@ -29,7 +30,7 @@ class RetentionDecisionModel(ReportPart):
     """ISO 8601, UTC."""
     verdict: Literal["keep", "remove", "later"]
     """`later`: object lock still protects it."""
-    reasons: list[str]
+    reasons: list[str | Message]
     locked_until: str | None
     bytes: int
 
@@ -81,7 +82,7 @@ class PruneReport(PlannedReport):
     """Output of prune-snapshots."""
 
     stores: list[PrunedStore]
-    failed: dict[str, str]
+    failed: dict[str, str | Message]
     """The error of each store that failed."""
     store_errors: RenderOnly[Mapping[str, EtcdFlowsError]]
 
@@ -111,7 +112,7 @@ class PruneReport(PlannedReport):
             yield from self._render_store(store)
         for name, error in self.store_errors.items():
             yield Text("")
-            yield Text(f"{name}: {error}", "error")
+            yield Text(Message(f"{name}: ", error.text), "error")
         yield Text("")
         yield Headline(f"{self.plan.cluster}: {self._summarize()}", "error" if self.failed else "ok")
 
@@ -123,7 +124,7 @@ class PruneReport(PlannedReport):
         ids_in_table = store.review.decisions.ids_to_remove
         for step in self.plan.steps:
             if step.host == store.store and step.name not in ids_in_table:
-                yield Text(f"{step.summary} ({step.why})", indent=2)
+                yield Text(Message(f"{step.summary} (", step.why, ")"), indent=2)
         for upload in store.removed_uploads:
             yield Text(f"removed: {upload}", indent=2)
 

@@ -12,10 +12,10 @@ from tasks.cluster.facts import gather_certificate_facts
 from tasks.cluster.member_status import require_healthy_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.kubernetes.api_server import API_SERVER_LOG, find_api_servers, find_failing_api_servers
-from tasks.output.blocks import Block, Command, Headline, Notes, Text
+from tasks.messages import NO_COMMAND, Command, Message
+from tasks.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.output.progress import emit
 from tasks.output.report import RenderOnly, ReportPart, Seconds
 from tasks.output.units import format_time
@@ -169,17 +169,18 @@ class RestoreReport(PlannedReport):
     """Id of the snapshot with the previous data of most members; empty if none was taken."""
     loss: LossModel | None = None
     """Also for a plan; null for a clone, and if nothing was restored."""
-    undo: str = ""
+    undo: str | Message = ""
     """The command that restores the previous data; empty if there is none."""
-    hooks_failed: dict[str, str] = Field(default_factory=dict)
+    hooks_failed: dict[str, str | Message] = Field(default_factory=dict)
     """Why hooks that start the clients have failed, by name."""
-    api_servers_failed: dict[str, str] = Field(default_factory=dict)
+    api_servers_failed: dict[str, str | Message] = Field(default_factory=dict)
     """With kubeadm: why API servers do not work with the restored data, by the name of their host."""
     api_endpoint: str = ""
     """Where nodes and clients reach Kubernetes, if a lost control plane was restored."""
     missing: list[str] = Field(default_factory=list)
     """Hosts that stopped responding, and lack the data."""
-    apply_command: RenderOnly[str] = ""
+    cluster_argument: RenderOnly[str]
+    apply_command: RenderOnly[str | Message] = ""
     data_time: RenderOnly[str] = ""
     has_api_servers: RenderOnly[bool] = False
 
@@ -197,7 +198,7 @@ class RestoreReport(PlannedReport):
         """See :class:`~tasks.output.report.Report`."""
         if self.restored is None:
             yield from self.plan.render()
-            yield Command(self.apply_command, "to apply this plan")
+            yield CommandLine(self.apply_command, "to apply this plan")
         elif self.applied:
             yield from self._render_result(self.restored)
         else:
@@ -206,7 +207,7 @@ class RestoreReport(PlannedReport):
                 f"{self.plan.cluster}: already restored from {self.restored.source} at {restore_time}, and no key, "
                 "user or role was changed since; nothing to do"
             )
-            yield Command(self.apply_command, "to restore it again nevertheless")
+            yield CommandLine(self.apply_command, "to restore it again nevertheless")
             yield render_members(self.members)
             yield from self._render_failed_api_servers()
 
@@ -233,13 +234,15 @@ class RestoreReport(PlannedReport):
             yield Text(f"the restored data is as of {self.data_time}")
         if self.loss:
             yield from self.loss.render()
-        yield from render_failed_hooks(self.hooks_failed)
+        yield from render_failed_hooks(self.hooks_failed, self.cluster_argument)
         yield from self._render_failed_api_servers()
         if self.missing:
             yield Text(f"{', '.join(self.missing)} stopped responding, and lacks the restored data", "error")
-            yield Command(format_command("check-cluster"), "when it is back, this says how to add it")
+            yield CommandLine(
+                Command("check-cluster", cluster=self.cluster_argument), "when it is back, this says how to add it"
+            )
         yield from self._render_outage()
-        yield Command(self.undo, "to undo this")
+        yield CommandLine(self.undo, "to undo this")
 
     def _render_outage(self) -> Iterator[Block]:
         if self.seconds_until_writable is None:
@@ -260,9 +263,11 @@ class RestoreReport(PlannedReport):
 
     def _render_failed_api_servers(self) -> Iterator[Block]:
         if self.api_servers_failed:
-            yield Notes([f"{name}: {reason}" for name, reason in self.api_servers_failed.items()], tone="error")
+            yield Notes(
+                [Message(f"{name}: ", reason) for name, reason in self.api_servers_failed.items()], tone="error"
+            )
             purpose = f"correct what the API server's log reports ({API_SERVER_LOG}), then restart it with"
-            yield Command(format_command("bootstrap-cluster"), purpose)
+            yield CommandLine(Command("bootstrap-cluster", cluster=self.cluster_argument), purpose)
 
 
 def render_api_endpoint(endpoint: str) -> Iterator[Block]:
@@ -274,12 +279,14 @@ def render_api_endpoint(endpoint: str) -> Iterator[Block]:
         )
 
 
-def render_failed_hooks(failed_hooks: Mapping[str, str]) -> Iterator[Block]:
+def render_failed_hooks(failed_hooks: Mapping[str, str | Message], cluster_argument: str) -> Iterator[Block]:
     """Yield why hooks that start the clients have failed, and how to run them again; nothing if none has failed."""
     if failed_hooks:
-        yield Notes([f"hook {name} FAILED {reason}" for name, reason in failed_hooks.items()], tone="error")
+        yield Notes([Message(f"hook {name} FAILED ", reason) for name, reason in failed_hooks.items()], tone="error")
         yield Text("state: the cluster works, but clients may still be stopped")
-        yield Command(format_command("bootstrap-cluster"), "run these hooks by hand, or run them again with")
+        yield CommandLine(
+            Command("bootstrap-cluster", cluster=cluster_argument), "run these hooks by hand, or run them again with"
+        )
 
 
 def report_restore_plan(restore: Restore, plan: Plan, options: DisasterRestore) -> RestoreReport:
@@ -292,28 +299,35 @@ def report_restore_plan(restore: Restore, plan: Plan, options: DisasterRestore) 
         options = DisasterRestore(**vars(options) | {"snapshot": source.name})
     if find_timeline_restored_from(restore.state, source):
         options = DisasterRestore(**vars(options) | {"again": True})
-    command = format_command(
-        _FLOW, *options.to_cli_args("plan_only", "confirm"), "--confirm", cluster.name, cluster=cluster
-    )
+    command = Command(_FLOW, *options.to_cli_args("plan_only", "confirm"), "--confirm", cluster.name, cluster=cluster)
     loss = LossModel.from_plan(restore)
-    return RestoreReport(plan=PlanModel.from_plan(plan), applied=False, loss=loss, apply_command=command)
+    return RestoreReport(
+        plan=PlanModel.from_plan(plan),
+        applied=False,
+        loss=loss,
+        cluster_argument=cluster.cli_argument,
+        apply_command=command,
+    )
 
 
-def format_repeat_command(cluster: Cluster, options: DisasterRestore) -> str:
+def build_repeat_command(cluster: Cluster, options: DisasterRestore) -> Command:
     """The command that restores what these options name, although the cluster was already restored from it."""
-    return format_command(_FLOW, *options.to_cli_args(), "--again", cluster=cluster)
+    return Command(_FLOW, *options.to_cli_args(), "--again", cluster=cluster)
 
 
-def report_completed_restore(state: ClusterState, timeline: Timeline, repeat_command: str) -> RestoreReport:
+def report_completed_restore(state: ClusterState, timeline: Timeline, repeat_command: Command) -> RestoreReport:
     """The report if the cluster already has the requested data."""
     reasons = find_failing_api_servers(state.cluster, state.facts, state.serving_members)
-    failures = {name: f"the API server does not work: {reason}" for name, reason in reasons.items()}
+    failures: dict[str, str | Message] = {
+        name: Message("the API server does not work: ", reason) for name, reason in reasons.items()
+    }
     return RestoreReport(
         plan=PlanModel.from_plan(make_plan(_FLOW, state.cluster.name, ())),
         applied=False,
         restored=RestoredTimeline.from_timeline(timeline),
         members=MemberModel.from_statuses(state.cluster, state.statuses.values(), state.facts),
         api_servers_failed=failures,
+        cluster_argument=state.cluster.cli_argument,
         apply_command=repeat_command,
     )
 
@@ -335,12 +349,13 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         seconds_without_api=_measure_api_outage(outcome),
         safety_snapshot=previous_data.snapshot if previous_data else outcome.safety_snapshot,
         loss=None if restore.request.clone else LossModel.from_result(comparison),
-        undo=_format_undo_command(restore, comparison),
+        undo=_build_undo_command(restore, comparison),
         hooks_failed=outcome.failed_hooks,
         api_servers_failed=outcome.failed_api_servers,
         api_endpoint=api_endpoint,
         has_api_servers=bool(find_api_servers(restore.cluster, restore.state.facts)),
         missing=list(outcome.lost_hosts),
+        cluster_argument=restore.cluster.cli_argument,
         data_time="" if source.is_file else format_time(source.taken_at),  # the date of a file may be that of a copy
     )
 
@@ -359,12 +374,15 @@ def _read_members(cluster: Cluster) -> list[MemberModel]:
     try:
         return MemberModel.from_statuses(cluster, require_healthy_members(cluster), gather_certificate_facts(cluster))
     except EtcdFlowsError as error:
-        check = format_command("check-cluster", cluster=cluster)
-        emit("warning", f"all steps are complete, but the members' status is unknown: {error.summary}; run {check}")
+        check = Command("check-cluster", cluster=cluster)
+        emit(
+            "warning",
+            Message("all steps are complete, but the members' status is unknown: ", error.summary, "; run ", check),
+        )
         return []
 
 
-def _format_undo_command(restore: Restore, comparison: DataComparison) -> str:
+def _build_undo_command(restore: Restore, comparison: DataComparison) -> Command:
     """The command that restores the previous data: its snapshot, or else its directory.
 
     There is none if that data is what was restored, or if it is unknown which directory has it.
@@ -379,7 +397,7 @@ def _format_undo_command(restore: Restore, comparison: DataComparison) -> str:
     elif previous_data is None and len(unread_dirs) == 1 and not restore.request.creates_cluster:
         source = ("--from-data-dir", unread_dirs[0])
     else:
-        return ""
+        return NO_COMMAND
     # An undo needs this override too, as long as etcd has this version.
     overrides = ("--accept", Override.NO_BUMP) if Override.NO_BUMP in restore.request.accept else ()
-    return format_command(_FLOW, *source, *overrides, "--plan", cluster=restore.cluster)
+    return Command(_FLOW, *source, *overrides, "--plan", cluster=restore.cluster)

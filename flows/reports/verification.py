@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tasks.backup.verification import CopyVerification, VerificationRun
+from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size
@@ -24,9 +25,9 @@ class VerifiedCopy(ChosenCopy):
     ok: bool
     why_failed: str
     """Empty if it passed."""
-    error: str
+    error: str | Message
     """Why it could not be opened; empty if it could."""
-    remedy: str
+    remedy: str | Message
     contents: VerifiedContents | None
     seconds: Seconds
 
@@ -57,7 +58,7 @@ class VerificationReport(Report):
     """Copies that a later run verifies."""
     locked: int
     """Copies that no available key decrypts."""
-    failed: dict[str, str]
+    failed: dict[str, str | Message]
     """The error of each store that could not be read."""
     seconds: Seconds
     verification: RenderOnly[VerificationRun]
@@ -92,9 +93,9 @@ class VerificationReport(Report):
         yield self._render_copies()
         for copy in self.verification.copies:
             if copy.has_failed and copy.remedy:
-                yield Text(f"{copy.name}: {copy.summary}", "error")
-                yield Text(f"what to do: {copy.remedy}", indent=2)
-        store_errors = [f"{name}: {error}" for name, error in self.verification.store_errors.items()]
+                yield Text(Message(f"{copy.name}: ", copy.summary), "error")
+                yield Text(Message("what to do: ", copy.remedy), indent=2)
+        store_errors = [Message(f"{name}: ", error.text) for name, error in self.verification.store_errors.items()]
         yield Notes(store_errors, label="FAILED", tone="error")
         if self.locked:
             yield Notes([f"no available key decrypts {_count_copies(self.locked)}"], label="note")

@@ -16,9 +16,9 @@ from tasks.cluster.authority import ensure_ca_for_plan, ensure_operator_certific
 from tasks.cluster.failed_runs import noting_outcome
 from tasks.cluster.locking import Locked
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
 from tasks.errors import Refused
 from tasks.install.download import fetch_etcd_releases
+from tasks.messages import Message, Options
 from tasks.output.progress import emit, emit_blocks
 from tasks.plans.executor import run_stages
 from tasks.plans.model import Outcome, Plan, RunContext
@@ -112,5 +112,5 @@ class PlanChanged(Refused):
         super().__init__(
             "the hosts have changed since the plan was shown, and so has the plan",
             state="this run stopped no member and deleted no data",
-            remedy=f"check the new plan ({format_options('--plan')}), then run again",
+            remedy=Message("check the new plan (", Options("--plan"), "), then run again"),
         )

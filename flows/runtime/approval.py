@@ -10,8 +10,8 @@ from __future__ import annotations
 from flows.declarations.backups import DisasterRestore
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
 from tasks.errors import Refused
+from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.plans.model import Plan
 from tasks.run import current_run
@@ -65,17 +65,19 @@ def check_confirmation(cluster: Cluster, confirm: str) -> None:
         problem = f"the confirmation is {confirm!r}" if confirm else "the confirmation is missing"
         raise Refused(
             f"{problem}; expected the cluster's name, {cluster.name!r}",
-            remedy=(
-                f"review the plan ({format_options('--plan')}), then run again with "
-                f"{format_options('--confirm', cluster.name)}"
+            remedy=Message(
+                "review the plan (", Options("--plan"), "), then run again with ", Options("--confirm", cluster.name)
             ),
         )
     if expired := confirmation_expiry_reason():
         raise Refused(
             expired,
-            remedy=(
-                f"review the plan ({format_options('--plan')}), then start a new run with "
-                f"{format_options('--confirm', cluster.name)}, instead of a retry"
+            remedy=Message(
+                "review the plan (",
+                Options("--plan"),
+                "), then start a new run with ",
+                Options("--confirm", cluster.name),
+                ", instead of a retry",
             ),
         )
 

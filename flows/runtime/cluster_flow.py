@@ -20,6 +20,7 @@ from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
 from tasks.cluster.failed_runs import noting_refusal
 from tasks.config.cluster import Cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.artifacts import publish_blocks
 from tasks.output.progress import report_slow_steps
@@ -74,6 +75,7 @@ class DirectFlow(Generic[OptionsT, ReportT]):
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
                 with (
+                    use_cluster(loaded_cluster),
                     keep_connections_open(),
                     _keep_overview_current(loaded_cluster),
                     noting_refusal(loaded_cluster, self.options_class.flow.name),

@@ -9,7 +9,6 @@ from urllib.parse import urlsplit
 
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.config.etcd import MANAGED_SETTINGS
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
@@ -18,6 +17,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install import unmanaged
 from tasks.install.identity import member_identity_error
 from tasks.install.previous_setup import find_unfinished_setup
+from tasks.messages import Command, Message
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import certificate_sans, host_sans, is_issued_by
 from tasks.pki.renewal import read_host_certificates
@@ -48,13 +48,12 @@ _TUNING_KEYS = {
 }
 
 
-def format_existing_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
+def format_existing_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Message:
     """Return the remedy that leaves the members with their current tool, or gives them back to it."""
     if find_unfinished_setup(cluster, facts):  # until then, `existing` would be refused
-        return f"return to the previous setup: {format_command('destroy-cluster', '--plan', cluster=cluster)}"
-    return (
-        "set `existing` below `etcd` in the cluster file again, and run: "
-        f"{format_command('check-cluster', cluster=cluster)}"
+        return Message("return to the previous setup: ", Command("destroy-cluster", "--plan", cluster=cluster))
+    return Message(
+        "set `existing` below `etcd` in the cluster file again, and run: ", Command("check-cluster", cluster=cluster)
     )
 
 
@@ -117,9 +116,9 @@ def _unsafe_setting_errors(host: Host, facts: HostFacts) -> Iterator[Refused]:
         yield Refused(
             f"etcd accepts connections without certificates ({', '.join(causes)}), which etcd-flows does not support",
             host=host.name,
-            remedy=(
-                "once all clients have certificates, require them with its own tool. Or, "
-                f"{unmanaged.migrate_data_remedy()}"
+            remedy=Message(
+                "once all clients have certificates, require them with its own tool. Or, ",
+                unmanaged.migrate_data_remedy(),
             ),
         )
     for name, unsafe in _UNSAFE_SETTINGS.items():
@@ -157,7 +156,7 @@ def lost_capability_errors(
         ca_file = settings.get("ETCD_TRUSTED_CA_FILE")
         message = f"the member's certificates are not all signed by the first CA in {ca_file}"
         keeping = format_existing_remedy(cluster, {host.name: facts})
-        remedy = f"etcd-flows uses one CA for everything. To keep the setup, {keeping}"
+        remedy = Message("etcd-flows uses one CA for everything. To keep the setup, ", keeping)
         yield Refused(message, host=host.name, remedy=remedy)
         return
     if not (authority and authority.can_issue and set(authority.trusted) == set(trusted_cas)):

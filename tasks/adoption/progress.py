@@ -23,7 +23,6 @@ from tasks.cluster.facts import gather_all_facts, gather_facts
 from tasks.cluster.inspect import inspect_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, Refused, merge_identical_errors, raise_if_errors
 from tasks.etcd.errors import auth_remedy
 from tasks.host_names import format_host_names
@@ -38,6 +37,7 @@ from tasks.install.previous_setup import (
     has_managed_config,
     read_previous_setup,
 )
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import certificate_fingerprint
@@ -103,7 +103,9 @@ def inspect_for_adoption(cluster: Cluster) -> AdoptionState:
     """
     emit("phase", "check hosts and members")
     cluster, managed_facts, errors = gather_facts(cluster)
-    remedy = f"remove it from the cluster file, and return to the previous setup: {_format_return_command(cluster)}"
+    remedy = Message(
+        "remove it from the cluster file, and return to the previous setup: ", _build_return_command(cluster)
+    )
     raise_if_errors([error.or_else(remedy) for error in errors.values()])
     return inspect_previous_units(cluster, managed_facts)
 
@@ -140,7 +142,9 @@ def find_previous_units(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dic
             units[host.name] = setup.unit
         elif not processes:
             message = f"no etcd is running with data in {host.paths.data_dir}"
-            remedy = f"correct data_dir, or start the member. To repair it, {format_existing_remedy(cluster, facts)}"
+            remedy = Message(
+                "correct data_dir, or start the member. To repair it, ", format_existing_remedy(cluster, facts)
+            )
             errors.append(Refused(message, host=host.name, remedy=remedy))
         elif unit := unmanaged.systemd_unit_of_process(processes[0]):
             units[host.name] = unit
@@ -232,7 +236,7 @@ def _describe_setup(host: Host, facts: HostFacts) -> PreviousSetup:
         )
 
 
-def list_adoption_notes(adoption: Adoption) -> Iterator[str]:
+def list_adoption_notes(adoption: Adoption) -> Iterator[str | Message]:
     """Yield the notes of the plan: the downtime, the settings that change, and what the operator has to do."""
     cluster, running = adoption.cluster, adoption.state.running
     if running.quorum:
@@ -252,12 +256,12 @@ def list_adoption_notes(adoption: Adoption) -> Iterator[str]:
         yield f"leave the package {package} installed: removing it stops etcd, and purging it deletes /var/lib/etcd"
     if cluster.client_certificate:
         yield "afterwards, remove client_certificate from the cluster file: etcd-flows then uses and renews its own"
-    yield f"to return to the previous setup: {_format_return_command(cluster)}"
+    yield Message("to return to the previous setup: ", _build_return_command(cluster))
     yield from adoption.pki.notes
 
 
-def _format_return_command(cluster: Cluster) -> str:
-    return format_command("destroy-cluster", "--plan", cluster=cluster)
+def _build_return_command(cluster: Cluster) -> Command:
+    return Command("destroy-cluster", "--plan", cluster=cluster)
 
 
 def _list_setting_changes(cluster: Cluster, host: Host, facts: HostFacts) -> Iterator[str]:

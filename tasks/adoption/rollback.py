@@ -12,7 +12,6 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, Refused, merge_identical_errors, raise_if_errors
 from tasks.hosts.facts import HostFacts
 from tasks.install.host_steps import unmounted_disk_errors
@@ -30,6 +29,7 @@ from tasks.install.previous_setup import (
 )
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.install.unmanaged import member_conflict_errors
+from tasks.messages import Command, Message, Options
 from tasks.overrides import Override
 from tasks.pki.certificates import certificate_fingerprint, format_utc_minute
 from tasks.pki.plan import removable_pki_files
@@ -159,10 +159,11 @@ def stop_with_unfinished_rollback(rollback: AdoptionRollback) -> Recovery | None
         error = failure.error
         if error.exit_code == 1:  # refusals and unreachable hosts have their own remedy
             error.state = "the return is unfinished, and the cluster may be down; its data is kept"
-            error.remedy = (
-                "correct the cause, and run this again; with "
-                f"{format_options('--accept', Override.NO_RESTART)}, it does not wait for etcd. To undo the "
-                f"return: {format_command('adopt-cluster', '--plan', cluster=rollback.cluster)}"
+            error.remedy = Message(
+                "correct the cause, and run this again; with ",
+                Options("--accept", Override.NO_RESTART),
+                ", it does not wait for etcd. To undo the return: ",
+                Command("adopt-cluster", "--plan", cluster=rollback.cluster),
             )
         raise error
 
@@ -198,9 +199,11 @@ def _host_errors(rollback: AdoptionRollback, host: Host) -> Iterator[EtcdFlowsEr
     elif facts.state and (conflict := member_identity_error(cluster, host, facts)):
         yield conflict
     elif rollback.delete_data and facts.data_dir.users and not has_managed_config(host, facts):
-        remedy = (
-            f"return to it first, without {format_options('--delete-data')}: "
-            f"{format_command('destroy-cluster', '--plan', cluster=cluster)}"
+        remedy = Message(
+            "return to it first, without ",
+            Options("--delete-data"),
+            ": ",
+            Command("destroy-cluster", "--plan", cluster=cluster),
         )
         yield Refused("the previous setup is running with this data", host=host.name, remedy=remedy)
 
@@ -209,18 +212,19 @@ class _Incompatibility(NamedTuple):
     """A change since the adoption that would make a previous setup fail, and what to do about it."""
 
     reason: str
-    remedy: str
+    remedy: str | Message
 
 
 def _outdated_setup_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]:
     """Return the reasons not to start the previous setups, because the cluster has changed since the adoption."""
-    without_restart = format_command("destroy-cluster", "--accept", Override.NO_RESTART, "--plan", cluster=cluster)
+    without_restart = Command("destroy-cluster", "--accept", Override.NO_RESTART, "--plan", cluster=cluster)
     return merge_identical_errors(
         Refused(
             f"the previous setup would not work: {reason}",
             host=host.name,
-            remedy=f"{remedy}. Or put it back without starting etcd, and correct it with its own tool: "
-            f"{without_restart}",
+            remedy=Message(
+                remedy, ". Or put it back without starting etcd, and correct it with its own tool: ", without_restart
+            ),
         )
         for host in cluster.hosts
         for reason, remedy in _find_incompatibilities(cluster, host, facts[host.name])
@@ -231,14 +235,14 @@ def _find_incompatibilities(cluster: Cluster, host: Host, facts: HostFacts) -> I
     setup = read_previous_setup(host, facts)
     if setup is None and has_managed_config(host, facts):
         remove_command = cluster.member_change_command("remove-member", host.name)
-        yield _Incompatibility("this host has none", f"remove such members first: {remove_command}")
+        yield _Incompatibility("this host has none", Message("remove such members first: ", remove_command))
     if setup is None or setup.state != "adopted":
         return
     if facts.etcd_version and minor_version_of(facts.etcd_version) != minor_version_of(setup.version):
-        downgrade_command = format_command("upgrade-cluster", "--downgrade", "--plan", cluster=cluster)
+        downgrade_command = Command("upgrade-cluster", "--downgrade", "--plan", cluster=cluster)
         yield _Incompatibility(
             f"it has etcd {setup.version}, the members {facts.etcd_version}",
-            f'set `version: "{setup.version}"` below `etcd`, and run: {downgrade_command}',
+            Message(f'set `version: "{setup.version}"` below `etcd`, and run: ', downgrade_command),
         )
     keep_current = "keep the current setup"
     if setup.peer_url != host.peer_url:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from tasks.advice.model import Advice
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState, from_data_dir_args
-from tasks.config.commands import format_command
+from tasks.errors import EtcdFlowsError, join_remedies
 from tasks.etcd.members import ClusterView, parse_alarms
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 
 CHOOSE_DATA_STEP = NextStep("choose", "Choose the data to keep")
@@ -28,20 +29,32 @@ def with_corrupt_alarm(views: Mapping[str, ClusterView], advice: Advice) -> Advi
     alarms = parse_alarms(line for view in views.values() for line in view.alarms)
     if advice.action == "none" or not any(alarm.kind == "CORRUPT" for alarm in alarms):
         return advice
-    return replace(advice, headline=f"The cluster refuses writes (alarm CORRUPT): {advice.headline}")
+    return replace(advice, headline=Message("The cluster refuses writes (alarm CORRUPT): ", advice.headline))
 
 
-def describe_reasons(reasons: Mapping[str, str]) -> tuple[str, ...]:
+def with_store_to_bring_back(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str = "") -> Advice:
+    """Return the advice, with the errors of stores as details, and a step with their remedies.
+
+    Args:
+        purpose: Why the store is needed; it follows the word "since".
+    """
+    task = f"Bring the store back, since {purpose}" if purpose else "Bring the store back"
+    remedies = join_remedies(errors)
+    step = NextStep("store", Message(f"{task}: ", remedies) if remedies else task)
+    return advice.with_details(*(error.message for error in errors)).with_steps(step)
+
+
+def describe_reasons(reasons: Mapping[str, str | Message]) -> tuple[str | Message, ...]:
     """Return one line for each different reason, after the names of the members that it applies to."""
-    names_by_reason = dict[str, list[str]]()
+    names_by_reason = dict[str | Message, list[str]]()
     for name, reason in reasons.items():
         names_by_reason.setdefault(reason.rstrip("."), []).append(name)
-    return tuple(f"{', '.join(names)}: {reason}" for reason, names in names_by_reason.items())
+    return tuple(Message(f"{', '.join(names)}: ", reason) for reason, names in names_by_reason.items())
 
 
 def bootstrap_step(state: ClusterState, text: str) -> NextStep:
     """Return a step that runs bootstrap-cluster, which repairs hosts and starts their members."""
-    return run_step(text, format_command("bootstrap-cluster", cluster=state.cluster))
+    return run_step(text, Command("bootstrap-cluster", cluster=state.cluster))
 
 
 def review_step(names: Iterable[str]) -> NextStep:
@@ -92,14 +105,14 @@ def _advise_on_two_clusters(state: ClusterState) -> Advice | None:
     return with_hosts_to_bring_back(state, advice.with_details("each may have writes that the other lacks"))
 
 
-def format_member_restore_command(state: ClusterState, name: str, *options: str) -> str:
+def build_member_restore_command(state: ClusterState, name: str, *options: str) -> Command:
     """Return the command that shows how the data of one member would be restored on all."""
     return state.restore_command(*from_data_dir_args(name, state.facts[name].data_dir.path), *options)
 
 
 def member_restore_step(state: ClusterState, name: str, *options: str) -> NextStep:
     """Return the step that keeps the data of one member; ``options`` are further ones of disaster-restore."""
-    command = format_member_restore_command(state, name, *options)
+    command = build_member_restore_command(state, name, *options)
     return run_step(f"To keep the data of {name}, restore it on all members", command)
 
 
@@ -167,7 +180,7 @@ def _advise_on_changed_addresses(state: ClusterState) -> Advice | None:
         return None
     restore = run_step(
         "If the cluster file is right, restore the members' own newest data at the new addresses",
-        format_command("disaster-restore", "--plan", cluster=state.cluster),
+        Command("disaster-restore", "--plan", cluster=state.cluster),
     )
     headline = "QUORUM LOST: all members have other addresses in the cluster file than they know of each other."
     return Advice("restore", headline, (restore,), tuple(state.facts), details=("only a quorum could update those",))

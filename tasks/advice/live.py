@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.advice.model import Advice
@@ -23,6 +22,7 @@ from tasks.run import current_run
 from tasks.snapshots.catalog.find import check_nothing_newer_deleted, no_snapshot_error
 from tasks.snapshots.catalog.inventory import list_stored_copies, select_newest_backup
 from tasks.snapshots.catalog.latest import stale_backup_error
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 
 
@@ -71,42 +71,46 @@ def find_newest_backup(cluster: Cluster, store: str = "", uuid: str = "") -> New
         with open_repository(cluster, store) as repository:
             return summarize_backups(repository.filter_by_cluster_uuid(uuid))
     except EtcdFlowsError as error:
-        return _describe_unusable_backups(error)
+        return NewestBackup(problems=(error,))
 
 
 def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
     """Describe the most recent head in the stores, or why there is none."""
     catalogs = repository.catalogs
+    store_errors = tuple(repository.failed.values())
+    if store_errors and not catalogs:
+        return NewestBackup(problems=store_errors, unreadable=store_errors)
     stored = list_stored_copies(catalogs)
     inventory = stored.take_inventory(datetime.now(UTC))
     try:
-        repository.check_any_store_readable()
         if not inventory.heads:
             raise no_snapshot_error(catalogs)
         head = inventory.heads[0]
         entry = stored.entries[select_newest_backup(inventory, head).name]
         check_nothing_newer_deleted(catalogs, entry)
     except EtcdFlowsError as error:
-        is_empty = not repository.failed and all(catalog.state == "empty" for catalog in catalogs)
-        if is_empty:
-            return NewestBackup(problem=error.message, stores_empty=True)
-        is_incomplete = bool(repository.failed) or any(catalog.state in ("deleted", "missing") for catalog in catalogs)
-        backup = _describe_unusable_backups(error)
-        return replace(backup, unreadable_reason=backup.problem) if is_incomplete else backup
-    unreadable_error = repository.unavailable_store_error or stale_backup_error(catalogs, entry)
+        if not store_errors and all(catalog.state == "empty" for catalog in catalogs):
+            return NewestBackup(problems=(error,), stores_empty=True)
+        problems = (error, *store_errors)
+        is_incomplete = bool(store_errors) or any(catalog.state in ("deleted", "missing") for catalog in catalogs)
+        return NewestBackup(problems=problems, unreadable=problems if is_incomplete else ())
     return NewestBackup(
         entry.name,
         entry.as_of,
         entry.verified,
         (head.timeline, head.revision),
-        unreadable_reason=unreadable_error.message if unreadable_error else "",
+        unreadable=_find_unreadable_data(repository, entry),
         db_bytes=entry.manifest.db_bytes,
         head_name=head.name,
     )
 
 
-def _describe_unusable_backups(error: EtcdFlowsError) -> NewestBackup:
-    return NewestBackup(problem=f"{error.message} (what to do: {error.remedy})" if error.remedy else error.message)
+def _find_unreadable_data(repository: SnapshotRepository, newest: CatalogEntry) -> tuple[EtcdFlowsError, ...]:
+    """Return the errors about data that may be newer than this backup, and can't be used here."""
+    if store_error := repository.unavailable_store_error:
+        return store_error.causes
+    stale_error = stale_backup_error(repository.catalogs, newest)
+    return (stale_error,) if stale_error else ()
 
 
 def require_healthy_cluster(state: ClusterState) -> Quorum:

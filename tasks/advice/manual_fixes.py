@@ -9,9 +9,9 @@ from tasks.advice.model import Advice
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.errors import EtcdctlUnusable
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 
@@ -32,7 +32,7 @@ def advise_manual_fix(state: ClusterState) -> Advice | None:
 
 def remove_member_step(cluster: Cluster, member_id: str, text: str) -> NextStep:
     """Return the step that removes an entry from the member list, given by its hexadecimal id."""
-    return run_step(text, format_command("etcdctl", "--", "member", "remove", member_id, cluster=cluster))
+    return run_step(text, Command("etcdctl", "--", "member", "remove", member_id, cluster=cluster))
 
 
 def _advise_on_blocking_errors(state: ClusterState) -> Advice:
@@ -44,13 +44,13 @@ def _advise_on_blocking_errors(state: ClusterState) -> Advice:
             advice, headline=f"{', '.join(errors)} could not be asked, so the state of etcd there is unknown."
         )
     elif len(problems) == 1:
-        advice = replace(advice, headline=f"{problems[0]}.", details=())
-    names_by_remedy = dict[str | None, tuple[str, ...]]()
+        advice = replace(advice, headline=Message(problems[0], "."), details=())
+    names_by_remedy = dict[str | Message | None, tuple[str, ...]]()
     for name, error in errors.items():
         if not error.steps:
             names_by_remedy[error.remedy] = (*names_by_remedy.get(error.remedy, ()), name)
     for remedy, names in reversed(names_by_remedy.items()):
-        on_hosts = f"for {', '.join(names)}: {remedy}" if remedy and len(problems) > 1 else remedy
+        on_hosts = Message(f"for {', '.join(names)}: ", remedy) if remedy and len(problems) > 1 else remedy
         advice = advice.with_remedy(on_hosts, names)
     if error_with_steps := _select_error_with_steps(state):
         advice = advice.with_steps(*error_with_steps.steps).with_alternatives(*error_with_steps.alternatives)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from tasks.errors import Refused
+from tasks.messages import NO_COMMAND, Command, Message, join_messages
 from tasks.next_steps import NextStep, NextStepKind, format_steps
 
 AdvisedAction = Literal[
@@ -39,38 +40,38 @@ class Advice:
     """
 
     action: AdvisedAction
-    headline: str
+    headline: str | Message
     steps: tuple[NextStep, ...] = ()
     members: tuple[str, ...] = ()
     alternatives: tuple[NextStep, ...] = ()
-    details: tuple[str, ...] = ()
+    details: tuple[str | Message, ...] = ()
 
     @property
-    def command(self) -> str:
+    def command(self) -> Command:
         """The command of the last step; empty if that is manual work, or a choice."""
-        return self.steps[-1].command if self.steps else ""
+        return self.steps[-1].command if self.steps else NO_COMMAND
 
     @property
     def flow(self) -> str:
         """Name of the flow that the command runs; empty if there is no command."""
-        return self.steps[-1].flow if self.steps else ""
+        return self.command.name
 
     @property
     def flows(self) -> set[str]:
         """Names of the flows that the steps and the alternatives run."""
-        return {step.flow for step in (*self.steps, *self.alternatives) if step.command}
+        return {step.command.name for step in (*self.steps, *self.alternatives) if step.command}
 
     @property
-    def summary(self) -> str:
+    def summary(self) -> Message:
         """Headline and details in one line, without a full stop."""
-        return ". ".join(line.rstrip(".") for line in (self.headline, *self.details))
+        return join_messages(". ", (line.rstrip(".") for line in (self.headline, *self.details)))
 
     @property
-    def text(self) -> str:
+    def text(self) -> Message:
         """Everything in one line, for events and the overview page."""
         if not self.steps:
             return self.summary
-        return f"{self.summary}. What to do: {format_steps(self.steps, self.alternatives)}"
+        return Message(self.summary, ". What to do: ", format_steps(self.steps, self.alternatives))
 
     def with_steps(self, *steps: NextStep) -> Advice:
         """Return the advice with further steps, each in the place that its kind has in the order of all kinds."""
@@ -78,14 +79,14 @@ class Advice:
         all_steps = sorted(dict.fromkeys((*steps, *self.steps)), key=lambda step: order.index(step.kind))
         return replace(self, steps=tuple(all_steps))
 
-    def with_remedy(self, remedy: str | None, members: tuple[str, ...] = (), task: str = "") -> Advice:
+    def with_remedy(self, remedy: str | Message | None, members: tuple[str, ...] = (), task: str = "") -> Advice:
         """Return the advice with a manual step for the remedy of an error or a finding.
 
         Args:
             members: Names of the members that the remedy is for.
             task: What the remedy achieves, as an instruction; without either of the two, there is no step.
         """
-        text = ": ".join(part for part in (task, remedy) if part)
+        text = join_messages(": ", (part for part in (task, remedy) if part))
         return self.with_steps(NextStep("fix", text, members=members)) if text else self
 
     def with_alternatives(self, *alternatives: NextStep) -> Advice:
@@ -94,7 +95,7 @@ class Advice:
         added = [alternative for alternative in alternatives if alternative.command not in commands]
         return replace(self, alternatives=(*self.alternatives, *added))
 
-    def with_details(self, *lines: str) -> Advice:
+    def with_details(self, *lines: str | Message) -> Advice:
         """Return the advice with further lines of details."""
         return replace(self, details=tuple(dict.fromkeys((*self.details, *lines))))
 

@@ -32,9 +32,9 @@ from tasks.cluster.faults import (
 )
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, TransientHostError
 from tasks.etcd.members import ClusterView, parse_alarms
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -50,7 +50,7 @@ def advise_next_step(state: ClusterState, backup: NewestBackup | None = None) ->
     """
     advice = advise_manual_fix(state) or advise_on_faults(state) or _advise_by_rules(state, backup)
     advice = with_causes(state, with_corrupt_alarm(state.views, advice))
-    advice = with_restore_options(state, advice, backup.unreadable_reason if backup else "")
+    advice = with_restore_options(state, advice, backup.unreadable if backup else ())
     advice = with_required_disk_space(state, advice, advice.flows, backup.db_bytes if backup else 0)
     return with_last_failure(state, advice)
 
@@ -61,7 +61,7 @@ def _advise_by_rules(state: ClusterState, backup: NewestBackup | None) -> Advice
     stalled = tuple(name for name in find_stalled_members(state) if name not in failing)
     state = replace(state, observed=usable_timelines(state), damaged={**failing, **state.damaged})
     action = rules.advise_recovery(
-        state.observed._replace(store=_backup_versions(backup), store_up=not (backup and backup.problem))
+        state.observed._replace(store=_backup_versions(backup), store_up=not (backup and backup.problems))
     )
     if action == "start":
         return _advise_start(state)
@@ -94,13 +94,15 @@ def advise_from_endpoints(
         advice = Advice("fix", headline, members=tuple(errors), details=causes)
         return advice.with_remedy(next(iter(errors.values())).remedy)
     if not views:
-        step = NextStep("bring-back", "Check the network of this machine, and whether etcd is running", "", unreachable)
+        step = NextStep(
+            "bring-back", "Check the network of this machine, and whether etcd is running", members=unreachable
+        )
         headline = "No member responds on its client port, so the state of the cluster is unknown."
         return Advice("respond", headline, (step,), unreachable)
     if all(view.status.leader_id == "0" for view in views.values()):
         backup_step = run_step(
             "Store the newest data, before you start the other members",
-            format_command("snapshot-backup", cluster=cluster),
+            Command("snapshot-backup", cluster=cluster),
         )
         return Advice("respond", f"QUORUM LOST: {_join(views)} can only be read.", (backup_step,), unreachable)
     alarms = {alarm for view in views.values() for alarm in parse_alarms(view.alarms)}
@@ -151,7 +153,9 @@ def _advise_start(state: ClusterState) -> Advice:
     elif not any(host_facts.service.known for host_facts in state.facts.values()):
         headline = f"etcd is not installed, but its data is still on {_join(names)}."
         instruction = "Install etcd again; it will serve that data"
-        alternatives = (NextStep("fix", f"If the cluster was destroyed on purpose, {state.cluster.unregister_hint}"),)
+        alternatives = (
+            NextStep("fix", Message("If the cluster was destroyed on purpose, ", state.cluster.unregister_hint)),
+        )
     else:
         headline = f"{_join(names)} stopped, but the data is still there."
         if state.quorum:  # after --force-new-cluster, its peers would be told that they were removed, and exit
@@ -172,7 +176,9 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
         source_member = next((name for name in names if name not in state.damaged), names[0])
         headline = "no majority of its members agrees."
         steps = (
-            NextStep("fix", "On each member, read keys whose correct values you know (with `etcdctl get`)", "", names),
+            NextStep(
+                "fix", "On each member, read keys whose correct values you know (with `etcdctl get`)", members=names
+            ),
             member_restore_step(state, source_member, "--accept", Override.CORRUPT),
         )
         return with_hosts_to_bring_back(state, Advice("fix", headline, steps, names))
@@ -185,11 +191,11 @@ def _advise_on_alarms(state: ClusterState) -> Advice | None:
 
 
 def _advise_on_full_database(cluster: Cluster, full_members: tuple[str, ...], *, are_all_running: bool) -> Advice:
-    steps: tuple[NextStep, ...] = (run_step("Free up space", format_command("maintain-cluster", cluster=cluster)),)
+    steps: tuple[NextStep, ...] = (run_step("Free up space", Command("maintain-cluster", cluster=cluster)),)
     if are_all_running and not cluster.is_externally_managed:
         steps = (
             NextStep("fix", "Raise etcd.quota in the cluster file"),
-            run_step("Apply the new quota", format_command("bootstrap-cluster", cluster=cluster)),
+            run_step("Apply the new quota", Command("bootstrap-cluster", cluster=cluster)),
         )
     return Advice("repair", f"DATABASE FULL on {_join(full_members)}: the cluster refuses writes.", steps, full_members)
 

@@ -6,14 +6,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from statistics import mode
 
-from tasks.advice.faults import describe_reasons, with_quorum_prefix
+from tasks.advice.faults import describe_reasons, with_quorum_prefix, with_store_to_bring_back
 from tasks.advice.model import Advice
 from tasks.cluster import faults
 from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
 from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState
-from tasks.config.commands import add_formatted_commands, format_command
+from tasks.errors import EtcdFlowsError
 from tasks.findings import Finding
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_size, format_time
 from tasks.overrides import Override
@@ -37,7 +38,7 @@ def with_blocked_connections(advice: Advice, blocked: Sequence[Finding]) -> Advi
     """Return the advice, with the connections that its commands check first."""
     names = _list_blocked_hosts(blocked)
     most_isolated = mode(finding.host for finding in blocked if finding.host)
-    details = [f"{most_isolated} {finding.text}" for finding in blocked if finding.host == most_isolated]
+    details = [Message(f"{most_isolated} ", finding.text) for finding in blocked if finding.host == most_isolated]
     text = f"Restore the connections from {', '.join(names)} (firewall, routes, addresses in the cluster file)"
     return advice.with_details(*details).with_steps(NextStep("connect", text, members=names))
 
@@ -85,44 +86,40 @@ def _find_disk_shortages(state: ClusterState, names: Collection[str], required_b
     }
 
 
-def with_restore_options(state: ClusterState, advice: Advice, unreadable_reason: str) -> Advice:
+def with_restore_options(state: ClusterState, advice: Advice, unreadable: Sequence[EtcdFlowsError]) -> Advice:
     """Return the advice; if it is to restore the newest data, with the options without which that would be refused.
 
     Args:
-        unreadable_reason: Why a store, which may have newer data, can't be used; empty if all were read.
+        unreadable: Why stores, which may have newer data, can't be used; empty if all were read.
     """
     cluster = state.cluster
-    if advice.command != format_command("disaster-restore", "--plan", cluster=cluster):
+    if (advice.command.name, advice.command.words) != ("disaster-restore", ("--plan",)):
         return advice
     options = ("--accept", Override.FAILED_START) if faults.depends_on_failed_start(state) else ()
-    restore = replace(advice.steps[-1], command=format_command("disaster-restore", *options, "--plan", cluster=cluster))
+    restore = replace(advice.steps[-1], command=Command("disaster-restore", *options, "--plan", cluster=cluster))
     advice = replace(advice, steps=(*advice.steps[:-1], restore))
-    if not unreadable_reason:
+    if not unreadable:
         return advice
     without_store = run_step(
         "Only if the store can't be brought back, restore without it",
-        format_command("disaster-restore", *options, "--accept", Override.OLDER_DATA, "--plan", cluster=cluster),
+        Command("disaster-restore", *options, "--accept", Override.OLDER_DATA, "--plan", cluster=cluster),
     )
-    return _with_store_step(advice, "it may have newer data", unreadable_reason).with_alternatives(without_store)
+    return with_store_to_bring_back(advice, unreadable, "it may have newer data").with_alternatives(without_store)
 
 
-def with_required_store(state: ClusterState, advice: Advice, reason: str) -> Advice:
+def with_required_store(state: ClusterState, advice: Advice, errors: Sequence[EtcdFlowsError]) -> Advice:
     """Return the advice while no store can be used; if one of its commands needs a store, with that first.
 
     Args:
-        reason: Why no store can be used.
+        errors: Why no store can be used.
     """
     data_dirs = [state.facts[name].data_dir for name in advice.members if name in state.facts]
     replaces_data = bool(advice.alternatives) or any(data_dir.has_wal for data_dir in data_dirs)
     if advice.action in ("choose", "finish") or (advice.action == "replace" and replaces_data):
-        return _with_store_step(advice, "the data that is replaced is stored there", reason)
+        return with_store_to_bring_back(advice, errors, "the data that is replaced is stored there")
     if advice.action == "respond" and "disaster-restore" in advice.flows:
-        return _with_store_step(advice, "a restore may need its backups", reason)
+        return with_store_to_bring_back(advice, errors, "a restore may need its backups")
     return advice
-
-
-def _with_store_step(advice: Advice, purpose: str, reason: str) -> Advice:
-    return advice.with_details(reason).with_steps(NextStep("store", f"Bring the store back, since {purpose}"))
 
 
 def with_causes(state: ClusterState, advice: Advice) -> Advice:
@@ -134,9 +131,8 @@ def with_causes(state: ClusterState, advice: Advice) -> Advice:
     return replace(advice, details=(*causes, *advice.details))
 
 
-def _describe_failed_run(run: FailedRun) -> str:
-    add_formatted_commands(run.commands)
-    return f"{run.flow} failed at {format_time(run.ended)}: {run.summary}"
+def _describe_failed_run(run: FailedRun) -> Message:
+    return Message(f"{run.flow} failed at {format_time(run.ended)}: ", run.summary)
 
 
 def with_last_failure(state: ClusterState, advice: Advice) -> Advice:
@@ -159,5 +155,7 @@ def without_damaged_sources(state: ClusterState, advice: Advice) -> Advice:
         failed_commands = {state.restore_command(option, source) for option in ("--from-data-dir", "--snapshot")}
         alternatives = tuple(step for step in advice.alternatives if step.command not in failed_commands)
         if alternatives != advice.alternatives:
-            advice = replace(advice.with_details(f"{source} can't be restored: {summary}"), alternatives=alternatives)
+            advice = replace(
+                advice.with_details(Message(f"{source} can't be restored: ", summary)), alternatives=alternatives
+            )
     return advice

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from tasks.advice.faults import CHOOSE_DATA_STEP, member_restore_step, review_step, with_quorum_prefix
+from tasks.advice.faults import (
+    CHOOSE_DATA_STEP,
+    member_restore_step,
+    review_step,
+    with_quorum_prefix,
+    with_store_to_bring_back,
+)
 from tasks.advice.model import Advice
 from tasks.cluster.state import ClusterState
-from tasks.config.commands import NO_CLUSTER, format_command, format_options
+from tasks.errors import EtcdFlowsError
+from tasks.messages import NO_CLUSTER, Command, Message, Options
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_time, plural
 from tasks.overrides import Override
@@ -23,9 +30,9 @@ class NewestBackup:
         as_of: Unix time of its data.
         verified: Whether it was opened or restored, and found valid.
         data_position: Timeline and revision of its data.
-        problem: Why no backup is known: the stores do not respond, or have none.
+        problems: Why no backup is known: the stores do not respond, or have none.
         stores_empty: Whether all stores were read, and never had a snapshot.
-        unreadable_reason: Why a store, which may have newer data, can't be read; empty if all were.
+        unreadable: Why stores, which may have newer data, can't be read; empty if all were.
         db_bytes: Size of its database.
         head_name: Name of the newest stored data, which a restore reads; that may be a safety snapshot.
     """
@@ -34,9 +41,9 @@ class NewestBackup:
     as_of: float = 0.0
     verified: bool = False
     data_position: rules.DataVersion = (0, 0)
-    problem: str = ""
+    problems: tuple[EtcdFlowsError, ...] = ()
     stores_empty: bool = False
-    unreadable_reason: str = ""
+    unreadable: tuple[EtcdFlowsError, ...] = ()
     db_bytes: int = 0
     head_name: str = ""
 
@@ -45,7 +52,7 @@ class NewestBackup:
         """Its time, whether it is verified, and whether there may be a newer one."""
         verification = "verified" if self.verified else "not verified yet"
         text = f"from {format_time(self.as_of)}, {verification}"
-        return f"{text}; there may be a newer one: {self.unreadable_reason}" if self.unreadable_reason else text
+        return f"{text}; there may be a newer one" if self.unreadable else text
 
 
 def advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
@@ -85,11 +92,11 @@ def advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
     return _advise_on_empty_hosts(state, backup)
 
 
-def _list_restore_steps(state: ClusterState, data: str) -> tuple[NextStep, ...]:
-    command = format_command("disaster-restore", "--plan", cluster=state.cluster)
+def _list_restore_steps(state: ClusterState, data: str | Message) -> tuple[NextStep, ...]:
+    command = Command("disaster-restore", "--plan", cluster=state.cluster)
     if state.damaged:
-        return review_step(state.damaged), run_step(f"Otherwise restore {data}", command)
-    return (run_step(f"Restore {data}", command),)
+        return review_step(state.damaged), run_step(Message("Otherwise restore ", data), command)
+    return (run_step(Message("Restore ", data), command),)
 
 
 def _advise_on_empty_hosts(state: ClusterState, backup: NewestBackup | None) -> Advice:
@@ -97,34 +104,36 @@ def _advise_on_empty_hosts(state: ClusterState, backup: NewestBackup | None) -> 
     is_new = not (cluster.is_externally_managed or any(host.runs for host in state.observed.hosts))
     if backup is None or backup.stores_empty:
         if is_new:
-            creation = run_step("Create it", format_command("bootstrap-cluster", "--plan", cluster=cluster))
+            creation = run_step("Create it", Command("bootstrap-cluster", "--plan", cluster=cluster))
             return Advice("bootstrap", "There is no cluster yet.", (creation,))
-        steps = _list_restore_steps(state, f"a snapshot from elsewhere, with {format_options('--file', 'PATH')}")
+        steps = _list_restore_steps(state, Message("a snapshot from elsewhere, with ", Options("--file", "PATH")))
         return Advice("restore", "QUORUM LOST: No member has data, and there are no backups.", steps, names)
-    if backup.problem:
-        steps = (
-            NextStep("store", "Bring the store back"),
-            run_step("List its backups", format_command("snapshots list", cluster=cluster)),
-        )
-        headline = "No member has data, and the backups can't be used now."
-        return Advice("restore", headline, steps, names, details=(backup.problem,))
+    if backup.problems:
+        listing = run_step("List its backups", Command("snapshots list", cluster=cluster))
+        advice = Advice("restore", "No member has data, and the backups can't be used now.", (listing,), names)
+        return with_store_to_bring_back(advice, backup.problems)
     details = _describe_newest_backup(backup)
     if is_new:
         restore = run_step(
             "Create the cluster from the newest backup",
-            format_command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster),
+            Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster),
         )
         creation = run_step(
             "To create an empty cluster instead",
-            format_command("bootstrap-cluster", "--accept", Override.EMPTY_CLUSTER, "--plan", cluster=cluster),
+            Command("bootstrap-cluster", "--accept", Override.EMPTY_CLUSTER, "--plan", cluster=cluster),
         )
-        return Advice("restore", "No member has data.", (restore,), names, (creation,), details)
+        advice = Advice("restore", "No member has data.", (restore,), names, (creation,), details)
+        if backup.unreadable:
+            return with_store_to_bring_back(advice, backup.unreadable, "it may have newer data")
+        return advice
     steps = _list_restore_steps(state, "the newest backup")
     return Advice("restore", "QUORUM LOST: No member has data.", steps, names, details=details)
 
 
-def _describe_newest_backup(backup: NewestBackup | None) -> tuple[str, ...]:
-    return (f"newest backup: {backup.text}",) if backup and backup.name else ()
+def _describe_newest_backup(backup: NewestBackup | None) -> tuple[str | Message, ...]:
+    if backup is None or not backup.name:
+        return ()
+    return (f"newest backup: {backup.text}", *(error.message for error in backup.unreadable))
 
 
 def avoid_damaged_backup(state: ClusterState, advice: Advice, head_name: str) -> Advice:
@@ -136,13 +145,13 @@ def avoid_damaged_backup(state: ClusterState, advice: Advice, head_name: str) ->
     failed_runs = {run.damaged_source: run for run in state.failed_runs if run.damaged_source}
     if head_name not in failed_runs or advice.flow not in ("disaster-restore", "bootstrap-cluster"):
         return advice
-    name, damage = head_name, list[str]()
+    name, damage = head_name, list[str | Message]()
     while run := failed_runs.pop(name, None):
-        damage.append(f"{name} can't be restored: {run.summary}")
+        damage.append(Message(f"{name} can't be restored: ", run.summary))
         name = run.fallback
     restores = [member_restore_step(state, host.name) for host in state.observed.hosts if _has_usable_data(state, host)]
     if name and advice.flow == "bootstrap-cluster":
-        command = format_command("bootstrap-cluster", "--from-snapshot", name, "--plan", cluster=state.cluster)
+        command = Command("bootstrap-cluster", "--from-snapshot", name, "--plan", cluster=state.cluster)
         restores.append(run_step("Create the cluster from the backup before the damaged one", command))
     elif name:
         command = state.restore_command("--snapshot", name)
@@ -150,7 +159,7 @@ def avoid_damaged_backup(state: ClusterState, advice: Advice, head_name: str) ->
     advice = replace(advice, steps=advice.steps[:-1], details=tuple(damage))
     if len(restores) > 1:
         return advice.with_steps(CHOOSE_DATA_STEP).with_alternatives(*restores)
-    from_file = NextStep("fix", f"Restore a snapshot from elsewhere, with {format_options('--file', 'PATH')}")
+    from_file = NextStep("fix", Message("Restore a snapshot from elsewhere, with ", Options("--file", "PATH")))
     return advice.with_steps(restores[0] if restores else from_file)
 
 
@@ -169,7 +178,7 @@ def with_salvage(state: ClusterState, advice: Advice, backup: NewestBackup | Non
     steps = [
         run_step(
             f"As the last resort, if the database of {name} is damaged{need}, salvage what can be read",
-            format_salvage_command(state, name),
+            build_salvage_command(state, name),
         )
         for name, facts in state.facts.items()
         if name in state.damaged and facts.data_dir.database_bytes and facts.data_dir.database_written >= backup_time
@@ -177,11 +186,11 @@ def with_salvage(state: ClusterState, advice: Advice, backup: NewestBackup | Non
     return advice.with_alternatives(*steps)
 
 
-def format_salvage_command(state: ClusterState, name: str) -> str:
+def build_salvage_command(state: ClusterState, name: str) -> Command:
     """Return the command that salvages the data directory which a member uses."""
     source, cluster = f"{name}:{state.facts[name].data_dir.path}", state.cluster
     target = f"{cluster.name}-{name}-salvaged.db"
-    return format_command("salvage", source, target, "--cluster", cluster.cli_argument, cluster=NO_CLUSTER)
+    return Command("salvage", source, target, "--cluster", cluster.cli_argument, cluster=NO_CLUSTER)
 
 
 def _has_usable_data(state: ClusterState, host: rules.HostTimelineState) -> bool:

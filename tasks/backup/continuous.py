@@ -30,13 +30,14 @@ from tasks.backup.segment_writer import (
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.locking import capture_lock
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
+from tasks.config.current_cluster import use_cluster
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, HostError, InputError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
 from tasks.etcd.watch import RevisionCompacted
+from tasks.messages import Command, Message
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Block, Headline, Notes, Text
@@ -104,8 +105,8 @@ class RecordingStatus:
     change_count: int = 0
     segment_count: int = 0
     snapshot_ids: list[str] = field(default_factory=list)
-    incomplete_stores: dict[str, str] = field(default_factory=dict)
-    last_error: str = ""
+    incomplete_stores: dict[str, str | Message] = field(default_factory=dict)
+    last_error: str | Message = ""
 
     @property
     def is_healthy(self) -> bool:
@@ -122,9 +123,11 @@ class RecordingStatus:
         else:
             yield Headline(f"{self.cluster_name}: no changes were stored", "error")
         if self.last_error:
-            yield Text(f"last error: {self.last_error}", "error")
+            yield Text(Message("last error: ", self.last_error), "error")
         yield Notes(self.snapshot_ids, label="new snapshot")
-        yield Notes([f"{name} is incomplete: {why}" for name, why in self.incomplete_stores.items()], tone="error")
+        yield Notes(
+            [Message(f"{name} is incomplete: ", why) for name, why in self.incomplete_stores.items()], tone="error"
+        )
 
 
 class _WrittenSegment(NamedTuple):
@@ -146,7 +149,7 @@ def take_base_snapshot(cluster: Cluster, reason: str) -> Manifest:
             cluster, timeline, "scheduled", f"for continuous-backup: {reason}", lock, for_changes=True
         )
     for name, error in backup.failed.items():
-        emit("warning", f"{name} lacks snapshot {backup.manifest.id}: {error.message}")
+        emit("warning", Message(f"{name} lacks snapshot {backup.manifest.id}: ", error.message))
     return backup.manifest
 
 
@@ -187,12 +190,12 @@ class ChangeRecorder:
         self._base_snapshot_id = ""  # to continue from; empty to continue from the last stored changes
         self._published_at = -REPORT_INTERVAL_SECONDS  # artifact and metrics, by the monotonic clock
         self._reported_late_since = 0.0
-        self._metrics_update: Future[str] | None = None
+        self._metrics_update: Future[str | Message] | None = None
 
-    def add_snapshot(self, reason: str) -> Manifest:
+    def add_snapshot(self, reason: str | Message) -> Manifest:
         """Announce a snapshot, take it, and add it to the status."""
-        emit("warning", f"{reason}: taking a snapshot")
-        manifest = self._source.take_snapshot(self.cluster, reason)
+        emit("warning", Message(reason, ": taking a snapshot"))
+        manifest = self._source.take_snapshot(self.cluster, str(reason))
         self.status.snapshot_ids.append(manifest.id)
         return manifest
 
@@ -202,19 +205,20 @@ class ChangeRecorder:
         Raises:
             InputError: Trying again would not help, for example without a key.
         """
-        gap = ""
+        gap: str | Message = ""
         while time.monotonic() < self._deadline:
             self._reload_cluster_file()
             try:
-                if gap:
-                    self._start_from_new_snapshot(gap)
-                    gap = ""
-                self._resume()
+                with use_cluster(self.cluster):  # with the stores and retries that its file has now
+                    if gap:
+                        self._start_from_new_snapshot(gap)
+                        gap = ""
+                    self._resume()
             except (RevisionCompacted, HistoryReplaced) as error:
                 gap = error.message
                 self._record_failure(gap)
                 if isinstance(error, RestoredExternally):
-                    payload = {"why": gap, "next": format_command("check-cluster", cluster=self.cluster)}
+                    payload = {"why": gap, "next": Command("check-cluster", cluster=self.cluster)}
                     publish_event("changes.replaced", self.cluster.name, payload)
             except InputError as error:
                 self._publish_late_event(error.message)
@@ -231,7 +235,7 @@ class ChangeRecorder:
         try:
             self.cluster = load_cluster(str(self.cluster.source)).cluster
         except InputError as error:
-            emit("warning", f"continuing with the previous settings: {error.message}")
+            emit("warning", Message("continuing with the previous settings: ", error.message))
 
     def _resume(self) -> None:
         """Store changes until the deadline, an error, or a change of the cluster file, which may name other stores."""
@@ -315,17 +319,17 @@ class ChangeRecorder:
         status, errors = self.status, writer.write(segment)
         for name, error in errors.items():
             if name not in status.incomplete_stores:
-                emit("warning", f"{name}: {error.message}")
+                emit("warning", Message(f"{name}: ", error.message))
         status.incomplete_stores = {name: _describe_with_remedy(error) for name, error in errors.items()}
         if len(errors) < len(self.cluster.snapshots.stores):
             status.stored_until, status.revision = segment.complete_until, segment.until
             self._base_snapshot_id, self.lineage = "", segment.lineage
         else:
-            reason = f"no store has all changes: {next(iter(status.incomplete_stores.values()))}"
+            reason = Message("no store has all changes: ", next(iter(status.incomplete_stores.values())))
             if writer.has_backlog:  # the stores work; they only have to get earlier changes first
                 self._publish_if_late(reason, BACKLOG_LATE_SECONDS)
             else:
-                emit("warning", f"{reason}; trying again")
+                emit("warning", Message(reason, "; trying again"))
                 self._publish_if_late(reason, CHANGES_LATE_SECONDS)
         status.change_count += len(segment.records)
         status.segment_count += 1
@@ -336,7 +340,7 @@ class ChangeRecorder:
             if self._metrics_update is None or self._metrics_update.done():  # it reads all stores, and one may hang
                 self._metrics_update = start_in_daemon_thread(partial(publish_metrics, self.cluster), "metrics")
 
-    def _start_from_new_snapshot(self, reason: str) -> None:
+    def _start_from_new_snapshot(self, reason: str | Message) -> None:
         """Take a snapshot to continue from, and store the changes made meanwhile."""
         # The lock first: it may be refused.
         with capture_lock(self.cluster, "continuous-backup"), self._record_in_background() as written:
@@ -365,7 +369,7 @@ class ChangeRecorder:
                     writer = SegmentWriter(stores, load_encryption_keys(cluster.snapshots), signing_key, backlog_dir)
                     members.call_with_failover(partial(follow, writer))
             except EtcdFlowsError as error:
-                emit("warning", f"{error.message}; no changes are stored until the snapshot is complete")
+                emit("warning", Message(error.message, "; no changes are stored until the snapshot is complete"))
             finally:
                 watching.set()
 
@@ -392,17 +396,17 @@ class ChangeRecorder:
             block_ended.set()
             thread.join()
 
-    def _record_failure(self, reason: str) -> None:
+    def _record_failure(self, reason: str | Message) -> None:
         self.status.last_error = reason
-        emit("warning", f"{reason}; trying again")
+        emit("warning", Message(reason, "; trying again"))
         self._publish_if_late(reason, CHANGES_LATE_SECONDS)
 
-    def _publish_if_late(self, reason: str, limit_seconds: float) -> None:
+    def _publish_if_late(self, reason: str | Message, limit_seconds: float) -> None:
         """Publish the event if nothing was stored for so long. A short interruption, such as a restore, has none."""
         if time.time() - (self.status.stored_until or self._started_at) > limit_seconds:
             self._publish_late_event(reason)
 
-    def _publish_late_event(self, reason: str) -> None:
+    def _publish_late_event(self, reason: str | Message) -> None:
         """Publish ``changes.late``, once per interruption."""
         late_since = self.status.stored_until or self._started_at
         if self._reported_late_since == late_since:
@@ -427,8 +431,8 @@ def _modification_time(cluster: Cluster) -> float:
     return 0.0
 
 
-def _describe_with_remedy(error: EtcdFlowsError) -> str:
-    return f"{error.message} (what to do: {error.remedy})" if error.remedy else error.message
+def _describe_with_remedy(error: EtcdFlowsError) -> str | Message:
+    return Message(error.message, " (what to do: ", error.remedy, ")") if error.remedy else error.message
 
 
 @task("store-changes")
@@ -456,7 +460,7 @@ def merge_changes(cluster: Cluster) -> str:
             if result.merged:
                 emit("info", f"{catalog.store}: {plural(result.merged, 'change file')} merged")
             if result.problems:
-                emit("warning", f"{catalog.store}: some stored changes can't be used: {result.problems[0]}")
+                emit("warning", Message(f"{catalog.store}: some stored changes can't be used: ", result.problems[0]))
             if result.damaged:
                 damage = f"changes in {catalog.store} are damaged"
     return damage
@@ -476,4 +480,4 @@ def renew_base_snapshot(recorder: ChangeRecorder, damage: str) -> None:
                 recorder.add_snapshot(damage or f"the changes since {outdated_id} are large or cover more than a day")
                 apply_retention(recorder.cluster, repository.stores)
     except EtcdFlowsError as error:
-        emit("warning", f"could not create a full snapshot, or remove old ones: {error.message}")
+        emit("warning", Message("could not create a full snapshot, or remove old ones: ", error.message))

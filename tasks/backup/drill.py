@@ -20,6 +20,7 @@ from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged, StoreCorrupt
 from tasks.etcd.client import EtcdClient
+from tasks.messages import Message
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
@@ -166,9 +167,10 @@ class Drill:
 
     def outcome(self, damage: StoreCorrupt | SnapshotDamaged | None = None) -> DrillOutcome:
         """The result of the drill; ``damage`` is the error that has ended it, if any."""
-        problem, remedy = "", ""
+        problem = ""
+        remedy: str | Message = ""
         if damage:
-            problem = damage.message
+            problem = str(damage.message)
             remedy = "take a new backup now and run a drill with it; for a restore, "
             remedy += damage.remedy or "use another snapshot"
         return DrillOutcome(
@@ -234,7 +236,7 @@ def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: D
     try:
         signing_key = load_existing_signing_key(repository.cluster)
     except InputError as error:
-        emit("warning", f"not recorded: {error.message}")
+        emit("warning", Message("not recorded: ", error.message))
         return False
     # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
     for level in dict.fromkeys(("restored", outcome.level)):
@@ -250,7 +252,7 @@ class DrillRecord(NamedTuple):
     snapshot_id: str
     db_bytes: int
     seconds: float
-    problem: str
+    problem: str | Message
 
 
 def list_recorded_drills(catalogs: Iterable[Catalog]) -> list[DrillRecord]:
@@ -275,7 +277,7 @@ def build_drills_table(records: Iterable[DrillRecord], title: str = "") -> Table
             record.snapshot_id,
             format_size(record.db_bytes),
             format_duration(record.seconds),
-            f"FAILED: {record.problem}" if record.problem else "passed",
+            Message("FAILED: ", record.problem) if record.problem else "passed",
         )
         for record in records
     ]
@@ -300,7 +302,7 @@ def publish_drill_errors(cluster: Cluster) -> Iterator[None]:
 @task("publish-result")
 def publish_drill_result(
     cluster: Cluster, entry: CatalogEntry, outcome: DrillOutcome, earlier_drills: Sequence[DrillRecord]
-) -> str:
+) -> str | Message:
     """Publish a drill that has a result. Returns why its metrics could not be written; empty if they were."""
     now = datetime.now(UTC)
     metrics_error = publish_metrics(

@@ -16,11 +16,11 @@ from pathlib import Path
 
 from tasks.backup.pruning import PruneReview, review_stores, sweep_store
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_errors
 from tasks.etcd.connect import MemberAddress, ReachableMembers
 from tasks.hosts.lock import ClusterLock
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.output.units import format_age, format_size, plural
 from tasks.parallel import collect_results
@@ -29,8 +29,8 @@ from tasks.plans.phases import ClusterPhase
 from tasks.run import Pending
 from tasks.snapshots.capture.comparison import (
     BackupComparison,
+    build_confirmation_command,
     compare_new_backup,
-    format_confirmation_command,
 )
 from tasks.snapshots.capture.member import SnapshotCapture, get_capture_method, open_snapshot_capture, read_source_hash
 from tasks.snapshots.capture.upload import CompletedBackup, StoredSnapshot, build_backup_request, capture_to_stores
@@ -106,27 +106,31 @@ class Backup:
         return "stored" if self.verification_errors else self.cluster.snapshots.verify
 
     @property
-    def later_failures(self) -> list[str]:
+    def later_failures(self) -> list[str | Message]:
         """What has failed although the snapshot is stored, one sentence each."""
-        failures = list(self.snapshot.lost_snapshot_warnings)
+        failures: list[str | Message] = list(self.snapshot.lost_snapshot_warnings)
         if self.snapshot.kubernetes_keys_problem:
             failures.append(self.snapshot.kubernetes_keys_problem)
         if missing_data := self.comparison.missing_data:
             check_command, confirmation = (
-                format_command("check-cluster", cluster=self.cluster),
-                format_confirmation_command(self.cluster),
+                Command("check-cluster", cluster=self.cluster),
+                build_confirmation_command(self.cluster),
             )
             failures.append(
-                f"{missing_data}. `{check_command}` shows how to restore them; if the cluster's data "
-                f"is right, confirm that: {confirmation}"
+                Message(
+                    f"{missing_data}. ",
+                    check_command.in_backticks,
+                    " shows how to restore them; if the cluster's data is right, confirm that: ",
+                    confirmation,
+                )
             )
         if self.comparison_error:
-            failures.append(f"what the snapshot lacks could not be recorded: {self.comparison_error}")
+            failures.append(Message("what the snapshot lacks could not be recorded: ", self.comparison_error.text))
         for name, error in self.verification_errors.items():
-            failures.append(f"{name}: the snapshot could not be opened: {error}")
+            failures.append(Message(f"{name}: the snapshot could not be opened: ", error.text))
         for name, error in self.store_results.errors.items():
             if name in self.snapshot.manifests:
-                failures.append(f"{name}: old snapshots were not removed: {error}")
+                failures.append(Message(f"{name}: old snapshots were not removed: ", error.text))
         return failures
 
     @property
@@ -135,14 +139,14 @@ class Backup:
         return bool(self.snapshot.failed or self.later_failures)
 
 
-def format_backup_notes(sources: ReachableMembers) -> list[str]:
+def format_backup_notes(sources: ReachableMembers) -> list[str | Message]:
     """The notes of a backup's plan: the expected size and revision, and the members that did not respond."""
     notes = [
         f"about {format_size(status.db_bytes)}, revision {status.revision} or later"
         for status in sources.statuses
         if status.name == sources.choices[0].name
     ]
-    return notes + [f"{name}: {error.message}" for name, error in sources.member_errors.items()]
+    return notes + [Message(f"{name}: ", error.message) for name, error in sources.member_errors.items()]
 
 
 # --- capture and upload -----------------------------------------------------------------------------------------------
@@ -173,12 +177,13 @@ class UploadResults:
             elif name in snapshot.failed:
                 future.set_exception(snapshot.failed[name])
 
-    def fail_unfinished(self, reason: str) -> None:
+    def fail_unfinished(self, cause: EtcdFlowsError) -> None:
         """Fail the tasks that are still waiting, since there will be no snapshot."""
         for name, future in self._futures.items():
             if not future.done():
-                message = f"store {name} did not get the snapshot: {reason}"
-                future.set_exception(StoreError(message, remedy="see why the snapshot could not be captured"))
+                title = f"store {name} did not get the snapshot"
+                error = StoreError(title, remedy="see why the snapshot could not be captured")
+                future.set_exception(error.caused_by(cause))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -195,7 +200,12 @@ class CapturePhase(ClusterPhase):
             pending_uploads = self.meanwhile.submit(context)
             super().run(context)  # in this thread, so that Ctrl-C aborts the uploads
         except BaseException as error:
-            self.uploads.fail_unfinished(error.message if isinstance(error, EtcdFlowsError) else "it was interrupted")
+            cause = (
+                error
+                if isinstance(error, EtcdFlowsError)
+                else SnapshotError("it was interrupted", remedy="run it again")
+            )
+            self.uploads.fail_unfinished(cause)
             collect_results(pending_uploads)
             raise
         self.meanwhile.wait(pending_uploads, context)

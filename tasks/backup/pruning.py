@@ -11,8 +11,8 @@ from datetime import UTC, datetime, timedelta
 from textwrap import shorten
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
+from tasks.messages import Command, Message, Options, join_messages
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Table
 from tasks.output.progress import emit
@@ -97,13 +97,16 @@ def review_stores(
     errors.update(review_errors)
     raise_if_errors([error for error in errors.values() if isinstance(error, (Refused, InputError))])
     for name, error in errors.items():
-        emit("warning", f"{name}: {error.message}")
+        emit("warning", Message(f"{name}: ", error.message))
 
     store_reviews = tuple(reviews_by_store.values())
     is_left_to_schedule = is_manual and any(has_recent_scheduled_backup(review) for review in store_reviews)
     if is_left_to_schedule:
-        prune_command = format_command("prune-snapshots", cluster=cluster)
-        emit("info", f"old snapshots are removed by the next scheduled backup, or by `{prune_command}`")
+        prune_command = Command("prune-snapshots", cluster=cluster)
+        emit(
+            "info",
+            Message("old snapshots are removed by the next scheduled backup, or by ", prune_command.in_backticks),
+        )
     plan = plan_prune(cluster.name, store_reviews, cluster.snapshots.continuous)
     _publish_decisions(plan, store_reviews)
     return PruneReview(plan, store_reviews, errors, now, is_left_to_schedule)
@@ -141,9 +144,9 @@ def _select_named_copies(catalogs: Mapping[str, Catalog], named_ids: Collection[
     for store_name, snapshot_id in sorted(valid_copies):
         emit(
             "info",
-            (
-                f"only the invalid copies of {snapshot_id} are removed; to remove the valid one, add "
-                f"{format_options('--store', store_name)}"
+            Message(
+                f"only the invalid copies of {snapshot_id} are removed; to remove the valid one, add ",
+                Options("--store", store_name),
             ),
         )
     return {
@@ -165,7 +168,9 @@ def _publish_decisions(plan: Plan, store_reviews: Iterable[RetentionReview]) -> 
 RETENTION_HEADINGS = ("", "snapshot", "taken", "size", "why")
 
 
-def format_retention_rows(review: RetentionReview, removed_ids: Collection[str] = ()) -> list[tuple[str, ...]]:
+def format_retention_rows(
+    review: RetentionReview, removed_ids: Collection[str] = ()
+) -> list[tuple[str | Message, ...]]:
     """What happens to each snapshot of a store, newest first; at most :data:`MAX_TABLE_ROWS` rows."""
     return [
         (
@@ -179,15 +184,16 @@ def format_retention_rows(review: RetentionReview, removed_ids: Collection[str] 
     ]
 
 
-def _explain_decision(decision: RetentionDecision) -> str:
+def _explain_decision(decision: RetentionDecision) -> str | Message:
     candidate = decision.candidate
     if candidate.invalid_reason and decision.verdict == "keep" and not candidate.pinned:
-        return (
-            f"only {format_options('--remove')} removes it: "
-            f"{shorten(candidate.invalid_reason, _MAX_NOTE_LENGTH, placeholder=' ...')}"
+        return Message(
+            "only ",
+            Options("--remove"),
+            f" removes it: {shorten(candidate.invalid_reason, _MAX_NOTE_LENGTH, placeholder=' ...')}",
         )
     lock_note = f"; locked until {decision.until:%Y-%m-%d %H:%M} UTC" if decision.until else ""
-    return ", ".join(decision.reasons) + lock_note
+    return join_messages(", ", decision.reasons) + lock_note
 
 
 @task("sweep-store", "sweep {store.name}", is_transient_store_error)
@@ -200,7 +206,7 @@ def sweep_store(store: SnapshotStore, now: datetime) -> tuple[str, ...]:
     try:
         return _abort_old_uploads(store, now)
     except EtcdFlowsError as error:
-        emit("warning", f"interrupted uploads could not be removed: {error.message}")
+        emit("warning", Message("interrupted uploads could not be removed: ", error.message))
         return ()
 
 

@@ -16,6 +16,7 @@ from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, LockHeld
 from tasks.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.messages import Message
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.events import publish_event
@@ -47,7 +48,7 @@ class PublishedBackup(NamedTuple):
     """How long a backup took, in seconds, and why its metrics could not be written (empty if they were)."""
 
     seconds: float
-    metrics_error: str
+    metrics_error: str | Message
 
 
 class BackupPublisher:
@@ -81,7 +82,7 @@ class BackupPublisher:
 
 
 @task("publish-result")
-def _publish_result(backup: Backup, seconds: float) -> str:
+def _publish_result(backup: Backup, seconds: float) -> str | Message:
     cluster, manifest = backup.cluster, backup.snapshot.manifest
     metrics = run_result_metrics("backup", datetime.now(UTC), None if backup.has_failed else seconds)
     metrics_error = publish_metrics(cluster, metrics, stores=backup.stores)

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from itertools import groupby
 
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.watch import KeyChange
+from tasks.messages import Command, Message
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change, find_restorable_chains
 from tasks.snapshots.catalog.retention import is_future_dated
@@ -39,8 +39,8 @@ from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
 
 
-def _new_snapshot_remedy() -> str:
-    return f"take a snapshot: {format_command('snapshot-backup')}"
+def _new_snapshot_remedy() -> Message:
+    return Message("take a snapshot: ", Command("snapshot-backup"))
 
 
 class HistoryReplaced(HostError):
@@ -288,7 +288,7 @@ class SegmentMergeResult:
     """How many segments of a store were merged, and why others can't be used."""
 
     merged: int = 0
-    problems: tuple[str, ...] = ()
+    problems: tuple[str | Message, ...] = ()
     damaged: bool = False  # whether changes after the newest snapshot can't be restored
 
 
@@ -312,7 +312,8 @@ def merge_and_verify_segments(
     """
     if writer_keys[0] is not None and keys is None:
         return SegmentMergeResult()
-    needed, merged_count, problems, damaged = _segments_after_newest_snapshot(catalog, keys), 0, list[str](), False
+    needed = _segments_after_newest_snapshot(catalog, keys)
+    merged_count, problems, damaged = 0, list[str | Message](), False
     for parts in _group_by_hour(catalog.segments, now.timestamp() // 3600):
         if len(parts) > 1 or parts[0] in needed:
             try:

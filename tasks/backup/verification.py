@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing
+from tasks.messages import Message
 from tasks.output.events import publish_event
 from tasks.output.progress import emit
 from tasks.output.units import format_size, plural
@@ -43,11 +44,11 @@ class CopyVerification:
     """
 
     entry: CatalogEntry
-    summary: str
+    summary: str | Message
     passed: bool = False
     damage: str = ""
-    error: str = ""
-    remedy: str = ""
+    error: str | Message = ""
+    remedy: str | Message = ""
     contents: VerifiedContents | None = None
     seconds: float = 0.0
 
@@ -147,7 +148,9 @@ def _verify_and_record(
             return CopyVerification(entry, "removed in the meantime")  # by retention, since it was listed
         if isinstance(error, StoreError) and error.transient:  # otherwise, other copies may be readable
             raise
-        return CopyVerification(entry, f"not verified: {error.message}", error=error.message, remedy=error.remedy or "")
+        return CopyVerification(
+            entry, Message("not verified: ", error.message), error=error.message, remedy=error.remedy or ""
+        )
     record_verification(entry, store, result, signing_key, datetime.now(UTC))
     return CopyVerification(
         entry,
@@ -185,7 +188,9 @@ def publish_verification_event(cluster_name: str, verification: VerificationRun)
     """Publish the event with the result of a run."""
     payload = {
         "opened": [copy.name for copy in verification.copies if not copy.has_failed],
-        "failed_verification": [f"{copy.name}: {copy.summary}" for copy in verification.copies if copy.has_failed],
+        "failed_verification": [
+            Message(f"{copy.name}: ", copy.summary) for copy in verification.copies if copy.has_failed
+        ],
         "failed": {name: error.message for name, error in verification.store_errors.items()},
         "left": verification.remaining_count,
     }

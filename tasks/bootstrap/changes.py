@@ -9,12 +9,12 @@ from datetime import UTC, datetime
 from tasks.advice.next_step import advise_next_step
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import Refused, raise_if_errors
 from tasks.etcd.quota import quota_too_low_errors
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import installed_etcd_version, plan_install_etcd, with_member_version
+from tasks.messages import Command, Message
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.plans.model import Phase, Step
@@ -76,7 +76,7 @@ class BootstrapChanges:
         return started
 
     @property
-    def notes(self) -> Iterator[str]:
+    def notes(self) -> Iterator[str | Message]:
         """Notes for the plan: interruptions of clients, versions of etcd, and certificates."""
         state = self.state
         if state.quorum and self.healthy_members_to_restart:
@@ -139,7 +139,7 @@ def _plan_installs(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterable
         yield plan_install_etcd(with_member_version(cluster, host, facts[host.name]), host, facts[host.name])
 
 
-def _version_notes(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[str]:
+def _version_notes(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[str | Message]:
     """Notes on members that keep another version; for a new cluster, on known bugs of its version."""
     version = cluster.release.version
     if not any(host_facts.data_dir.kind == "etcd" for host_facts in facts.values()):
@@ -151,5 +151,5 @@ def _version_notes(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator
         if installed and installed != version and facts[host.name].data_dir.kind == "etcd":
             kept_versions.append(f"{host.name} keeps etcd {installed}")
     if kept_versions:
-        upgrade = format_command("upgrade-cluster", cluster=cluster)
-        yield f"{', '.join(kept_versions)}; the other members have etcd {version}: {upgrade}"
+        upgrade = Command("upgrade-cluster", cluster=cluster)
+        yield Message(f"{', '.join(kept_versions)}; the other members have etcd {version}: ", upgrade)

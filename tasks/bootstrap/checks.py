@@ -15,10 +15,10 @@ from tasks.cluster.faults import (
 )
 from tasks.cluster.inspect import check_not_running_elsewhere, refresh_state
 from tasks.cluster.state import ClusterState
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, Refused, ReleaseError
 from tasks.findings import Finding
 from tasks.install.download import fetch_etcd_releases
+from tasks.messages import Command, Message
 from tasks.overrides import Override
 from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import Plan
@@ -97,7 +97,7 @@ def check_no_backups_ignored(state: ClusterState, accept: Collection[str]) -> No
     if state.current_timeline_number or Override.EMPTY_CLUSTER in accept:
         return
     backup = find_newest_backup(state.cluster)
-    if backup and not backup.stores_empty and (not backup.problem or load_ca_without_key(state.cluster)):
+    if backup and not backup.stores_empty and (not backup.problems or load_ca_without_key(state.cluster)):
         raise advise_next_step(state, backup).to_error()
 
 
@@ -149,7 +149,7 @@ def note_kept_version(plan: Plan, state: ClusterState, file_version: str, *, pla
     if cluster.is_externally_managed or cluster.release.version == file_version:
         return plan
     difference = f"the members have etcd {cluster.release.version}, the cluster file {file_version}"
-    upgrade = format_command("upgrade-cluster", cluster=cluster)
+    upgrade = Command("upgrade-cluster", cluster=cluster)
     if plan.empty and not plan_only:
         raise Refused(difference, state="nothing was changed", remedy=upgrade)
-    return plan.with_notes(f"{difference}; to change that: {upgrade}")
+    return plan.with_notes(Message(f"{difference}; to change that: ", upgrade))

@@ -121,8 +121,8 @@ def plan_start_stopped_members(state: ClusterState) -> Plan:
     """The plan that only starts members with current data, while other hosts need more than that."""
     phases = start_members_with_current_data(state) if rules.next_start_step(state.observed) else []
     cluster = state.cluster
-    started = {name for phase in phases if phase.task == "start-member" for name in phase.hosts}
-    awaited = {name for phase in phases if phase.task == "wait-for-member" for name in phase.hosts}
+    started = {name for phase in phases if phase.role == "start-members" for name in phase.hosts}
+    awaited = {name for phase in phases if phase.role == "await-members" for name in phase.hosts}
     # Without a quorum nothing else waits for them, and one that fails again would be advised to be started again.
     liveness_checks = (plan_liveness_check(cluster, host) for host in cluster.with_only_hosts(started - awaited).hosts)
     phases.append(host_phase("check-member", "verify that the members stay up", liveness_checks))

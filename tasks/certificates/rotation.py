@@ -16,9 +16,9 @@ from tasks.certificates.rotation_files import (
 )
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
 from tasks.install import host_steps
+from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.pki.renewal import KUBE_APISERVER_CERT_PATH, host_cert_path
 from tasks.plans.model import Phase, Step
@@ -48,17 +48,19 @@ def select_hosts_for_ca_stage(state: ClusterState, rotation: CaRotation, stage: 
     for host in cluster.hosts:
         if host.name in hosts_with_ca:
             continue
-        next_step = f"After the stage `issue`, run: {cluster.member_change_command('replace-member', host.name)}"
+        next_step = Message(
+            "After the stage `issue`, run: ", cluster.member_change_command("replace-member", host.name)
+        )
         if host.name in facts:
-            emit("warning", f"skipped, since it has no certificates. {next_step}", host=host.name)
+            emit("warning", Message("skipped, since it has no certificates. ", next_step), host=host.name)
         else:
             if_back = f"If it comes back with its disk, first stop etcd there and move {host.paths.pki_dir} away"
-            emit("warning", f"skipped, since it is unreachable. {next_step}. {if_back}", host=host.name)
+            emit("warning", Message("skipped, since it is unreachable. ", next_step, f". {if_back}"), host=host.name)
     return cluster.with_only_hosts(hosts_with_ca)
 
 
-def _format_stage_command(cluster: Cluster, stage: str) -> str:
-    return format_command("rotate-ca", "--stage", stage, "--confirm", cluster.name, cluster=cluster)
+def _build_stage_command(cluster: Cluster, stage: str) -> Command:
+    return Command("rotate-ca", "--stage", stage, "--confirm", cluster.name, cluster=cluster)
 
 
 def ca_stage_order_errors(state: ClusterState, rotation: CaRotation, stage: str) -> list[Refused]:
@@ -74,7 +76,7 @@ def ca_stage_order_errors(state: ClusterState, rotation: CaRotation, stage: str)
         remedy = (
             f"copy the state directory of the machine that ran rotate-ca to {state_dir}, then run this again. If it is "
             f"lost, copy only {host_cert_path(host, 'ca')} from {host.name} to {state_dir}, and run: "
-            + _format_stage_command(cluster, "trust")
+            + _build_stage_command(cluster, "trust")
         )
         return [Refused(f"{host.name} trusts a newer CA, which is not in {state_dir}", remedy=remedy)]
     if stage == "issue":
@@ -116,7 +118,7 @@ def _retire_stage_errors(state: ClusterState, rotation: CaRotation) -> list[Refu
 
 
 def _earlier_stage_error(cluster: Cluster, message: str, stage: str) -> Refused:
-    return Refused(message, remedy=f"run this stage first: {_format_stage_command(cluster, stage)}")
+    return Refused(message, remedy=Message("run this stage first: ", _build_stage_command(cluster, stage)))
 
 
 def plan_trust_steps(
@@ -150,12 +152,15 @@ def plan_restarts_in_parallel(steps: dict[str, list[Step]]) -> Phase:
     return host_phase("restart-member", "restart the members", (step for name in steps for step in steps[name]))
 
 
-def trust_stage_notes(cluster: Cluster, rotation: CaRotation) -> list[str]:
+def trust_stage_notes(cluster: Cluster, rotation: CaRotation) -> list[str | Message]:
     """What the operator has to do between the stages ``trust`` and ``issue``."""
     state_dir = cluster.pki.state_dir
-    notes = [
-        f"afterwards give {state_dir / 'ca.crt'}, which has both CAs, to all clients, and restart those that read it "
-        f"only when they start, such as kube-apiserver; then run: {_format_stage_command(cluster, 'issue')}",
+    notes: list[str | Message] = [
+        Message(
+            f"afterwards give {state_dir / 'ca.crt'}, which has both CAs, to all clients, and restart those that read "
+            "it only when they start, such as kube-apiserver; then run: ",
+            _build_stage_command(cluster, "issue"),
+        ),
         *_state_dir_notes(cluster),
     ]
     current_ca = rotation.signer.cert
@@ -169,28 +174,31 @@ def trust_stage_notes(cluster: Cluster, rotation: CaRotation) -> list[str]:
     return notes
 
 
-def issue_stage_notes(cluster: Cluster) -> list[str]:
+def issue_stage_notes(cluster: Cluster) -> list[str | Message]:
     """What the operator has to do between the stages ``issue`` and ``retire``."""
-    notes = [
+    notes: list[str | Message] = [
         "afterwards give all clients new certificates (those for kube-apiserver are on the members: "
         "apiserver-etcd-client.crt and .key)"
     ]
     if cluster.monitoring_host:
-        notes.append(f"then run: {format_command('enable-monitoring', cluster=cluster)}")
+        notes.append(Message("then run: ", Command("enable-monitoring", cluster=cluster)))
     notes.append(
         "then restart clients that keep their connections open, such as kube-apiserver, one at a time. A client that "
         "can't connect again does not trust the new CA. Only after all have connected again, run: "
-        + _format_stage_command(cluster, "retire")
+        + _build_stage_command(cluster, "retire")
     )
     return [*notes, *_state_dir_notes(cluster)]
 
 
-def retire_stage_notes(cluster: Cluster) -> list[str]:
+def retire_stage_notes(cluster: Cluster) -> list[str | Message]:
     """What the stage ``retire`` means for clients."""
     return [
         "clients with certificates from the old CA will be refused",
-        f"clients that have not connected again since {format_options('--stage', 'issue')} may not trust the "
-        "new CA: restart them before this stage, one at a time",
+        Message(
+            "clients that have not connected again since ",
+            Options("--stage", "issue"),
+            " may not trust the new CA: restart them before this stage, one at a time",
+        ),
         *_state_dir_notes(cluster),
     ]
 

@@ -19,12 +19,12 @@ from datetime import datetime
 from cryptography import x509
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.config.etcd import PkiSettings
 from tasks.errors import PkiError, Refused
 from tasks.hosts.facts import HostFacts
 from tasks.local import state_dir
 from tasks.local.durable import remove_durably, rename_durably
+from tasks.messages import Command, Message
 from tasks.pki.authority import CertificateAuthority, check_ca_can_sign, load_ca, read_ca_passphrase
 from tasks.pki.certificates import (
     HOST_CERT_NAMES,
@@ -89,9 +89,12 @@ def read_ca_rotation(settings: PkiSettings) -> CaRotation:
     if signer is None:
         raise Refused(
             f"the CA is not in {settings.state_dir}",
-            remedy="copy that directory from the machine that created the cluster; if it is lost, create it "
-            "(mode 0700), and copy only ca.crt into it from a member (by default /etc/etcd/pki/ca.crt). "
-            f"If the cluster is not set up yet: {format_command('bootstrap-cluster', '--plan')}",
+            remedy=Message(
+                "copy that directory from the machine that created the cluster; if it is lost, create it (mode 0700), "
+                "and copy only ca.crt into it from a member (by default /etc/etcd/pki/ca.crt). If the cluster is not "
+                "set up yet: ",
+                Command("bootstrap-cluster", "--plan"),
+            ),
         )
     return CaRotation(signer, _read_ca_certificate(settings, "ca-next"), _read_ca_certificate(settings, "ca-former"))
 
@@ -206,11 +209,18 @@ def cas_trusted_by_host(host: Host, facts: HostFacts) -> tuple[x509.Certificate,
     try:
         return parse_pem_certificates(facts.file(path).content or b"")
     except ValueError as error:
-        remedy = f"`{format_command('check-cluster')}` reports what is wrong with the certificates"
+        remedy: str | Message = Message(
+            Command("check-cluster").in_backticks, " reports what is wrong with the certificates"
+        )
         if not facts.file(path).present:
-            remove, add = (format_command(f"{what}-member", host.name, "--plan") for what in ("remove", "add"))
-            remedy = f"if {host.name} is a new machine, run `{remove}`, and delete it from the cluster file. After the "
-            remedy += f"remaining stages of rotate-ca, add it to the file again, and run `{add}`"
+            remove, add = (Command(f"{what}-member", host.name, "--plan") for what in ("remove", "add"))
+            remedy = Message(
+                f"if {host.name} is a new machine, run ",
+                remove.in_backticks,
+                ", and delete it from the cluster file. After the remaining stages of rotate-ca, add it to the file "
+                "again, and run ",
+                add.in_backticks,
+            )
         raise Refused(f"{path}: {error}", host=host.name, remedy=remedy) from error
 
 

@@ -15,17 +15,17 @@ from tasks.advice.model import Advice
 from tasks.advice.prerequisites import with_required_disk_space, with_required_store, without_damaged_sources
 from tasks.advice.restore import NewestBackup
 from tasks.checks.inspection import HealthInspection
-from tasks.cluster.hashes import format_deep_check_command
-from tasks.cluster.inventory import format_restore_command, read_running_members, take_inventory
+from tasks.cluster.hashes import build_deep_check_command
+from tasks.cluster.inventory import build_restore_command, read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
-from tasks.errors import EtcdFlowsError, Refused
+from tasks.errors import EtcdFlowsError, Refused, join_reasons, join_remedies
 from tasks.findings import Finding
 from tasks.install.identity import find_cluster_uuid
+from tasks.messages import Command, Message
 from tasks.next_steps import run_step
 from tasks.run import task
-from tasks.snapshots.capture.comparison import describe_missing_heads, format_confirmation_command, mark_split_snapshots
+from tasks.snapshots.capture.comparison import build_confirmation_command, describe_missing_heads, mark_split_snapshots
 from tasks.snapshots.catalog.inventory import (
     StoredCopies,
     describe_copies,
@@ -66,7 +66,7 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False) -> Backup
     findings += hash_findings
     if continued_heads:
         text = f"the cluster was restored without etcd-flows, and has all data of {describe_copies(continued_heads)}"
-        remedy = f"take a backup, which records that: {format_command('snapshot-backup', cluster=cluster)}"
+        remedy = Message("take a backup, which records that: ", Command("snapshot-backup", cluster=cluster))
         findings.insert(0, Finding("warning", "backups", text, None, remedy))
     if heads:
         findings.insert(0, Finding("error", "backups", describe_missing_heads(heads, serving)))
@@ -76,7 +76,7 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False) -> Backup
         added_flows = advice.flows - inspection.advice.flows
         advice = with_required_disk_space(inspection.state, advice, added_flows, backup.db_bytes if backup else 0)
     if backup and inspection.state and all(catalog.state == "missing" for catalog in catalogs):
-        advice = with_required_store(inspection.state, advice, backup.problem)
+        advice = with_required_store(inspection.state, advice, backup.problems)
     return BackupCheck(findings, advice)
 
 
@@ -92,7 +92,7 @@ def _read_backups(inspection: HealthInspection) -> tuple[NewestBackup | None, Se
         with open_repository(inspection.cluster) as all_snapshots:
             repository = all_snapshots.filter_by_cluster_uuid(cluster_uuid)
     except EtcdFlowsError as error:
-        return NewestBackup(problem=error.message), ()
+        return NewestBackup(problems=(error,)), ()
     return summarize_backups(repository), repository.catalogs
 
 
@@ -107,9 +107,9 @@ def _report_uncompared_members(cluster: Cluster, catalogs: Sequence[Catalog]) ->
     }
     findings = []
     for snapshot_id, reason in sorted(reasons.items()):
-        comparison = format_command("restore-keys", "--from", snapshot_id, "--prefix", "", cluster=cluster)
-        unpin = format_command("snapshots unpin", snapshot_id, cluster=cluster)
-        remedy = f"to see which keys differ: {comparison}; if none is needed: {unpin}"
+        comparison = Command("restore-keys", "--from", snapshot_id, "--prefix", "", cluster=cluster)
+        unpin = Command("snapshots unpin", snapshot_id, cluster=cluster)
+        remedy = Message("to see which keys differ: ", comparison, "; if none is needed: ", unpin)
         findings.append(Finding("warning", "backups", f"{reason}, and is pinned as {snapshot_id}", None, remedy))
     return findings
 
@@ -161,7 +161,7 @@ def _name_uncompared_snapshot(cluster: Cluster, snapshots: Sequence[DataCopy], r
     if newest.hash and newest.hash == read_hash(newest.hash.revision):
         return []
     text = f"the cluster was compared with snapshot {newest.name} only by revision, not by hash"
-    return [Finding("skipped", "backups", text, None, format_deep_check_command(cluster))]
+    return [Finding("skipped", "backups", text, None, build_deep_check_command(cluster))]
 
 
 def _compare_with_snapshots(
@@ -170,7 +170,7 @@ def _compare_with_snapshots(
     """Return the ids of the snapshots whose writes the cluster lacks, and a finding if the newest was not compared."""
     split_ids, findings = list[str](), list[Finding]()
     for snapshot in snapshots:
-        reason = "its revision is compacted"
+        reason: str | Message = "its revision is compacted"
         try:
             verdict = compare_with_snapshot(cluster, stored.entries[snapshot.name], snapshot, read_hash)
         except EtcdFlowsError as error:
@@ -178,7 +178,7 @@ def _compare_with_snapshots(
         if verdict == "different":
             split_ids.append(snapshot.name)
         elif verdict == "not-compared" and snapshot == snapshots[0]:
-            text = f"the cluster was compared with snapshot {snapshot.name} only by revision: {reason}"
+            text = Message(f"the cluster was compared with snapshot {snapshot.name} only by revision: ", reason)
             findings.append(Finding("skipped", "backups", text))
     return split_ids, findings
 
@@ -189,7 +189,9 @@ def _record_split_snapshots(cluster: Cluster, catalogs: Sequence[Catalog], split
         with open_cluster_stores(cluster) as stores:
             mark_split_snapshots(cluster, stores, catalogs, split_ids)
     except EtcdFlowsError as error:
-        text = f"later checks may not notice that the cluster lacks writes of {', '.join(split_ids)}: {error.message}"
+        text = Message(
+            f"later checks may not notice that the cluster lacks writes of {', '.join(split_ids)}: ", error.message
+        )
         return [Finding("warning", "backups", text, None, error.remedy or "")]
     return []
 
@@ -210,24 +212,22 @@ def advise_on_missing_heads(
     """
     if state:
         text = "To restore the missing data (the cluster's is stored first)"
-        restores = [run_step(text, format_restore_command(state, head)) for head in heads]
+        restores = [run_step(text, build_restore_command(state, head)) for head in heads]
     else:
         text = "To fetch the missing data, which you then restore on all members with etcdutl"
         stored_heads = [head for head in heads if head.is_stored]
-        restores = [
-            run_step(text, format_command("snapshots fetch", head.name, cluster=cluster)) for head in stored_heads
-        ]
+        restores = [run_step(text, Command("snapshots fetch", head.name, cluster=cluster)) for head in stored_heads]
     if state and advice.action == "replace":
         advice = advice.with_details(describe_missing_heads(heads, serving)).with_alternatives(*restores)
         return with_hosts_to_bring_back(state, advice)
     if advice.action != "none" or not restores:
         return advice
-    confirmation = run_step("If the cluster's data is right, confirm that", format_confirmation_command(cluster))
+    confirmation = run_step("If the cluster's data is right, confirm that", build_confirmation_command(cluster))
     is_certain = serving is None or not all(may_continue(serving, head) for head in heads)
     headline = f"{'DATA MISSING' if is_certain else 'DATA NOT VERIFIED'}: {describe_missing_heads(heads, serving)}."
     comparisons = tuple(
         f"to see which keys of {head.name} the cluster lacks, without changing any: "
-        + format_command("restore-keys", "--from", head.name, "--prefix", "", cluster=cluster)
+        + Command("restore-keys", "--from", head.name, "--prefix", "", cluster=cluster)
         for head in heads
         if head.is_stored
     )
@@ -241,22 +241,31 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
         backup: None if the cluster file has no store.
     """
     if backup is None:
-        remedy = "add snapshots.stores to the cluster file"
+        remedy: str | Message = "add snapshots.stores to the cluster file"
         return Finding("warning", "backups", "there are none: no store is configured in the cluster file", None, remedy)
     backup_command, list_command = (
-        format_command("snapshot-backup", cluster=cluster),
-        format_command("snapshots list", cluster=cluster),
+        Command("snapshot-backup", cluster=cluster),
+        Command("snapshots list", cluster=cluster),
     )
-    if backup.problem:
-        remedy = (
-            backup_command if backup.stores_empty else f"{list_command}; if no snapshot can be used: {backup_command}"
-        )
-        return Finding("warning", "backups", backup.problem, None, remedy)
-    text = f"the newest is {backup.text}"
+    if backup.stores_empty:
+        return Finding("warning", "backups", join_reasons(backup.problems), None, backup_command)
+    if backup.problems:
+        remedy = _run_after_remedies(backup.problems, list_command)
+        remedy += Message("; if no snapshot can be used: ", backup_command)
+        return Finding("warning", "backups", join_reasons(backup.problems), None, remedy)
+    text = Message(f"the newest is {backup.text}")
+    if backup.unreadable:
+        text += Message(": ", join_reasons(backup.unreadable))
     schedule = cluster.snapshots.schedule
     if schedule and time.time() - backup.as_of > max_backup_age_for_cron(schedule).total_seconds():
         text += f"; the scheduled backup ({schedule}) is overdue"
-        return Finding("warning", "backups", text, None, backup_command)
-    if backup.unreadable_reason:
-        return Finding("warning", "backups", text, None, list_command)
+        return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, backup_command))
+    if backup.unreadable:
+        return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, list_command))
     return Finding("ok", "backups", text)
+
+
+def _run_after_remedies(errors: Sequence[EtcdFlowsError], command: Command) -> Message:
+    """Return the remedies of the errors, if they have any, and then the command."""
+    remedies = join_remedies(errors)
+    return Message(remedies, "; then run: ", command) if remedies else command

@@ -16,8 +16,8 @@ from tasks.advice.prerequisites import with_last_failure, with_required_disk_spa
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.hashes import (
     HashesByMember,
+    build_deep_check_command,
     find_diverged_members,
-    format_deep_check_command,
     get_compaction_hashes,
     get_full_hashes,
     has_equal_hashes,
@@ -25,12 +25,12 @@ from tasks.cluster.hashes import (
 from tasks.cluster.inventory import read_running_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, PkiError
 from tasks.etcd.members import HashKV, cluster_with_running_settings, count_voters, may_hash_all_data
 from tasks.findings import Finding
 from tasks.local.durable import remove_durably
 from tasks.local.state_dir import cluster_state_dir, write_file_atomically
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.run import task
 from tasks.timelines.history import search_common_revision
@@ -94,7 +94,7 @@ def has_uncompared_data(findings: Iterable[Finding]) -> bool:
 
 
 def _advise_on_different_data(inspection: HealthInspection, finding: Finding, sides: Sequence[_Side]) -> Advice:
-    cluster, headline = inspection.cluster, f"DATA DIFFERS: {finding.text}."
+    cluster, headline = inspection.cluster, Message("DATA DIFFERS: ", finding.text, ".")
     state = inspection.state
     if state is None or state.quorum is None:
         return Advice("fix", headline).with_remedy(finding.remedy)
@@ -186,11 +186,11 @@ def _compare_data(inspection: HealthInspection, *, deep: bool, needs_answer: boo
                 return _MemberComparison(_describe_compaction_check(inspection, names, compaction_hashes))
         hashes = get_full_hashes(members, statuses) or different_compaction_hashes
     except EtcdFlowsError as error:
-        finding = Finding("warning", "data", f"not compared: {error.message}", error.host, error.remedy or "")
+        finding = Finding("warning", "data", Message("not compared: ", error.message), error.host, error.remedy or "")
         return _MemberComparison([finding])
     if hashes is None:
         text = "not compared: a compaction came in between in each attempt"
-        return _MemberComparison([Finding("warning", "data", text, None, format_deep_check_command(cluster))])
+        return _MemberComparison([Finding("warning", "data", text, None, build_deep_check_command(cluster))])
     if not may_hash_all_data(db_bytes):
         _note_whether_members_differ(cluster, hashes)
     if has_equal_hashes(hashes):
@@ -219,7 +219,7 @@ def _describe_compaction_check(
     inspection: HealthInspection, names: Sequence[str], hashes: HashesByMember
 ) -> list[Finding]:
     """Say what the equal hashes of the last compaction show, and what they don't."""
-    deep_check = format_deep_check_command(inspection.cluster)
+    deep_check = build_deep_check_command(inspection.cluster)
     if lacking_names := [name for name in names if name not in hashes]:
         text = (
             f"not compared: no hash of a compaction is known for {', '.join(lacking_names)}, as after a restart, and "
@@ -242,13 +242,15 @@ def _describe_difference(inspection: HealthInspection, hashes: HashesByMember) -
         text = "the members have different data, without a majority"
         return Finding("error", "data", text, None, _format_no_majority_remedy(inspection))
     if cluster.hosts:
-        remedy = cluster.member_change_command("replace-member", names[0])
+        remedy: str | Message = cluster.member_change_command("replace-member", names[0])
     else:
         endpoint_option = f"--endpoints={cluster.member(names[0]).client_url}"
-        command = format_command("etcdctl", "--", "snapshot", "save", "odd.db", endpoint_option, cluster=cluster)
-        remedy = (
-            f"store its data: {command}. Then remove it (`etcdctl member remove`), clear the alarm if there is one "
-            "(`etcdctl alarm disarm`), and add it again without data"
+        command = Command("etcdctl", "--", "snapshot", "save", "odd.db", endpoint_option, cluster=cluster)
+        remedy = Message(
+            "store its data: ",
+            command,
+            ". Then remove it (`etcdctl member remove`), clear the alarm if there is one (`etcdctl alarm disarm`), "
+            "and add it again without data",
         )
     return Finding("error", "data", f"the data on {', '.join(names)} differs from the majority", names[0], remedy)
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.state import ClusterState
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, MultipleErrors
 from tasks.findings import Finding
 from tasks.install.binaries import with_installed_version
+from tasks.messages import Command, Message
 from tasks.pki.authority import CertificateAuthority, load_ca_without_key
 from tasks.plans.model import Plan
 from tasks.run import task
@@ -43,11 +43,11 @@ def drift_findings(state: ClusterState, plan_bootstrap: BootstrapPlanner) -> lis
     except EtcdFlowsError as refusal:
         errors = refusal.errors if isinstance(refusal, MultipleErrors) else (refusal,)
         return [Finding("error", "drift", error.message, error.host, error.remedy or "") for error in errors]
-    remedy = f"see `{format_command('bootstrap-cluster', '--plan', cluster=cluster)}`"
+    remedy = Message("see ", Command("bootstrap-cluster", "--plan", cluster=cluster).in_backticks)
     findings = []
     for step in plan.steps:
         if step.name != "gate":
-            reason = f" ({step.why})" if step.why else ""
-            text = f"bootstrap-cluster would {step.summary}{reason}"
+            reason = Message(" (", step.why, ")") if step.why else ""
+            text = Message(f"bootstrap-cluster would {step.summary}", reason)
             findings.append(Finding("warning", "drift", text, step.host, remedy))
     return findings or [Finding("ok", "drift", "the hosts match the cluster file")]

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.control_plane.record import advise_on_unfinished_nodes
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, LockOwner, read_lock_owners
 from tasks.install.host_steps import drained_marker_path
+from tasks.messages import Command, Message
 from tasks.restore.hooks import pending_hook_names
 from tasks.shared_steps.rolling import plan_pending_restart_hooks
 
@@ -35,7 +35,7 @@ def drained_member_findings(
     for name in host_names:
         text = "maintenance.after_restart did not run, or failed: clients of this member may be stopped"
         manual_command = f"{cluster.maintenance.after_restart} && rm {drained_marker_path(cluster.host(name))}"
-        remedy = f"{format_command('maintain-cluster', cluster=cluster)}; or run this on the host: `{manual_command}`"
+        remedy = Message(Command("maintain-cluster", cluster=cluster), f"; or run this on the host: `{manual_command}`")
         yield Finding("error", "maintenance", text, name, remedy)
 
 
@@ -46,4 +46,4 @@ def restore_hook_findings(state: ClusterState) -> Iterator[Finding]:
         yield Finding("error", "kubernetes", text, None, advice.command)
     if hook_names := pending_hook_names(state.facts, state.cluster):
         text = f"after a restore, hooks did not run, or failed: {', '.join(hook_names)}; clients may be stopped"
-        yield Finding("error", "hooks", text, None, format_command("bootstrap-cluster", cluster=state.cluster))
+        yield Finding("error", "hooks", text, None, Command("bootstrap-cluster", cluster=state.cluster))

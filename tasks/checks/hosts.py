@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.health import DISK_FREE_ERROR_BYTES, DISK_FREE_WARNING_BYTES
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
 from tasks.hosts.services import see_log_remedy
 from tasks.install.host_steps import has_force_new_cluster
+from tasks.messages import Command, Message
 
 #: Seconds above which etcd's own peer prober warns about clock drift (rafthttp's probing monitor).
 MAX_CLOCK_DRIFT_SECONDS = 1.0
@@ -46,7 +46,7 @@ def _service_finding(host: Host, facts: HostFacts) -> Finding:
         reason = f": {service.failure}" if service.failure else ""
         return Finding("error", "service", f"etcd is {service.active}{reason}", host.name, see_log_remedy(host))
     if not service.enabled:
-        remedy = f"to enable it: {format_command('bootstrap-cluster')}"
+        remedy = Message("to enable it: ", Command("bootstrap-cluster"))
         return Finding("warning", "service", "etcd is running, but will not start at boot", host.name, remedy)
     boot = " and starts at boot" if host.service == "systemd" else ""
     return Finding("ok", "service", f"etcd is running (pid {service.main_pid}){boot}", host.name)
@@ -61,8 +61,10 @@ def _disk_finding(host: Host, facts: HostFacts) -> Finding:
     if free >= DISK_FREE_WARNING_BYTES:
         return Finding("ok", "disk", text, host.name)
     level: FindingLevel = "error" if free < DISK_FREE_ERROR_BYTES else "warning"
-    prune = format_command("prune-data-dirs", "--plan")
-    remedy = f"free up disk space (`{prune}` shows old data): etcd stops when it can't write its log"
+    prune = Command("prune-data-dirs", "--plan")
+    remedy = Message(
+        "free up disk space (", prune.in_backticks, " shows old data): etcd stops when it can't write its log"
+    )
     return Finding(level, "disk", text, host.name, remedy)
 
 

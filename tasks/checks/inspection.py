@@ -18,7 +18,6 @@ from tasks.cluster.inspect import inspect_members
 from tasks.cluster.member_status import get_member_reports
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.control_plane.record import advise_on_unfinished_nodes
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.connect import list_member_endpoints
@@ -27,6 +26,7 @@ from tasks.etcd.members import ClusterView
 from tasks.etcd.tasks import get_cluster_view, get_endpoint_cert_expiries
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
 from tasks.parallel import run_on_hosts
@@ -143,14 +143,14 @@ def _advise_on_failed_login(member_errors: Mapping[str, EtcdFlowsError]) -> Advi
     """Advice if members respond, but report nothing without a login, which has failed."""
     for error in member_errors.values():
         if isinstance(error, LoginFailed):
-            headline = f"The state of the cluster is unknown, since {error.message}."
+            headline: str | Message = Message("The state of the cluster is unknown, since ", error.message, ".")
             return Advice("fix", headline, members=tuple(member_errors)).with_remedy(error.remedy)
     running = tuple(name for name, error in member_errors.items() if isinstance(error, LoginTimedOut))
     if not running:
         return None
     others = tuple(name for name in member_errors if name not in running)
     headline = f"QUORUM LOST, most likely: the login on {', '.join(running)} times out, as it does without a quorum."
-    step = NextStep("bring-back", "Start the other members, and check the network between all of them", "", others)
+    step = NextStep("bring-back", "Start the other members, and check the network between all of them", members=others)
     return Advice("respond", headline, (step,), others)
 
 
@@ -162,7 +162,7 @@ def advise_on_refused_status(cluster: Cluster, member_errors: Mapping[str, EtcdF
     creation = NextStep("fix", "Create its users; check-cluster shows how", members=names)
     restore = run_step(
         "If that times out, there is no quorum; then restore the newest data",
-        format_command("disaster-restore", "--plan", cluster=cluster),
+        Command("disaster-restore", "--plan", cluster=cluster),
     )
     return Advice("fix", "etcd's authentication refuses etcd-flows.", (creation,), names, (restore,))
 

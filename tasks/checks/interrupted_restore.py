@@ -8,9 +8,9 @@ from __future__ import annotations
 from tasks.checks.inspection import inspect_health
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.lock import wait_for_running_commands
+from tasks.messages import Command, Message
 from tasks.output.events import publish_event
 from tasks.output.units import plural
 from tasks.run import current_run
@@ -28,7 +28,7 @@ def report_interrupted_restore(cluster: Cluster, ending: str) -> EtcdFlowsError:
     Returns:
         The same report as an error, for the run's log and its final state.
     """
-    check_command = format_command("check-cluster", cluster=cluster)
+    check_command = Command("check-cluster", cluster=cluster)
     wait_for_running_commands(cluster.hosts)  # a member that is being stopped would still count as serving
     try:
         inspection = inspect_health(cluster)
@@ -40,7 +40,7 @@ def report_interrupted_restore(cluster: Cluster, ending: str) -> EtcdFlowsError:
         # If anything has to be done before the advised command, the check lists the steps.
         command = (len(inspection.advice.steps) == 1 and inspection.advice.command) or check_command
 
-    report = EtcdFlowsError(f"the restore {ending}; {availability}", state=details, remedy=f"run: {command}")
+    report = EtcdFlowsError(f"the restore {ending}; {availability}", state=details, remedy=Message("run: ", command))
     payload = {"run": current_run().id, "why": report.message, "state": report.state, "next": command}
     publish_event("restore.interrupted", cluster.name, payload)
     return report

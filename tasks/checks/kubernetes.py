@@ -11,9 +11,9 @@ from tasks.advice.model import Advice
 from tasks.advice.prerequisites import with_last_failure
 from tasks.checks.inspection import HealthInspection
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.findings import Finding
 from tasks.kubernetes.api_server import API_SERVER_LOG, ApiServerStatus, find_missing_api_servers, probe_api_servers
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 
 
@@ -42,8 +42,8 @@ def api_server_finding(host_name: str, status: ApiServerStatus) -> Finding:
     if status.state == "working":
         return Finding("ok", "kubernetes", "the API server is ready, and can read Secrets", host_name)
     if status.state == "unknown":
-        return Finding("warning", "kubernetes", f"the API server was not checked: {status.reason}", host_name)
-    return Finding("error", "kubernetes", f"the API server does not work: {status.reason}", host_name)
+        return Finding("warning", "kubernetes", Message("the API server was not checked: ", status.reason), host_name)
+    return Finding("error", "kubernetes", Message("the API server does not work: ", status.reason), host_name)
 
 
 def advise_on_api_servers(cluster: Cluster, statuses: Mapping[str, ApiServerStatus]) -> Advice | None:
@@ -58,7 +58,7 @@ def advise_on_api_servers(cluster: Cluster, statuses: Mapping[str, ApiServerStat
     if failing:
         steps = (
             NextStep("review", f"If its log ({API_SERVER_LOG}) shows a cause on the host, correct that", members=names),
-            run_step("Restart it", format_command("bootstrap-cluster", cluster=cluster)),
+            run_step("Restart it", Command("bootstrap-cluster", cluster=cluster)),
         )
     details = describe_reasons({name: statuses[name].reason for name in names})
     return Advice("fix", headline, steps, names, details=details)

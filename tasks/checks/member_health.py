@@ -12,13 +12,13 @@ from statistics import mode
 from tasks.advice.model import Advice
 from tasks.checks import member_remedies as remedies
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.errors import QuorumMissing, auth_remedy, list_auth_steps
 from tasks.etcd.health import is_fragmented
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match_hosts_to_members
 from tasks.etcd.quota import is_database_full, is_database_nearly_full
 from tasks.findings import Finding, FindingLevel
+from tasks.messages import Command, Message
 from tasks.output.units import format_size, plural
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of, parse_version, version_features
 
@@ -69,7 +69,7 @@ def advise_on_health_errors(advice: Advice, findings: Iterable[Finding]) -> Advi
         return advice
     first = next((error for error in errors if error.remedy), errors[0])
     names = (first.host,) if first.host else ()
-    advice = Advice("fix", f"{first.summary}.", members=names)
+    advice = Advice("fix", Message(first.summary, "."), members=names)
     if first.remedy == auth_remedy():
         step, *alternatives = list_auth_steps(names)
         return advice.with_steps(step).with_alternatives(*alternatives)
@@ -134,14 +134,14 @@ def _database_finding(cluster: Cluster, status: MemberStatus, quota_from_metrics
         quota = cluster.etcd.quota
     of_quota = f"{status.db_bytes / quota:.0%} of the quota" if quota else "quota unknown"
     text = f"{format_size(status.db_bytes)}, {of_quota}, {format_size(status.db_in_use_bytes)} in use"
-    defragment = format_command("maintain-cluster", cluster=cluster) if is_fragmented(status) else ""
+    defragment = Command("maintain-cluster", cluster=cluster) if is_fragmented(status) else ""
     if quota and is_database_full(status.db_bytes, quota):
         # Deleting keys would not help in time: they use space until the next compaction, hours later.
         return Finding("error", "database", text, status.name, defragment or remedies.raise_quota(cluster))
     if defragment:
         return Finding("warning", "database", text, status.name, defragment)
     if quota and is_database_nearly_full(status.db_bytes, quota):
-        show_largest = format_command("maintain-cluster", "--largest", cluster=cluster)
+        show_largest = Command("maintain-cluster", "--largest", cluster=cluster)
         return Finding("warning", "database", text, status.name, show_largest)
     return Finding("ok", "database", text, status.name)
 

@@ -5,12 +5,12 @@ Each function returns the text of a remedy, and names only commands that this cl
 
 from __future__ import annotations
 
-from tasks.cluster.hashes import format_deep_check_command
+from tasks.cluster.hashes import build_deep_check_command
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.etcd.errors import auth_remedy_or
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.services import see_log_remedy
+from tasks.messages import Command, Message
 
 
 def see_log(cluster: Cluster, name: str) -> str:
@@ -20,53 +20,55 @@ def see_log(cluster: Cluster, name: str) -> str:
     return see_log_remedy(cluster.host(name))
 
 
-def allow_reads(cluster: Cluster, name: str, refusal: str) -> str:
+def allow_reads(cluster: Cluster, name: str, refusal: str) -> str | Message:
     """For a member that refuses reads with this message."""
     return auth_remedy_or(refusal, see_log(cluster, name))
 
 
-def upgrade_to(cluster: Cluster, version: str) -> str:
+def upgrade_to(cluster: Cluster, version: str) -> str | Message:
     """For a known bug that this version does not have."""
     if cluster.is_externally_managed:
         return f"upgrade to etcd {version} with the tool that manages the cluster"
-    return f'set `version: "{version}"` below `etcd` in the cluster file, then run {finish_upgrade(cluster)}'
+    return Message(f'set `version: "{version}"` below `etcd` in the cluster file, then run ', finish_upgrade(cluster))
 
 
-def finish_upgrade(cluster: Cluster) -> str:
+def finish_upgrade(cluster: Cluster) -> str | Message:
     """For members that do not all run the expected version."""
     if cluster.is_externally_managed:
         return "finish the upgrade with the tool that manages the cluster"
-    return format_command("upgrade-cluster", cluster=cluster)
+    return Command("upgrade-cluster", cluster=cluster)
 
 
-def raise_quota(cluster: Cluster) -> str:
+def raise_quota(cluster: Cluster) -> str | Message:
     """For a database whose data fills its quota."""
     if cluster.is_externally_managed:
-        browse = format_command("snapshots browse", "latest", cluster=cluster)
-        return f"raise --quota-backend-bytes on all members, or find out what fills it: {browse}"
-    return f"raise etcd.quota in the cluster file, then run {format_command('bootstrap-cluster', cluster=cluster)}"
+        browse = Command("snapshots browse", "latest", cluster=cluster)
+        return Message("raise --quota-backend-bytes on all members, or find out what fills it: ", browse)
+    return Message("raise etcd.quota in the cluster file, then run ", Command("bootstrap-cluster", cluster=cluster))
 
 
-def clear_nospace_alarm(cluster: Cluster) -> str:
+def clear_nospace_alarm(cluster: Cluster) -> Message:
     """For a NOSPACE alarm."""
-    maintain = format_command("maintain-cluster", cluster=cluster)
+    maintain = Command("maintain-cluster", cluster=cluster)
     if cluster.is_externally_managed:
-        return f"the database is full; free up space: {maintain}"
-    return (
-        f"the database is full: {raise_quota(cluster)}, which needs all members. If one is down, free up space "
-        f"instead: {maintain}"
+        return Message("the database is full; free up space: ", maintain)
+    return Message(
+        "the database is full: ",
+        raise_quota(cluster),
+        ", which needs all members. If one is down, free up space instead: ",
+        maintain,
     )
 
 
-def repair_corrupt_data(cluster: Cluster) -> str:
+def repair_corrupt_data(cluster: Cluster) -> str | Message:
     """For a CORRUPT alarm."""
     warning = "do not clear the alarm while members have different data"
     if cluster.is_externally_managed:
-        return f"{warning}; this shows what to do: {format_deep_check_command(cluster)}"
+        return Message(f"{warning}; this shows what to do: ", build_deep_check_command(cluster))
     return f"{warning}: first restore the right data on all of them, as the steps at the top of this report say"
 
 
-def add_to_cluster(cluster: Cluster, name: str) -> str:
+def add_to_cluster(cluster: Cluster, name: str) -> str | Message:
     """For a member of the cluster file that is not in the member list."""
     if cluster.endpoints:
         return "add it with the tool that manages the cluster, or delete it from `endpoints` in the cluster file"
@@ -82,16 +84,16 @@ def add_to_cluster_file(cluster: Cluster, entry: MemberListEntry) -> str:
     return "add it to the file, even if you want to remove it from the cluster: remove-member needs it there"
 
 
-def correct_peer_url(cluster: Cluster) -> str:
+def correct_peer_url(cluster: Cluster) -> str | Message:
     """For a host whose peer URL in the member list is not that of the cluster file."""
     if cluster.is_externally_managed:
         return "correct peer_address or peer_port of this host in the cluster file: a restore would use them"
-    return f"`{format_command('bootstrap-cluster', cluster=cluster)}` updates it"
+    return Message(Command("bootstrap-cluster", cluster=cluster).in_backticks, " updates it")
 
 
-def promote_learner(cluster: Cluster, entry: MemberListEntry) -> str:
+def promote_learner(cluster: Cluster, entry: MemberListEntry) -> str | Message:
     """For a learner."""
     if cluster.endpoints:
-        promote = format_command("etcdctl", "--", "member", "promote", entry.member_id, cluster=cluster)
-        return f"finish adding it with the tool that manages the cluster, or promote it: {promote}"
+        promote = Command("etcdctl", "--", "member", "promote", entry.member_id, cluster=cluster)
+        return Message("finish adding it with the tool that manages the cluster, or promote it: ", promote)
     return "finish adding or replacing it"

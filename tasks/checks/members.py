@@ -9,6 +9,7 @@ from tasks.checks.latency import member_metrics_findings
 from tasks.checks.member_health import member_health_findings
 from tasks.etcd.tasks import get_member_metrics
 from tasks.findings import Finding
+from tasks.messages import Message
 from tasks.parallel import run_on_hosts
 from tasks.run import task
 
@@ -25,7 +26,9 @@ def member_findings(inspection: HealthInspection) -> list[Finding]:
     findings += member_metrics_findings(cluster, metrics)
     if not cluster.is_externally_managed:  # another tool may not have enabled metrics
         for name, error in metric_errors.items():
-            findings.append(Finding("warning", "latency", f"not measured: {error.message}", name, error.remedy or ""))
+            findings.append(
+                Finding("warning", "latency", Message("not measured: ", error.message), name, error.remedy or "")
+            )
     if state:
         findings += restore_hook_findings(state)
     return findings

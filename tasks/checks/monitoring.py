@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tasks.checks.inspection import HealthInspection
-from tasks.config.commands import format_command
 from tasks.findings import Finding
+from tasks.messages import Command, Message
 from tasks.monitoring.files import monitoring_host
 from tasks.monitoring.tasks import read_scrape_targets
 from tasks.monitoring.verification import HEALTH_OK
@@ -20,9 +20,11 @@ def monitoring_findings(inspection: HealthInspection) -> list[Finding]:
         return []
     host = monitoring_host(cluster).host
     targets, errors = run_on_hosts([host], lambda _: read_scrape_targets.submit(cluster))
-    remedy = format_command("enable-monitoring", cluster=cluster)
+    remedy = Command("enable-monitoring", cluster=cluster)
     if errors:
-        text = f"alerts may not fire, since Prometheus does not respond: {errors[host.name].message}"
+        text: str | Message = Message(
+            "alerts may not fire, since Prometheus does not respond: ", errors[host.name].message
+        )
         return [Finding("warning", "monitoring", text, host.name, remedy)]
     # A member that is down is reported by the check of the members.
     unscraped_names = [
@@ -32,5 +34,7 @@ def monitoring_findings(inspection: HealthInspection) -> list[Finding]:
     ]
     if unscraped_names:
         text = f"Prometheus has no metrics from {', '.join(unscraped_names)}"
-        return [Finding("warning", "monitoring", text, host.name, f"unless etcd has only just started: {remedy}")]
+        return [
+            Finding("warning", "monitoring", text, host.name, Message("unless etcd has only just started: ", remedy))
+        ]
     return [Finding("ok", "monitoring", "Prometheus has metrics from all members", host.name)]

@@ -13,6 +13,7 @@ from tasks.checks.summary import ClusterOverview, publish_backup_overview, publi
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.findings import Finding
+from tasks.messages import Message
 from tasks.run import current_run, task
 
 
@@ -29,9 +30,11 @@ def update_overview(cluster: Cluster) -> None:
     publish_backup_overview(cluster)
 
 
-def format_errors(cluster: Cluster, findings: Sequence[Finding]) -> list[str]:
+def format_errors(cluster: Cluster, findings: Sequence[Finding]) -> list[str | Message]:
     """Return one sentence for each finding that is an error."""
-    return [f"{finding.host or cluster.name}: {finding.text}" for finding in findings if finding.level == "error"]
+    return [
+        Message(f"{finding.host or cluster.name}: ", finding.text) for finding in findings if finding.level == "error"
+    ]
 
 
 def publish_inspection(inspection: HealthInspection, findings: Sequence[Finding], observed: datetime) -> None:

@@ -11,10 +11,10 @@ from tasks.checks.inspection import HealthInspection
 from tasks.checks.overview import format_errors, publish_inspection, publish_unknown_state
 from tasks.checks.summary import publish_backup_overview
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.findings import Finding
+from tasks.messages import Command, Message
 from tasks.monitoring.flow_metrics import member_host_metrics, prometheus_cert_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.monitoring.tasks import read_prometheus_cert_expiry
@@ -59,7 +59,7 @@ def publish_member_metrics(cluster: Cluster, inspection: HealthInspection) -> li
             updates.append(prometheus_cert_metrics(host.name, expiry))
             findings.append(_prometheus_cert_finding(cluster, host.name, expiry, now))
     if problem := publish_metrics(cluster, *updates):
-        text = f"results are not reported to Prometheus: {problem}"
+        text = Message("results are not reported to Prometheus: ", problem)
         remedy = (
             "until check-cluster can report to Prometheus again, alerts about backups, certificates and clocks use "
             "outdated values"
@@ -72,9 +72,7 @@ def _prometheus_cert_finding(cluster: Cluster, host_name: str, expiry: datetime,
     verb = "expires" if expiry > now else "expired"
     text = f"Prometheus's client certificate {verb} on {expiry:%Y-%m-%d}"
     if expiry - now < timedelta(days=CERTIFICATE_WARNING_DAYS):
-        return Finding(
-            "warning", "certificates", text, host_name, format_command("renew-certificates", cluster=cluster)
-        )
+        return Finding("warning", "certificates", text, host_name, Command("renew-certificates", cluster=cluster))
     return Finding("ok", "certificates", text, host_name)
 
 

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from tasks.certificates.rotation_files import read_ca_rotation
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
+from tasks.messages import Command, Message
 
 #: How to continue a replacement of the CA, by its next stage.
 _ROTATION_INSTRUCTIONS = {
@@ -21,12 +21,12 @@ class RenewalAdvice(NamedTuple):
     """What to do about a certificate, and the command that does it."""
 
     instruction: str
-    command: str
+    command: Command
 
     @property
-    def remedy(self) -> str:
+    def remedy(self) -> Message:
         """Both in one line, for a finding."""
-        return f"{self.instruction}: {self.command}"
+        return Message(f"{self.instruction}: ", self.command)
 
 
 def read_next_rotation_stage(cluster: Cluster) -> str:
@@ -39,9 +39,9 @@ def read_next_rotation_stage(cluster: Cluster) -> str:
 def advise_renewal(cluster: Cluster, cert_name: str, rotation_stage: str) -> RenewalAdvice:
     """Say how to replace a certificate, given by its file name without ``.crt``."""
     if cert_name == "ca":
-        command = format_command("rotate-ca", "--stage", rotation_stage, "--plan", cluster=cluster)
+        command = Command("rotate-ca", "--stage", rotation_stage, "--plan", cluster=cluster)
         return RenewalAdvice(_ROTATION_INSTRUCTIONS.get(rotation_stage, "replace it"), command)
-    return RenewalAdvice("replace it", format_command("renew-certificates", cluster=cluster))
+    return RenewalAdvice("replace it", Command("renew-certificates", cluster=cluster))
 
 
 def describe_external_renewal(cluster: Cluster, *, is_ca_expired: bool) -> str:

@@ -9,13 +9,13 @@ from datetime import UTC, datetime, timedelta
 from typing import Literal
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.endpoints import get_quota_bytes
 from tasks.etcd.members import MemberStatus
 from tasks.etcd.quota import is_database_nearly_full
 from tasks.findings import Finding
+from tasks.messages import Command, Message, join_messages
 from tasks.monitoring.flow_metrics import last_drill_metrics, max_backup_age_seconds
 from tasks.output.overview_line import LinePart, LineSubject
 from tasks.output.units import format_age, format_duration, format_size
@@ -55,7 +55,7 @@ class ClusterOverview:
     drill_seconds: float | None = None
     certificate_days: float | None = None
     are_backups_degraded: bool = False
-    attention: list[str] = field(default_factory=list)
+    attention: list[str | Message] = field(default_factory=list)
 
     def add_members(
         self,
@@ -114,7 +114,7 @@ class ClusterOverview:
             drill = last_drill_metrics(repository.catalogs)
             if missed_stores := find_stores_without_newest_backup(repository.catalogs):
                 problem = f"the newest backup is not in {', '.join(missed_stores)}"
-                self._add_backup_problem(f"{problem}; run: {format_command('snapshot-backup', cluster=cluster)}")
+                self._add_backup_problem(Message(f"{problem}; run: ", Command("snapshot-backup", cluster=cluster)))
         self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
         self.lost_seconds = now - latest.as_of
         if self.backup_seconds > max_backup_age_seconds(cluster):
@@ -126,7 +126,7 @@ class ClusterOverview:
             self.drill_seconds_ago = now - drill_values["succeeded_timestamp_seconds"]
             self.drill_seconds = drill_values["duration_seconds"]
 
-    def _add_backup_problem(self, problem: str) -> None:
+    def _add_backup_problem(self, problem: str | Message) -> None:
         self.attention.append(problem)
         self.are_backups_degraded = True
         if self.state == "healthy":
@@ -201,7 +201,7 @@ def announce_change(cluster: Cluster, flow: str) -> None:
     current_run().changed.add("members")
     overview = ClusterOverview(cluster.name, cluster.cli_argument)
     overview.attention.append(
-        f"{flow} has started. If that run has ended, run: {format_command('check-cluster', cluster=cluster)}"
+        Message(f"{flow} has started. If that run has ended, run: ", Command("check-cluster", cluster=cluster))
     )
     _publish_part(overview, "members", datetime.now(UTC), "being changed", {})
 
@@ -212,7 +212,7 @@ def _publish_part(
     run = current_run()
     if not run.has_ui:
         return
-    attention = "; ".join(overview.attention)
+    attention = run.format_message(join_messages("; ", overview.attention))
     part = LinePart(
         cluster=overview.cluster,
         subject=subject,

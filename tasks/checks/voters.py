@@ -9,12 +9,12 @@ from tasks.advice.live import advise_if_locked
 from tasks.advice.model import Advice
 from tasks.advice.prerequisites import with_last_failure, with_required_disk_space
 from tasks.checks.inspection import HealthInspection
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.connect import connect_member
 from tasks.etcd.members import MemberListEntry, cluster_with_running_settings, match_hosts_to_members
 from tasks.etcd.raft_status import read_raft_member_ids
 from tasks.findings import Finding
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -111,8 +111,8 @@ def _describe_difference(membership: Membership) -> str:
     return f"raft {', and '.join(differences)}"
 
 
-def _not_compared_finding(reason: str, member_name: str | None = None, remedy: str = "") -> Finding:
-    text = f"raft's voters were not compared with the member list: {reason}"
+def _not_compared_finding(reason: str | Message, member_name: str | None = None, remedy: str | Message = "") -> Finding:
+    text = Message("raft's voters were not compared with the member list: ", reason)
     return Finding("warning", "voters", text, member_name, remedy)
 
 
@@ -150,7 +150,7 @@ def _restart_step(inspection: HealthInspection) -> NextStep:
     text = f"Restart the members one by one; {_RESTART_NOTE}"
     if inspection.cluster.is_externally_managed:
         return NextStep("fix", text)
-    return run_step(text, format_command("maintain-cluster", "--all", cluster=inspection.cluster))
+    return run_step(text, Command("maintain-cluster", "--all", cluster=inspection.cluster))
 
 
 def _upgrade_steps(inspection: HealthInspection) -> tuple[NextStep, ...]:
@@ -158,7 +158,7 @@ def _upgrade_steps(inspection: HealthInspection) -> tuple[NextStep, ...]:
     if cluster.is_externally_managed:
         return (NextStep("fix", f"Upgrade to etcd {version} with the tool that manages the cluster; {_RESTART_NOTE}"),)
     # A rehearsal first starts a majority of the listed members, which is no quorum with these voters (seen).
-    command = format_command("upgrade-cluster", "--accept", Override.NO_REHEARSAL, cluster=cluster)
+    command = Command("upgrade-cluster", "--accept", Override.NO_REHEARSAL, cluster=cluster)
     upgrade = run_step(f"Upgrade etcd without the rehearsal, which fails with these voters; {_RESTART_NOTE}", command)
     if cluster.release.version_set and rebuilds_voters_at_start(cluster.release.version):
         return (upgrade,)
@@ -167,9 +167,13 @@ def _upgrade_steps(inspection: HealthInspection) -> tuple[NextStep, ...]:
 
 def _restore_step(inspection: HealthInspection) -> NextStep:
     """From a backup: the copy of a data directory with these voters gets no leader (rule 9)."""
-    backup_command = format_command("snapshot-backup", cluster=inspection.cluster)
-    text = f"To keep this version of etcd, stop all clients that write, run `{backup_command}`, and restore that backup"
+    backup_command = Command("snapshot-backup", cluster=inspection.cluster)
+    text = Message(
+        "To keep this version of etcd, stop all clients that write, run ",
+        backup_command.in_backticks,
+        ", and restore that backup",
+    )
     if inspection.state is None:
-        return NextStep("fix", f"{text} by hand")
+        return NextStep("fix", Message(text, " by hand"))
     # No write is undone, so the leases and their keys are still valid.
     return run_step(text, inspection.state.restore_command("--snapshot", "latest", "--leases", "keep"))

@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.pki.authority import CertificateAuthority, create_ca, import_ca_certificate, load_ca
 from tasks.pki.client import ensure_client_certificate
@@ -43,6 +44,6 @@ def ensure_operator_certificate(cluster: Cluster, authority: object | None) -> N
     try:
         files = ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
     except EtcdFlowsError as error:
-        emit("warning", f"the operator's client certificate was not issued: {error.message}")
+        emit("warning", Message("the operator's client certificate was not issued: ", error.message))
         return
     emit("info", f"the operator's client certificate: {files.cert} (with {files.key.name} and {files.ca.name})")

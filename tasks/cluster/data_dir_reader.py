@@ -21,6 +21,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import installed_etcd_version
 from tasks.install.identity import timeline_to_sign
 from tasks.local.state_dir import make_private_dir
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
@@ -231,13 +232,13 @@ class DataDirReader:
 
     def _inspect_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Start etcd on a copy; if there is no log, or that fails, read only the database."""
-        reason = "it has no write-ahead log"
+        reason: str | Message = "it has no write-ahead log"
         own_release, *other_releases = self._list_releases_to_try(host)
         if listing.has_wal:
             try:
                 return _inspect_with_log(host, listing, copy, own_release)
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
-                reason = f"etcd does not start on a copy: {error.message}"
+                reason = Message("etcd does not start on a copy: ", error.message)
             for release in other_releases:
                 with suppress(ReleaseError, SnapshotError):  # only a further attempt: the database may still be read
                     return _inspect_with_log(host, listing, copy, release)
@@ -247,7 +248,7 @@ class DataDirReader:
             raise data_dir_copy.unusable_data_dir_error(listing, error) from error
         emit(
             "warning",
-            f"{listing.where}: only the database can be used, at revision {contents.revision}, since {reason}",
+            Message(f"{listing.where}: only the database can be used, at revision {contents.revision}, since ", reason),
         )
         status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
         binaries = ensure_local_etcd_binaries(own_release)

@@ -17,6 +17,7 @@ from tasks.install import binaries, host_steps
 from tasks.install.binaries import resolve_etcd_version
 from tasks.install.config import check_extra_settings
 from tasks.install.identity import same_machine_errors
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.parallel import ErrorsByHost, in_thread, run_on_hosts
 from tasks.pki import renewal
@@ -77,7 +78,7 @@ def raise_host_errors(errors: Mapping[str, EtcdFlowsError]) -> None:
 def warn_unreachable_hosts(errors: Mapping[str, EtcdFlowsError]) -> None:
     """Warn about the hosts that a flow continues without."""
     for error in errors.values():
-        emit("warning", f"skipped, since it is unreachable: {error.message}", host=error.host)
+        emit("warning", Message("skipped, since it is unreachable: ", error.message), host=error.host)
 
 
 def add_lost_host_remedies(cluster: Cluster, facts: Mapping[str, HostFacts], unreachable: ErrorsByHost) -> ErrorsByHost:
@@ -101,7 +102,7 @@ def read_current_timeline(cluster: Cluster, lock: ClusterLock | None) -> Timelin
     timeline = find_majority_timeline(cluster, confirm_records(facts, cluster.quorum))
     if timeline is None:
         for error in errors.values():
-            emit("warning", f"its timeline is unknown: {error.message}", host=error.host)
+            emit("warning", Message("its timeline is unknown: ", error.message), host=error.host)
     return timeline
 
 

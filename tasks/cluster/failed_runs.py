@@ -16,7 +16,6 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import FormattedCommand, find_formatted_commands
 from tasks.errors import (
     EtcdFlowsError,
     HealthCheckFailed,
@@ -28,6 +27,7 @@ from tasks.errors import (
 )
 from tasks.local.durable import remove_durably
 from tasks.local.state_dir import cluster_state_dir, ensure_state_dir, write_file_atomically
+from tasks.messages import Message, join_messages
 from tasks.next_steps import NextStep
 
 #: The flows that the advice recommends to get a healthy cluster.
@@ -59,17 +59,15 @@ class FailedRun:
         unready_members: Names of the members that it has waited for in vain.
         damaged_source: The data that a restore could not read, ``HOST:PATH`` or a name; empty if there is none.
         fallback: Name of the newest stored state that does not need the damaged source; empty if there is none.
-        commands: The commands and options in its summary and its remedy.
         choices: The commands to choose from, if it was refused because the operator has to choose.
     """
 
     flow: str
     ended: float
-    summary: str
-    remedy: str = ""
+    summary: str | Message
+    remedy: str | Message = ""
     unready_members: tuple[str, ...] = ()
     damaged_source: str = ""
-    commands: tuple[FormattedCommand, ...] = ()
     choices: tuple[NextStep, ...] = ()
     fallback: str = ""
 
@@ -158,14 +156,13 @@ def find_unready_members(error: EtcdFlowsError) -> tuple[str, ...]:
 def _describe_failure(flow: str, error: EtcdFlowsError) -> FailedRun:
     first_error = error.errors[0] if isinstance(error, MultipleErrors) else error
     summary, remedy = first_error.summary, first_error.remedy or ""
-    commands = find_formatted_commands(f"{summary} {remedy}")
     is_choice = [step.kind for step in first_error.steps] == ["choose"]
     if first_error.steps:  # the advice finds the steps that are still needed, and the commands
-        remedy = "; ".join(step.text for step in first_error.steps if step.kind == "fix")
+        remedy = join_messages("; ", (step.text for step in first_error.steps if step.kind == "fix"))
     if isinstance(first_error, HostUnreachable):  # the advice sees whether the host is back
         remedy = ""
     choices = first_error.alternatives if is_choice else ()
-    return FailedRun(flow, time.time(), summary, remedy, find_unready_members(error), "", commands, choices)
+    return FailedRun(flow, time.time(), summary, remedy, find_unready_members(error), choices=choices)
 
 
 def _note_failure(cluster: Cluster, failed_run: FailedRun) -> None:
@@ -184,7 +181,7 @@ def _read_notes(cluster: Cluster) -> _Notes:
 def _write_notes(cluster: Cluster, notes: _Notes) -> None:
     with suppress(PkiError):
         ensure_state_dir(cluster.pki.state_dir)  # a cluster of another tool has no CA here, and so may have none yet
-        write_file_atomically(_notes_path(cluster), notes.model_dump_json().encode(), 0o600)
+        write_file_atomically(_notes_path(cluster), notes.model_dump_json(round_trip=True).encode(), 0o600)
 
 
 def _notes_path(cluster: Cluster) -> Path:

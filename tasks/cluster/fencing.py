@@ -14,8 +14,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
+from tasks.messages import Command, Message, Options
 from tasks.overrides import Override
 from tasks.pki.client import create_tls_context
 from tasks.snapshots.format.manifest import ManifestMember
@@ -71,13 +71,13 @@ def check_old_members_fenced(cluster: Cluster, members: Iterable[ManifestMember]
     """
     others = members_outside_cluster_file(cluster, members)
     if responding_urls := find_responding_urls([url for member in others for url in member.client_urls], ca):
-        clone = format_command("bootstrap-cluster", "--from-snapshot", "latest", "--clone", "--plan", cluster=cluster)
+        clone = Command("bootstrap-cluster", "--from-snapshot", "latest", "--clone", "--plan", cluster=cluster)
         raise Refused(
             f"members of this cluster are running elsewhere ({', '.join(responding_urls)}): there would be "
             "two clusters with the "
             "same identity",
             remedy="wipe or fence these machines (switched off is not enough)"
-            + ("" if cluster.is_externally_managed else f"; to create a separate copy: {clone}"),
+            + ("" if cluster.is_externally_managed else Message("; to create a separate copy: ", clone)),
         )
     if others and not fenced:
         raise unfenced_members_error(", ".join(member.name for member in others))
@@ -87,6 +87,9 @@ def unfenced_members_error(others: str) -> Refused:
     """Return the refusal that asks the operator to confirm that these members (comma-separated) are fenced."""
     return Refused(
         f"{others} may still have newer data, and could serve clients with it",
-        remedy="make sure that these machines are wiped or fenced (switched off is not enough: they would return "
-        f"with their disks), then confirm it: {format_options('--accept', Override.OLD_MEMBERS_OFF)}",
+        remedy=Message(
+            "make sure that these machines are wiped or fenced (switched off is not enough: they would return with "
+            "their disks), then confirm it: ",
+            Options("--accept", Override.OLD_MEMBERS_OFF),
+        ),
     )

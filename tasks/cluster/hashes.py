@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
-from tasks.config.commands import format_command
 from tasks.errors import HealthCheckFailed
 from tasks.etcd.members import HashKV, MemberStatus, hashkv_timeout
 from tasks.etcd.tasks import get_member_hash, get_member_metrics, get_member_status
+from tasks.messages import Command, Message
 from tasks.parallel import run_on_hosts
 from tasks.polling import NO_TIMEOUT, poll_for
 
@@ -139,9 +139,9 @@ def find_diverged_members(hashes: HashesByMember, voters: int) -> tuple[str, ...
     return tuple(sorted(name for name, member_hash in hashes.items() if member_hash != majority_hash))
 
 
-def format_deep_check_command(cluster: Cluster | None = None) -> str:
+def build_deep_check_command(cluster: Cluster | None = None) -> Command:
     """Return the command that compares all data at any size; by default, for the cluster of this run."""
-    return format_command("check-cluster", "--deep", cluster=cluster)
+    return Command("check-cluster", "--deep", cluster=cluster)
 
 
 def require_full_hashes(hosts: Sequence[Host]) -> HashesByMember:
@@ -155,7 +155,7 @@ def require_full_hashes(hosts: Sequence[Host]) -> HashesByMember:
         raise HealthCheckFailed(
             "the members' data could not be compared: a compaction came in between in each attempt",
             state="this check changed nothing",
-            remedy=f"stop the client that compacts so often, then run: {format_deep_check_command()}",
+            remedy=Message("stop the client that compacts so often, then run: ", build_deep_check_command()),
         )
     return hashes
 
@@ -165,7 +165,7 @@ def different_data_error(hashes: HashesByMember) -> HealthCheckFailed:
     return HealthCheckFailed(
         f"the members have different data; hashes: {describe_hashes(hashes)}",
         state="this check changed nothing",
-        remedy=f"`{format_deep_check_command()}` shows which data to use, and how",
+        remedy=Message(build_deep_check_command().in_backticks, " shows which data to use, and how"),
     )
 
 

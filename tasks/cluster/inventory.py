@@ -21,6 +21,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.etcd.members import ClusterView, MemberStatus, hashkv_timeout, may_hash_all_data
 from tasks.etcd.ranking import select_largest_cluster
 from tasks.etcd.tasks import get_member_hash, get_member_status
+from tasks.messages import Command
 from tasks.overrides import Override
 from tasks.parallel import run_on_hosts
 from tasks.snapshots.catalog.inventory import list_stored_copies, select_hashes_to_compare, to_data_hash
@@ -236,7 +237,7 @@ def find_prepared_heads(state: ClusterState, host_name: str) -> set[str]:
     return {head.name.partition(":")[2] for head in heads if head.kind == "prepared" and head.host == host_name}
 
 
-def format_restore_command(state: ClusterState, copy: DataCopy) -> str:
+def build_restore_command(state: ClusterState, copy: DataCopy) -> Command:
     """Return the command that shows how a copy would be restored."""
     overrides = ("--accept", Override.CORRUPT) if copy.has_corrupt_alarm else ()
     return state.restore_command("--snapshot" if copy.is_stored else "--from-data-dir", copy.name, *overrides)

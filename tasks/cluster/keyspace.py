@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Literal
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import HostError, InputError, TransientHostError
 from tasks.etcd.client import EtcdClient, prefix_range_end
 from tasks.etcd.errors import HistoryCompacted
 from tasks.etcd.failover import MemberClients
 from tasks.etcd.rpc import KeyPage, KeyValue
+from tasks.messages import Command, Message
 from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.snapshots.catalog.find import describe_rebuilt_state
 from tasks.snapshots.catalog.model import CatalogEntry
@@ -58,7 +58,7 @@ class Keyspace:
     name: str  # a snapshot's id, or ``now``
     revision: int  # never 0
     read_page: PageReader = field(repr=False)
-    notes: tuple[str, ...] = ()  # shown before it is restored
+    notes: tuple[str | Message, ...] = ()  # shown before it is restored
     member: EtcdClient | None = field(default=None, repr=False)  # the temporary member that serves a snapshot
 
     @property
@@ -133,7 +133,7 @@ def keyspace_at(members: MemberClients, target: str) -> Keyspace | None:
     if revision > newest:
         raise InputError(
             f"the cluster is at revision {newest}, not yet at {revision}",
-            remedy=f"`{format_command('history', '--prefix', '')}` lists the revisions of all keys",
+            remedy=Message(Command("history", "--prefix", "").in_backticks, " lists the revisions of all keys"),
         )
     try:
         members.page(b"\0", b"\1", 1, revision, keys_only=True)

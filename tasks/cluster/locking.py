@@ -14,6 +14,7 @@ from tasks.errors import EtcdFlowsError, LockHeld, MultipleErrors
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import build_facts_script, parse_host_facts
 from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.parallel import ErrorsByHost
@@ -102,7 +103,7 @@ def host_lock(
             ):
                 raise
             for name, error in failed.items():
-                emit("warning", f"not locked there: {error.message}", host=name)
+                emit("warning", Message("not locked there: ", error.message), host=name)
             hosts = remaining_hosts
             if errors is not None:
                 errors |= failed

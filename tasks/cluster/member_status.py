@@ -11,7 +11,6 @@ from tasks.cluster.quorum import (
     corruption_suspects,
 )
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, HealthCheckFailed
 from tasks.etcd.health import list_members_via_peer_port
 from tasks.etcd.members import (
@@ -23,6 +22,7 @@ from tasks.etcd.members import (
 )
 from tasks.etcd.tasks import get_cluster_view, get_member_status
 from tasks.hosts.facts import HostFacts
+from tasks.messages import Command, Message
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Notes, Table
 from tasks.output.progress import emit
@@ -61,9 +61,10 @@ def require_healthy_members(cluster: Cluster) -> tuple[MemberStatus, ...]:
         )
         raise HealthCheckFailed(
             f"the members do not agree on one cluster and leader ({details})",
-            remedy=(
-                f"in a few seconds, run: {format_command('check-cluster', cluster=cluster)}; if this persists, "
-                "see their logs"
+            remedy=Message(
+                "in a few seconds, run: ",
+                Command("check-cluster", cluster=cluster),
+                "; if this persists, see their logs",
             ),
         )
     return members
@@ -117,7 +118,7 @@ def attribute_corrupt_alarms(cluster: Cluster, views: Mapping[str, ClusterView])
     try:
         hashes = get_full_hashes([cluster.host(name) for name in names])
     except EtcdFlowsError as error:
-        emit("warning", f"can't find out which member the CORRUPT alarm is about: {error.message}")
+        emit("warning", Message("can't find out which member the CORRUPT alarm is about: ", error.message))
         return dict(views)
     voters = count_voters(views[names[0]].members)
     return add_corrupt_alarms(views, find_diverged_members(hashes, voters) if hashes else ())

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
-from tasks.errors import EtcdFlowsError, Refused
+from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.install.identity import timeline_to_sign
+from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.executor import warn_and_continue
@@ -18,25 +18,26 @@ from tasks.plans.phases import ClusterPhase
 from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.format.manifest import Manifest
 
-#: Name of the task that stores it.
-SAFETY_SNAPSHOT_TASK = "safety-snapshot"
+_DEFAULT_REMEDY = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
 
 
-def _not_stored_error(reason: str, remedy: str | None = None) -> Refused:
-    default_remedy = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
+def _not_stored_error(cause: EtcdFlowsError) -> Refused:
     return Refused(
-        f"the members' current data could not be stored: {reason}",
-        remedy=(
-            f"{remedy or default_remedy}; only if the current data is not needed: "
-            f"{format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}"
+        "the members' current data could not be stored",
+        remedy=Message(
+            cause.remedy or _DEFAULT_REMEDY,
+            "; only if the current data is not needed: ",
+            Options("--accept", Override.NO_SAFETY_SNAPSHOT),
         ),
-    )
+    ).caused_by(cause)
 
 
 def check_safety_snapshot_store(cluster: Cluster, accept: Collection[str]) -> None:
     """Refuse if there is no store for the members' current data, unless this was accepted (``no-safety-snapshot``)."""
     if not cluster.snapshots.stores and Override.NO_SAFETY_SNAPSHOT not in accept:
-        raise _not_stored_error("no store for snapshots is configured in the cluster file")
+        raise _not_stored_error(
+            InputError("no store for snapshots is configured in the cluster file", remedy=_DEFAULT_REMEDY)
+        )
 
 
 def plan_safety_snapshot(
@@ -60,7 +61,9 @@ def plan_safety_snapshot(
                 on_stored(manifest, context)
 
     step = Step("", "safety-snapshot", "take a snapshot, and write it to all stores")
-    return ClusterPhase(SAFETY_SNAPSHOT_TASK, "store the members' current data", (step,), store)
+    return ClusterPhase(
+        "safety-snapshot", "store the members' current data", (step,), store, role="store-safety-snapshot"
+    )
 
 
 def take_safety_snapshot(
@@ -84,13 +87,15 @@ def take_safety_snapshot(
         if Override.NO_SAFETY_SNAPSHOT in accept:
             emit(
                 "warning",
-                (
-                    "the members' current data is not stored "
-                    f"({format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}): {error.message}"
+                Message(
+                    "the members' current data is not stored (",
+                    Options("--accept", Override.NO_SAFETY_SNAPSHOT),
+                    "): ",
+                    error.message,
                 ),
             )
             return None
-        raise _not_stored_error(error.message, error.remedy) from error
+        raise _not_stored_error(error) from error
 
 
 def plan_final_backup(state: ClusterState, operation: str) -> Stage:

@@ -11,13 +11,13 @@ from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.member_ids import find_members_with_other_ids
 from tasks.cluster.quorum import Quorum, find_quorum
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import AccessDenied, CommandTimeout, EtcdFlowsError, Refused
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match_hosts_to_members
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.install.host_steps import force_new_cluster_errors, moved_data_dir_errors, unmounted_data_disk
 from tasks.install.previous_setup import find_unfinished_setup
 from tasks.install.unmanaged import adoption_error, has_unmanaged_etcd, member_conflict_errors, unmanageable_data_errors
+from tasks.messages import Command, Message
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import (
     find_timeline_record,
@@ -95,7 +95,7 @@ class ClusterState:
         return {name: facts for name, facts in self.facts.items() if name in names}
 
     @property
-    def damaged_sources(self) -> dict[str, str]:
+    def damaged_sources(self) -> dict[str, str | Message]:
         """Why restores have just been unable to read data, by its name: ``HOST:PATH``, or that of a snapshot."""
         return {run.damaged_source: run.summary for run in self.failed_runs if run.damaged_source}
 
@@ -111,14 +111,14 @@ class ClusterState:
         """Return the record of a timeline as most hosts have it; None if no host has one."""
         return find_timeline_record(self.facts.values(), number)
 
-    def restore_command(self, *options: str) -> str:
+    def restore_command(self, *options: str) -> Command:
         """Return the command that plans a restore; it gives up the hosts that do not respond, or it would be refused.
 
         Args:
             options: Of disaster-restore, such as the source.
         """
         dead_options = dead_host_args(self.lost_hosts or self.unreachable_hosts)
-        return format_command("disaster-restore", *options, *dead_options, "--plan", cluster=self.cluster)
+        return Command("disaster-restore", *options, *dead_options, "--plan", cluster=self.cluster)
 
 
 def build_cluster_state(

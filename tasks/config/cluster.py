@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel
 
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.etcd import EtcdSettings, PkiSettings, UrlScheme
 from tasks.config.hosts import ClientCertificate, ClientLogin, JumpSection, SshSection
 from tasks.config.monitoring import (
@@ -32,6 +31,7 @@ from tasks.config.retries import RetrySettings
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import SnapshotSettings
 from tasks.errors import InputError
+from tasks.messages import NO_CLUSTER, Command, Message
 
 #: What a command needs from a cluster: members that respond, SSH access to their hosts, or a setup by etcd-flows.
 ClusterCapability = Literal["members", "hosts", "setup"]
@@ -302,17 +302,15 @@ class Cluster:
         """Return a copy with another version of etcd."""
         return replace(self, release=replace(self.release, version=version))
 
-    def member_change_command(self, flow: str, member: str) -> str:
-        """Format the command line that adds, removes or replaces one member, for messages."""
-        return format_command(flow, member, "--confirm", self.name, cluster=self)
+    def member_change_command(self, flow: str, member: str) -> Command:
+        """Return the command that adds, removes or replaces one member, for messages."""
+        return Command(flow, member, "--confirm", self.name, cluster=self)
 
     @property
-    def unregister_hint(self) -> str:
+    def unregister_hint(self) -> Message:
         """How to end its schedules and alerts, for messages. Deployments have the name of the cluster file."""
-        remove = format_command(
-            "deploy", "--remove", self.source.stem if self.source else self.name, cluster=NO_CLUSTER
-        )
-        return f"delete {self.source or 'its cluster file'}, and run `{remove}`"
+        remove = Command("deploy", "--remove", self.source.stem if self.source else self.name, cluster=NO_CLUSTER)
+        return Message(f"delete {self.source or 'its cluster file'}, and run ", remove.in_backticks)
 
     def supports(self, capability: ClusterCapability) -> bool:
         """Whether the cluster has a capability that a command needs; see :data:`ClusterCapability`."""
@@ -330,9 +328,11 @@ class Cluster:
             raise InputError(
                 f"{command} works only with `hosts` that etcd-flows manages, and {self.source or self.name} has "
                 "`endpoints`",
-                remedy="use the tool that has set up etcd. To take full control of an etcd that runs as a systemd "
-                "unit, replace `endpoints` by `hosts`, and run: "
-                f"{format_command('adopt-cluster', '--plan', cluster=self)}",
+                remedy=Message(
+                    "use the tool that has set up etcd. To take full control of an etcd that runs as a systemd unit, "
+                    "replace `endpoints` by `hosts`, and run: ",
+                    Command("adopt-cluster", "--plan", cluster=self),
+                ),
             )
         if self.endpoints:
             raise InputError(
@@ -346,7 +346,7 @@ class Cluster:
             remedy="use that tool; etcd-flows backs up, checks, repairs and restores such a cluster"
             if self.hosts[0].service == "static-pod"
             else "use that tool. To take full control instead, remove `existing` from the cluster file, and run: "
-            + format_command("adopt-cluster", "--plan", cluster=self),
+            + Command("adopt-cluster", "--plan", cluster=self),
         )
 
     def with_only_hosts(self, names: Container[str]) -> Cluster:

@@ -17,7 +17,6 @@ from yaml import MappingNode
 from tasks.config.checks import report_config_problems
 from tasks.config.cluster import Cluster
 from tasks.config.cluster_file import ClusterFile, ClusterResolver, is_verbatim_key
-from tasks.config.current_cluster import set_current_cluster
 from tasks.config.host_checks import ConfigCheckContext
 from tasks.config.ownership import describe_foreign_control
 from tasks.config.problems import ClusterFileError, ConfigProblem, KeyOffsets, KeyPath, ProblemCollector
@@ -51,9 +50,7 @@ def load_cluster(path_or_name: str | Path, environ: Mapping[str, str] = os.envir
         ClusterFileError: The file can't be used; the error contains every problem found.
     """
     path = find_cluster_file(path_or_name, environ)
-    loaded = parse_cluster(_read_cluster_file(path), path, environ)
-    set_current_cluster(loaded.cluster)
-    return loaded
+    return parse_cluster(_read_cluster_file(path), path, environ)
 
 
 def find_cluster_file(path_or_name: str | Path, environ: Mapping[str, str]) -> Path:

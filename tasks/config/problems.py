@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from tasks.config.commands import format_command
 from tasks.errors import InputError
+from tasks.messages import Command, Message
 
 KeyPath = tuple[str | int, ...]
 #: Text offsets of each key and its value.
@@ -50,13 +50,14 @@ class ClusterFileError(InputError):
 
     def __init__(self, problems: Sequence[ConfigProblem]) -> None:
         first = problems[0]
+        remedy: str | Message
         if len(problems) == 1 and first.line is None and not first.key:  # of the file as a whole: it can't be read
             message, remedy = f"{first.file}: {first.message}", first.hint or "correct the file"
         else:
             errors = sum(problem.severity == "error" for problem in problems)
             count = "1 problem" if errors == 1 else f"{errors} problems"
             message = "\n".join([f"the cluster file has {count}", *map(str, problems)])
-            remedy = f"correct the file, then run: {format_command('validate', cluster=first.file)}"
+            remedy = Message("correct the file, then run: ", Command("validate", cluster=first.file))
         super().__init__(message, state="nothing was touched", remedy=remedy)
         self.problems = tuple(problems)
 

@@ -14,7 +14,6 @@ from urllib.parse import urlsplit
 from tasks.cluster.fencing import members_outside_cluster_file
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host, is_ip_address
-from tasks.config.commands import format_command, format_options
 from tasks.config.values import validate_address
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.control_plane.record import ControlPlaneRecord, find_unfinished_nodes
@@ -33,6 +32,7 @@ from tasks.hosts.static_pods import parse_static_pod
 from tasks.install.host_steps import control_plane_record_path
 from tasks.kubernetes.encryption import sample_stored_values
 from tasks.kubernetes.stored_keys import StoredKeys, find_stored_keys
+from tasks.messages import Command, Message, Options
 from tasks.parallel import run_on_hosts
 from tasks.restore.fetch_source import FetchedSource
 from tasks.restore.model import RestoreRequest
@@ -65,7 +65,7 @@ class LostControlPlane:
         return planned_facts
 
     @property
-    def notes(self) -> tuple[str, str]:
+    def notes(self) -> tuple[str, str | Message]:
         """Notes for the plan: on the keys, and on the endpoint."""
         endpoint, old_endpoint = self.record.endpoint, self.record.previous_endpoint
         if endpoint == old_endpoint:
@@ -73,7 +73,7 @@ class LostControlPlane:
         change = f"the API moves from {old_endpoint} to {endpoint}: afterwards, set that on the workers and for clients"
         return (
             self.keys.evidence,
-            f"{change}; to choose another endpoint: {format_options('--api-endpoint', 'HOST:PORT')}",
+            Message(f"{change}; to choose another endpoint: ", Options("--api-endpoint", "HOST:PORT")),
         )
 
 
@@ -91,9 +91,11 @@ def check_endpoint_can_be_set(state: ClusterState, endpoint: str) -> None:
     current_endpoints = {record.endpoint for record in find_unfinished_nodes(state).values()}
     if endpoint and not any(endpoint in (current, current.rpartition(":")[0]) for current in current_endpoints):
         raise InputError(
-            (
-                f"{format_options('--api-endpoint')} applies only when {format_options('--from-snapshot')} "
-                "restores a control plane on hosts without data"
+            Message(
+                Options("--api-endpoint"),
+                " applies only when ",
+                Options("--from-snapshot"),
+                " restores a control plane on hosts without data",
             ),
             remedy="omit it; to start again with another endpoint, first reinstall the new hosts",
         )
@@ -108,8 +110,8 @@ def check_control_plane_request(request: RestoreRequest, endpoint: str) -> None:
     if request.clone:
         raise InputError(
             "a control plane can't be cloned: with the same CAs and keys, the copy would be trusted like the original",
-            remedy=(
-                f"omit {format_options('--clone')}; to copy only etcd's data, use a cluster file without etcd.existing"
+            remedy=Message(
+                "omit ", Options("--clone"), "; to copy only etcd's data, use a cluster file without etcd.existing"
             ),
         )
     try:
@@ -120,7 +122,7 @@ def check_control_plane_request(request: RestoreRequest, endpoint: str) -> None:
                 raise ValueError
     except ValueError:
         raise InputError(
-            f"{endpoint!r} is not an endpoint", remedy=format_options("--api-endpoint", "api.example.com:6443")
+            f"{endpoint!r} is not an endpoint", remedy=Options("--api-endpoint", "api.example.com:6443")
         ) from None
 
 
@@ -145,9 +147,11 @@ def fetch_lost_control_plane(
     if keys is None:
         raise Refused(
             "no backup has the CAs and keys of Kubernetes (snapshots.kubernetes_keys), so they can't be restored",
-            remedy="stop the kubelets of the workers, which would delete their pods. Copy the CAs and keys from "
-            "another backup to /etc/kubernetes on the hosts, and set up the control plane with kubeadm; then run: "
-            f"{format_command('disaster-restore', '--snapshot', 'latest', '--plan', cluster=cluster)}",
+            remedy=Message(
+                "stop the kubelets of the workers, which would delete their pods. Copy the CAs and keys from another "
+                "backup to /etc/kubernetes on the hosts, and set up the control plane with kubeadm; then run: ",
+                Command("disaster-restore", "--snapshot", "latest", "--plan", cluster=cluster),
+            ),
         )
     host_names = {host.name for host in cluster.hosts}
     lost_names = tuple(sorted({member.name for member in fetched.members if member.name} - host_names))
@@ -238,8 +242,10 @@ def new_node_errors(host: Host, facts: NodeFacts, stored: ControlPlaneFiles) -> 
         yield Refused(message, host=host.name, remedy=f"install kubeadm, kubelet and kubectl {version} there")
     stored_ca_sha256 = hashlib.sha256(stored.files[stored.ca_path]).hexdigest()
     if facts.is_node and facts.ca_sha256 == stored_ca_sha256:
-        restore = format_command("disaster-restore", "--snapshot", "latest", "--plan")
-        remedy = f"if it is a worker, use a new machine; if it has only lost etcd's data, run: {restore}"
+        restore = Command("disaster-restore", "--snapshot", "latest", "--plan")
+        remedy: str | Message = Message(
+            "if it is a worker, use a new machine; if it has only lost etcd's data, run: ", restore
+        )
         yield Refused("this host is still a node of this Kubernetes cluster", host=host.name, remedy=remedy)
     elif facts.is_node or facts.ca_sha256 not in ("", stored_ca_sha256):
         yield Refused(

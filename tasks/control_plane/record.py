@@ -14,10 +14,10 @@ from pydantic import Field
 from tasks.advice.faults import bootstrap_step
 from tasks.advice.model import Advice
 from tasks.cluster.state import ClusterState
-from tasks.config.commands import format_command
 from tasks.hosts.json_records import JsonRecordFormat
 from tasks.hosts.node_files import API_ENDPOINT_PATTERN
 from tasks.install.host_steps import control_plane_record_path
+from tasks.messages import Command
 from tasks.next_steps import run_step
 from tasks.untrusted_input import SafeName, translate_parse_errors
 
@@ -69,6 +69,6 @@ def advise_on_unfinished_nodes(state: ClusterState) -> Advice | None:
     headline = f"The restore of the control plane is unfinished on {', '.join(names)}."
     if state.has_used_data:
         return Advice("finish", headline, (bootstrap_step(state, "Finish it"),), names)
-    command = format_command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=state.cluster)
+    command = Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=state.cluster)
     restore = run_step("No member was started: run it again, with the same options", command)
     return Advice("restore", headline, (restore,), names)

@@ -205,7 +205,7 @@ class EtcdClient(MemberConnection):
         except LoginFailed:
             raise
         except AccessDenied as error:
-            refused = error.message
+            refused = str(error.message)
         alarms = tuple(line.strip() for line in status.errors if parse_alarms([line]))
         return ClusterView(status, self.list_members(), alarms, refused, auth_revision, is_auth_enabled)
 

@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, SnapshotError
 from tasks.etcd.connection import REQUEST_TIMEOUT_SECONDS, MemberConnection
 from tasks.etcd.errors import check_login_accepted
@@ -29,6 +28,7 @@ from tasks.etcd.failover import MemberClients
 from tasks.etcd.members import MemberStatus
 from tasks.etcd.not_installed import check_etcd_installed
 from tasks.etcd.ranking import RankedMember, rank_cluster, rank_members_to_read
+from tasks.messages import Command, Message, join_messages
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.pki.client import get_operator_client_files
 from tasks.ssh.shell import ScriptGuard, Shell
@@ -117,7 +117,7 @@ class MemberResponse(NamedTuple):
 class ReachableMembers:
     """The members that respond, all in the same way: on their client ports, or over SSH."""
 
-    why: str  # the reason for that way
+    why: str | Message  # the reason for that way
     choices: tuple[RankedMember, ...]  # members to read from, best first
     statuses: tuple[MemberStatus, ...]
     addresses: Mapping[str, MemberAddress]  # for :func:`connect_member`, by name; each choice has one
@@ -173,7 +173,7 @@ def _query_member(address: MemberAddress) -> MemberResponse:
 
 
 def _query_members(
-    addresses: Sequence[MemberAddress], query: Callable[[MemberAddress], MemberResponse], why: str
+    addresses: Sequence[MemberAddress], query: Callable[[MemberAddress], MemberResponse], why: str | Message
 ) -> ReachableMembers:
     responses, errors = run_on_hosts(addresses, in_thread(query))
     statuses = tuple(response.status for response in responses.values())
@@ -187,24 +187,26 @@ def _rank_choices(members: ReachableMembers) -> tuple[int, int]:
     return rank_cluster([status for status in members.statuses if status.name in names])
 
 
-def _explain_ssh(direct: ReachableMembers) -> str:
+def _explain_ssh(direct: ReachableMembers) -> str | Message:
     if direct.choices:
         return f"{direct.choices[0].name}, which could be read through its client port, is not in the largest cluster"
     reason = next((error.message for error in direct.member_errors.values()), "each is a learner or corrupt")
-    return f"no member could be read from here through its client port ({reason})"
+    return Message("no member could be read from here through its client port (", reason, ")")
 
 
 def _no_member_error(cluster: Cluster, direct: ReachableMembers, over_ssh: ReachableMembers) -> SnapshotError:
-    problems = []
+    problems: list[str | Message] = []
     for name in over_ssh.member_errors if cluster.hosts else direct.member_errors:
         errors = (direct.member_errors.get(name), over_ssh.member_errors.get(name))
-        problems.append(f"{name}: {' / over SSH: '.join(error.message for error in errors if error)}")
+        problems.append(
+            Message(f"{name}: ", join_messages(" / over SSH: ", (error.message for error in errors if error)))
+        )
     for status in direct.statuses or over_ssh.statuses:
         problems.append(f"{status.name}: a learner, or corrupt according to etcd")
     return SnapshotError(
-        f"no member of {cluster.name} can be read: {'; '.join(problems)}",
+        Message(f"no member of {cluster.name} can be read: ", join_messages("; ", problems)),
         state="nothing was changed",
-        remedy=f"`{format_command('check-cluster')}` shows the next command",
+        remedy=Message(Command("check-cluster").in_backticks, " shows the next command"),
     )
 
 
@@ -232,11 +234,12 @@ def connect_to_members(cluster: Cluster) -> Iterator[MemberClients]:
             clients.append(stack.enter_context(connect_endpoint(endpoint, tunnel=tunnel)))
         if not clients:
             raise HostUnreachable(
-                f"the cluster's keys can't be reached from here: {members.why}; through SSH: {errors[0].host}: "
-                f"{errors[0].message}",
+                Message(
+                    "the cluster's keys can't be reached from here: ", members.why, f"; through SSH: {errors[0].host}"
+                ),
                 state="nothing was changed",
                 remedy="use a machine that can reach the members' client ports and has the operator's certificate, "
                 "or let sshd on the members forward (AllowTcpForwarding)",
-            )
+            ).caused_by(errors[0])
         best_status = next(status for status in members.statuses if status.name == members.choices[0].name)
         yield MemberClients(clients, best_status.cluster_id)

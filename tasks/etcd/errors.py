@@ -6,10 +6,10 @@ import re
 import shlex
 from collections.abc import Iterable
 
-from tasks.config.commands import format_command
 from tasks.config.current_cluster import get_current_cluster
 from tasks.config.etcd import OPERATOR_COMMON_NAME, admin_common_names
 from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, HostError, RequestTooLarge
+from tasks.messages import Command, Message, join_messages
 from tasks.next_steps import NextStep
 
 #: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes). Our
@@ -59,9 +59,10 @@ def error_from_refusal(message: str, response: str, host: str | None) -> HostErr
     if "required revision is a future revision" in response:
         return FutureRevision(message, host=host, remedy="run it again")
     if "database space exceeded" in response:
-        remedy = (
-            f"`{format_command('check-cluster')}` shows how to free up space; do not compact by hand: that deletes the "
-            "history of all keys, which a restore of single keys may need"
+        remedy = Message(
+            Command("check-cluster").in_backticks,
+            " shows how to free up space; do not compact by hand: that deletes the history of all keys, which a "
+            "restore of single keys may need",
         )
         return DatabaseFull(message, host=host, state="the cluster refuses writes", remedy=remedy)
     if any(phrase in response for phrase in _TOO_LARGE_PHRASES):
@@ -69,10 +70,10 @@ def error_from_refusal(message: str, response: str, host: str | None) -> HostErr
     return None
 
 
-def _request_limit_remedy() -> str:
+def _request_limit_remedy() -> str | Message:
     cluster = get_current_cluster()
     if cluster and cluster.hosts:
-        return f"set a higher ETCD_MAX_REQUEST_BYTES in etcd.extra, then run: {format_command('bootstrap-cluster')}"
+        return Message("set a higher ETCD_MAX_REQUEST_BYTES in etcd.extra, then run: ", Command("bootstrap-cluster"))
     return "start all members with a higher --max-request-bytes"
 
 
@@ -119,9 +120,9 @@ def check_login_accepted(errors: Iterable[EtcdFlowsError]) -> None:
             raise error
 
 
-def auth_remedy() -> str:
+def auth_remedy() -> Message:
     """What to do if etcd's authentication is enabled, and our user lacks the role root, or does not exist."""
-    return ". ".join(step.text for step in list_auth_steps())
+    return join_messages(". ", (step.text for step in list_auth_steps()))
 
 
 def list_auth_steps(members: tuple[str, ...] = ()) -> list[NextStep]:
@@ -138,24 +139,24 @@ def list_auth_steps(members: tuple[str, ...] = ()) -> list[NextStep]:
         return [NextStep("fix", text, members=members)]
     users = shlex.join(admin_common_names(host.name for host in cluster.hosts)) if cluster else OPERATOR_COMMON_NAME
     add = f'for user in {users}; do etcdctl user add "$user" --no-password; etcdctl user grant-role "$user" root; done'
-    settings = format_command("client-certificate", "root", "--days", "1")
+    settings = Command("client-certificate", "root", "--days", "1")
     texts = (
         f"etcd's authentication is enabled: create users with the role root for these certificates: `{add}`",
-        f"Without root's password, run that with the settings that `{settings}` prints",
+        Message("Without root's password, run that with the settings that ", settings.in_backticks, " prints"),
     )
     return [NextStep("fix", text, members=members) for text in texts]
 
 
-def is_auth_error(message: str) -> bool:
+def is_auth_error(message: str | Message) -> bool:
     """Whether a message is from etcd's own authentication, which refused a client.
 
     Without a login, etcd takes the common name of a client's certificate as the user name (etcd docs,
     "Authentication").
     """
-    return any(pattern.search(message) for pattern in (_WRONG_PASSWORD, _NO_USER, _NO_PERMISSION, _OLD_TOKEN))
+    return any(pattern.search(str(message)) for pattern in (_WRONG_PASSWORD, _NO_USER, _NO_PERMISSION, _OLD_TOKEN))
 
 
-def auth_remedy_or(message: str, otherwise: str) -> str:
+def auth_remedy_or(message: str, otherwise: str | Message) -> str | Message:
     """Return the remedy for a message of etcd's authentication, and ``otherwise`` for any other message."""
     if not is_auth_error(message):
         return otherwise

@@ -16,7 +16,6 @@ from typing import Any
 from pydantic_core import from_json
 
 from tasks.config.cluster import Host
-from tasks.config.commands import format_command
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, HostError, Refused, SnapshotError
 from tasks.etcd.connection import (
     COUNT_TIMEOUT_SECONDS,
@@ -43,6 +42,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactQuery, read_host_facts
 from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.services import describe_log_location
+from tasks.messages import Command, Message
 from tasks.output.units import format_size
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import ScriptOutput, Shell
@@ -343,5 +343,5 @@ def _save_failed_error(host: Host, output: ScriptOutput, db_bytes: int) -> EtcdF
         )
     message = f"the member's host could not save a snapshot (exit code {output.code}): {last_error_line(output.stderr)}"
     return error_from_refusal(message, output.stderr, host.name) or SnapshotError(
-        message, host=host.name, state="the partial file was removed", remedy=f"run: {format_command('check-cluster')}"
+        message, host=host.name, state="the partial file was removed", remedy=Message("run: ", Command("check-cluster"))
     )

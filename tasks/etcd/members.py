@@ -15,6 +15,7 @@ from tasks.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.etcd.errors import is_auth_error
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
+from tasks.messages import Message
 from tasks.untrusted_input import (
     ForeignText,
     HexId,
@@ -261,17 +262,19 @@ class ClusterView:
         return self.reports_auth_enabled or is_auth_error(self.refused)
 
 
-def lost_member_remedy(cluster: Cluster, name: str, voters: int) -> str:
+def lost_member_remedy(cluster: Cluster, name: str, voters: int) -> Message:
     """What to do once a member's host is permanently lost, for remedies.
 
     Args:
         voters: Number of voting members, including the lost one.
     """
     cost = ", but then clients can't write while one of the others restarts" if voters <= 3 else ""
-    return (
-        f"put a new machine in its place and run: {cluster.member_change_command('replace-member', name)}; "
-        "without a new "
-        f"machine, `{cluster.member_change_command('remove-member', name)}` also works{cost}"
+    return Message(
+        "put a new machine in its place and run: ",
+        cluster.member_change_command("replace-member", name),
+        "; without a new machine, ",
+        cluster.member_change_command("remove-member", name).in_backticks,
+        f" also works{cost}",
     )
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, EtcdFlowsError, SnapshotError
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.gather import FactQuery, read_host_facts
+from tasks.messages import Command, Message
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.ssh.shell import open_shell
 
@@ -35,12 +35,12 @@ def check_etcd_installed(cluster: Cluster, ssh_errors: Mapping[str, EtcdFlowsErr
         raise SnapshotError(
             f"etcd is not installed on any host of {cluster.name}",
             state="nothing was changed",
-            remedy=f"`{format_command('check-cluster', cluster=cluster)}` shows the next command",
+            remedy=Message(Command("check-cluster", cluster=cluster).in_backticks, " shows the next command"),
         )
     raise SnapshotError(
         "this cluster is not set up yet: none of its hosts has etcd",
         state="nothing was changed",
-        remedy=format_command("bootstrap-cluster", "--plan", cluster=cluster),
+        remedy=Command("bootstrap-cluster", "--plan", cluster=cluster),
     )
 
 

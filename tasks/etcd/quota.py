@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.config.values import format_size_setting
 from tasks.errors import Refused
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
+from tasks.messages import Command, Message
 from tasks.output.units import format_size
 
 #: Share of the quota above which space should be freed; the alert EtcdQuotaNearlyUsed starts there.
@@ -36,13 +36,13 @@ def get_running_quota(facts: HostFacts) -> int:
     return int((facts.service.environ or {}).get("ETCD_QUOTA_BACKEND_BYTES", "0"))
 
 
-def format_quota_remedy(cluster: Cluster, quota_bytes: float) -> str:
+def format_quota_remedy(cluster: Cluster, quota_bytes: float) -> str | Message:
     """How to raise the quota of all members to this size, for remedies."""
     size = format_size_setting(quota_bytes)
     if cluster.is_externally_managed:
         return f"raise --quota-backend-bytes to {size} or more on all members"
-    command = format_command("bootstrap-cluster", cluster=cluster)
-    return f"set etcd.quota to {size} or more in the cluster file, then run: {command}"
+    command = Command("bootstrap-cluster", cluster=cluster)
+    return Message(f"set etcd.quota to {size} or more in the cluster file, then run: ", command)
 
 
 def quota_too_low_errors(
@@ -55,8 +55,10 @@ def quota_too_low_errors(
             f"its database is {format_size(status.db_bytes)}: with a quota of {format_size(quota)}, writes "
             "would soon be refused",
             host=name,
-            remedy="set etcd.quota back, or make the database smaller first: "
-            f"{format_command('maintain-cluster', '--all', cluster=cluster)}",
+            remedy=Message(
+                "set etcd.quota back, or make the database smaller first: ",
+                Command("maintain-cluster", "--all", cluster=cluster),
+            ),
         )
         for name, status in statuses.items()
         if quota < get_running_quota(facts[name]) and is_database_full(status.db_bytes, quota)

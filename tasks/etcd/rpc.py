@@ -24,7 +24,6 @@ from typing import Any
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from tasks.config.commands import format_command
 from tasks.errors import (
     AccessDenied,
     EtcdFlowsError,
@@ -34,6 +33,7 @@ from tasks.errors import (
     TransientHostError,
 )
 from tasks.etcd.errors import error_from_refusal
+from tasks.messages import Command, Message
 from tasks.untrusted_input import defuse_foreign_text
 
 _PACKAGE = "etcd3.etcdrpc"
@@ -174,16 +174,20 @@ def error_from_grpc_status(
         return refusal
     unavailable = code is grpc.StatusCode.UNAVAILABLE
     error_type: type[EtcdFlowsError] = HostError
-    check_command = format_command("check-cluster")
+    remedy: str | Message
+    check_command = Command("check-cluster")
     if unavailable and ("ssl" in lower_details or "tls" in lower_details or "certificate" in lower_details):
         error_type, remedy = PkiError, "check that CA, server and client certificate belong together"
     elif unavailable and "etcdserver" in details:
-        error_type, remedy = TransientHostError, f"wait for a leader; if none is elected, run: {check_command}"
+        error_type, remedy = TransientHostError, Message("wait for a leader; if none is elected, run: ", check_command)
     elif unavailable:
         error_type, remedy = HostUnreachable, "check that etcd is running there and that no firewall blocks the port"
     elif code in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED, grpc.StatusCode.ABORTED):
         message = f"{what} on {endpoint} timed out after {timeout:g} s"
-        error_type, remedy = TransientHostError, f"the member has no leader, or is too slow; run: {check_command}"
+        error_type, remedy = (
+            TransientHostError,
+            Message("the member has no leader, or is too slow; run: ", check_command),
+        )
     elif code in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
         error_type, remedy = AccessDenied, "use a client certificate with that permission"
     else:

@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 
 import grpc
 
-from tasks.config.commands import format_command
 from tasks.config.hosts import ClientLogin
 from tasks.errors import AccessDenied
 from tasks.etcd.errors import LoginTimedOut
 from tasks.etcd.rpc import import_etcd3, translate_grpc_errors
+from tasks.messages import Command, Message
 
 T = TypeVar("T")
 
@@ -70,7 +70,7 @@ class LoginSession:
                     raise LoginTimedOut(
                         f"the login on {self._endpoint} timed out: etcd checks passwords only while it has a quorum",
                         host=self._host,
-                        remedy=f"run: {format_command('check-cluster')}",
+                        remedy=Message("run: ", Command("check-cluster")),
                     ) from error
                 raise
         self.metadata = (("token", token),)

@@ -9,10 +9,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from tasks.config.commands import format_command
 from tasks.errors import AccessDenied, EtcdFlowsError, TransientHostError
 from tasks.etcd.errors import HistoryCompacted, error_from_refusal
 from tasks.etcd.rpc import import_etcd3, translate_grpc_errors
+from tasks.messages import Command, Message
 from tasks.untrusted_input import defuse_foreign_text
 
 _rpc = import_etcd3().etcdrpc
@@ -141,8 +141,11 @@ class ChangeStream:
                     f"{self._endpoint} has sent the changes up to revision {self._last_revision}, but not up "
                     f"to {until}",
                     host=self._host,
-                    remedy=f"`{format_command('check-cluster')}` shows how far the member is behind; with etcd's "
-                    "authentication enabled, the user needs the role root",
+                    remedy=Message(
+                        Command("check-cluster").in_backticks,
+                        " shows how far the member is behind; with etcd's authentication enabled, the user needs the "
+                        "role root",
+                    ),
                 )
             changes, revision_times = self._changes, self._revision_times
             self._changes, self._revision_times, self._buffered_bytes = [], [], 0
@@ -178,7 +181,7 @@ class ChangeStream:
                             return
                         self._open_call()
             raise TransientHostError(
-                f"{self._endpoint} ended the watch", host=self._host, remedy=f"run: {format_command('check-cluster')}"
+                f"{self._endpoint} ended the watch", host=self._host, remedy=Message("run: ", Command("check-cluster"))
             )
         except EtcdFlowsError as error:  # raised by take()
             with self._arrived:
@@ -219,7 +222,7 @@ class ChangeStream:
         message = f"{self._endpoint} refuses the watch: {defuse_foreign_text(response.cancel_reason)}"
         if refusal := error_from_refusal(message, response.cancel_reason, self._host):
             return refusal
-        return TransientHostError(message, host=self._host, remedy=f"run: {format_command('check-cluster')}")
+        return TransientHostError(message, host=self._host, remedy=Message("run: ", Command("check-cluster")))
 
     def _buffer_response(self, response: Any) -> None:
         if not response.events:
@@ -239,7 +242,7 @@ class ChangeStream:
             self._has_changes and changes[0].revision > self._last_revision + 1 and not self._is_filtered
         ):  # etcd-io/etcd#17529
             message = f"{self._endpoint} skipped the changes after revision {self._last_revision}"
-            raise TransientHostError(message, host=self._host, remedy=f"run: {format_command('check-cluster')}")
+            raise TransientHostError(message, host=self._host, remedy=Message("run: ", Command("check-cluster")))
         self._has_changes = True
         arrival_time = self.now()
         with self._arrived:

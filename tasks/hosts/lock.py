@@ -34,8 +34,8 @@ from datetime import UTC, datetime
 from pydantic_core import from_json
 
 from tasks.config.cluster import Host
-from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, EtcdFlowsError, LockHeld, LockLost, TransientHostError, raise_if_errors
+from tasks.messages import Command, Message
 from tasks.parallel import ContextThreadPool, ParallelResults, in_thread, run_on_hosts
 from tasks.polling import poll_for
 from tasks.run import announce_retry, call_with_retries
@@ -273,13 +273,15 @@ class HostLock:
     def wrap(self, script: str) -> str:
         """See :class:`tasks.ssh.shell.ScriptGuard`."""
         if not self._holding.wait(RELOCK_WAIT_SECONDS):
+            connection_error = self._error
             error = TransientHostError(
-                f"the lock is not held there any more: {self._error.message if self._error else 'no response'}",
+                "the lock is not held there any more" + ("" if connection_error else ": no response"),
                 host=self.host.name,
                 state="the command was not run",
                 remedy="run again to resume",
             )
-            if connection_error := self._error:
+            if connection_error:
+                error.caused_by(connection_error)
                 error.retry_deadline = connection_error.retry_deadline
             raise error
         self._cluster_lock.check_held()
@@ -414,13 +416,15 @@ def _lock_held_error(host: Host, owner: LockOwner) -> LockHeld:
 
 
 def _lock_failed_error(host: Host, output: ScriptOutput) -> CommandFailed:
-    restore_command = format_command("disaster-restore", "--dead", host.name, "--plan")
+    restore_command = Command("disaster-restore", "--dead", host.name, "--plan")
     return CommandFailed(
         f"the lock could not be taken: {output.stderr.strip() or f'exit code {output.code}'}",
         host=host.name,
-        remedy=f"make sure that {host.paths.record_dir} can be written, and that flock (util-linux) is installed, then "
-        "run again. Only if the cluster has to be restored without this host: switch it off, then run: "
-        f"{restore_command}",
+        remedy=Message(
+            f"make sure that {host.paths.record_dir} can be written, and that flock (util-linux) is installed, then "
+            "run again. Only if the cluster has to be restored without this host: switch it off, then run: ",
+            restore_command,
+        ),
     )
 
 
@@ -429,5 +433,7 @@ def _lock_lost_error(host: str | None, reason: str) -> LockLost:
         f"this run has lost the cluster's lock: {reason}",
         host=host,
         state="this run has stopped; its earlier changes remain",
-        remedy=f"`{format_command('locks')}` shows the current holder; once the lock is free, run again to resume",
+        remedy=Message(
+            Command("locks").in_backticks, " shows the current holder; once the lock is free, run again to resume"
+        ),
     )

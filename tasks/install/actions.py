@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, EtcdFlowsError, HealthCheckFailed, Refused
 from tasks.etcd.connect import connect_member
 from tasks.etcd.errors import auth_remedy_or
@@ -29,6 +28,7 @@ from tasks.etcd.members import (
 from tasks.hosts.service_logs import explain_service_failure, service_report_script
 from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, get_service_manager
 from tasks.install.config import DirectorySpec
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
@@ -322,11 +322,15 @@ _NEWER_DATA_ERROR = re.compile(r"lower than determined cluster version|version \
 
 def _not_ready_error(host: Host, output: ScriptOutput, seconds: float) -> HealthCheckFailed:
     reason = not_ready_reason(output.stderr)
-    remedy = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
+    remedy: str | Message = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
     if _NEWER_DATA_ERROR.search(reason):
-        show_command = format_command("snapshots show", "latest")
-        remedy = f"the data is from a newer version of etcd (`{show_command}` shows it): replace the programs in "
-        remedy += f"{host.paths.install_dir} with that version, then run the same command again"
+        show_command = Command("snapshots show", "latest")
+        remedy = Message(
+            "the data is from a newer version of etcd (",
+            show_command.in_backticks,
+            f" shows it): replace the programs in {host.paths.install_dir} with that version, then run the same "
+            "command again",
+        )
     if output.code == EXIT_MEMBER_FAILS:
         message = f"etcd does not stay up: {reason}"
     else:

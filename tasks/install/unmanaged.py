@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from statistics import mode
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.members import MemberStatus
@@ -21,6 +20,7 @@ from tasks.hosts.services import SYSTEMD_UNIT, format_disable_command, is_servic
 from tasks.install.identity import KUBEADM_MANIFEST_PATH, has_managed_etcd, member_identity_error
 from tasks.install.previous_setup import PreviousSetup, has_managed_config, read_previous_setup
 from tasks.install.static_pod_checks import static_pod_errors
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.timelines.host_timelines import get_timeline_in_use
 
@@ -28,13 +28,13 @@ from tasks.timelines.host_timelines import get_timeline_in_use
 ROOT_USER_NAMES = frozenset({"", "root", "0"})
 
 
-def migrate_data_remedy() -> str:
+def migrate_data_remedy() -> Message:
     """How to move the data of a cluster that can't be adopted to a new one."""
-    return (
+    return Message(
         "to move the data to other hosts: stop the clients, and run `etcdctl snapshot save /var/tmp/etcd.db` on this "
         "host. Copy that file to the machine with etcd-flows, write a cluster file new.yaml for the other hosts, and "
-        "run there: "
-        f"{format_command('bootstrap-cluster', '--from-snapshot', './etcd.db', cluster='new.yaml')}"
+        "run there: ",
+        Command("bootstrap-cluster", "--from-snapshot", "./etcd.db", cluster="new.yaml"),
     )
 
 
@@ -107,9 +107,7 @@ def adoption_error(cluster: Cluster, host: Host, facts: HostFacts, setup: Previo
     if host.existing:
         message = f"etcd-flows has adopted this cluster from {setup.unit}"
         return Refused(message, host=host.name, remedy="remove `existing` below `etcd` from the cluster file")
-    adopt, roll_back = (
-        format_command(flow, "--plan", cluster=cluster) for flow in ("adopt-cluster", "destroy-cluster")
-    )
+    adopt, roll_back = (Command(flow, "--plan", cluster=cluster) for flow in ("adopt-cluster", "destroy-cluster"))
     if not facts.data_dir.has_wal:
         message = f"this member has lost its data while it was moved from or to {setup.unit}"
         step, alternatives = run_step("Return to the previous setup, in which it can be repaired", roll_back), []
@@ -141,13 +139,13 @@ def _data_in_use_error(host: Host, facts: HostFacts, process: DataDirProcess) ->
         f"({process.program or 'program unknown'}), {_describe_cgroup(process.cgroup)}",
         host=host.name,
         state=f"nothing was changed. The data is live: do not move or delete it{warning}",
-        remedy=f"this etcd can't be adopted. Leave it running; {migrate_data_remedy()}",
+        remedy=Message("this etcd can't be adopted. Leave it running; ", migrate_data_remedy()),
     )
     if "kubepods" in process.cgroup:
         error.remedy = _manage_in_place_remedy(KUBEADM_MANIFEST_PATH)
     elif unit:
         disabling = f"Only if nobody uses it (installing a package may have started it): {format_disable_command(unit)}"
-        adoption = run_step("To take full control of it", format_command("adopt-cluster", "--plan"))
+        adoption = run_step("To take full control of it", Command("adopt-cluster", "--plan"))
         error.with_steps([NextStep("fix", _manage_in_place_remedy(unit))], [adoption, NextStep("fix", disabling)])
     return error
 
@@ -210,10 +208,10 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
     """Why the data of a member that is not ours can't be managed as the cluster file says; empty if it can."""
     if host.existing and not facts.service.known:
         message = f"there is no {host.existing}, which etcd.existing names"
-        remedy = "correct that key; or set up this host again with the tool that manages etcd there"
+        remedy: str | Message = "correct that key; or set up this host again with the tool that manages etcd there"
         if cluster.snapshots.kubernetes_keys:
-            restore = format_command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster)
-            remedy += f". If all nodes are lost, do not run kubeadm, but: {restore}"
+            restore = Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster)
+            remedy += Message(". If all nodes are lost, do not run kubeadm, but: ", restore)
         return (Refused(message, host=host.name, remedy=remedy),)
     # Not host.existing, which an adoption sets, too: the keys for the schemes would be refused in its cluster file.
     if cluster.etcd.existing and (scheme_errors := tuple(_scheme_errors(host, facts))):

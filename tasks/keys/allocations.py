@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from tasks.cluster.keyspace import Keyspace, prefix_key_range
-from tasks.config.commands import format_options
 from tasks.errors import Refused
 from tasks.etcd.rpc import KeyValue
 from tasks.keys.cascade import find_dependents
@@ -25,6 +24,7 @@ from tasks.kubernetes.allocations import (
     parse_allocations,
 )
 from tasks.kubernetes.keys import parse_kubernetes_metadata
+from tasks.messages import Message, Options, join_messages
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -212,17 +212,22 @@ def describe_conflicts(conflicts: Collection[AllocationConflict]) -> str:
 def allocation_conflict_error(conflicts: Sequence[AllocationConflict]) -> Refused:
     """Why a plan must not be created or applied."""
     object_count = len({conflict.key for conflict in conflicts})
-    steps = []
+    steps: list[str | Message] = []
     if any(conflict.other_holder for conflict in conflicts):
         steps.append("free these values, by changing or re-creating the objects that have them now")
     volume_keys = [conflict.value.volume_key for conflict in conflicts if conflict.is_missing_volume]
     if volume_keys:
-        options = " ".join(format_options("--key", format_key(key)) for key in volume_keys[:_MAX_LISTED_CONFLICTS])
-        steps.append(f"use a state that has the claims and their volumes, and select both ({options})")
+        options = join_messages(" ", (Options("--key", format_key(key)) for key in volume_keys[:_MAX_LISTED_CONFLICTS]))
+        steps.append(Message("use a state that has the claims and their volumes, and select both (", options, ")"))
     if not all(conflict.other_holder or conflict.is_missing_volume for conflict in conflicts):
         steps.append("extend the ranges (a ServiceCIDR, or the API server's --service-node-port-range)")
     return Refused(
         f"{plural(object_count, 'object')} can't be restored: {describe_conflicts(conflicts)}",
-        remedy=f"to restore everything else, create a plan with {format_options('--accept', Override.LEAVE_OUT_TAKEN)}"
-        f". Or {' and '.join(steps)}; then run the same command again",
+        remedy=Message(
+            "to restore everything else, create a plan with ",
+            Options("--accept", Override.LEAVE_OUT_TAKEN),
+            ". Or ",
+            join_messages(" and ", steps),
+            "; then run the same command again",
+        ),
     )

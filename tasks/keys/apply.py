@@ -14,7 +14,6 @@ from itertools import islice
 from operator import methodcaller
 
 from tasks.cluster.keyspace import Keyspace, single_key_range
-from tasks.config.commands import format_options
 from tasks.config.etcd import EtcdSettings
 from tasks.errors import (
     EtcdFlowsError,
@@ -29,6 +28,7 @@ from tasks.keys.plan import PlannedWrite, SavedKeyPlan
 from tasks.keys.reservations import Reservations
 from tasks.keys.volumes import is_volume_safe_to_write, parse_volume_claim
 from tasks.kubernetes.keys import parse_kubernetes_metadata
+from tasks.messages import Message, Options
 from tasks.output.units import plural
 
 #: Seconds between writing objects and writing their dependents: Kubernetes' garbage collector looks up the owners of
@@ -113,11 +113,15 @@ def apply_key_plan(
         _count_lost_keys(plan, live, limits, progress)
     except EtcdFlowsError as error:
         written = sum(progress.done.values())
-        earlier_state = "" if error.state in (None, error.usual_state, InputError.usual_state) else f"{error.state}; "
+        earlier_state = (
+            "" if error.state in (None, error.usual_state, InputError.usual_state) else Message(error.state, "; ")
+        )
         processed = f"{progress.processed} of {plural(plan.write_count, 'key')} processed"
-        error.state = f"{earlier_state}{processed}; this run has changed {written}"
+        error.state = Message(earlier_state, f"{processed}; this run has changed {written}")
         if not isinstance(error, SnapshotError):  # this error needs a new plan
-            error.command = f"restore-keys with {format_options('--apply', plan.short)} instead of a state and keys"
+            error.command = Message(
+                "restore-keys with ", Options("--apply", plan.short), " instead of a state and keys"
+            )
         raise
     return progress
 

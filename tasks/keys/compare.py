@@ -14,7 +14,6 @@ from tasks.cluster.keyspace import (
     pair_by_key,
     prefix_key_range,
 )
-from tasks.config.commands import format_command, format_options
 from tasks.errors import InputError, Refused, raise_if_errors
 from tasks.etcd.rpc import KeyValue
 from tasks.keys.allocations import (
@@ -47,6 +46,7 @@ from tasks.kubernetes.keys import (
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
+from tasks.messages import Command, Message, Options
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -74,7 +74,7 @@ class KeyComparison:
     # The first keys that will be changed, then the first that differ but are left unchanged.
     listed_changes: tuple[ListedKeyChange, ...]
 
-    def with_warnings(self, warnings: Iterable[str]) -> KeyComparison:
+    def with_warnings(self, warnings: Iterable[str | Message]) -> KeyComparison:
         """The same comparison, shown with these warnings; the saved file keeps its own."""
         return replace(self, plan=replace(self.plan, warnings=tuple(warnings)))
 
@@ -208,15 +208,17 @@ def _check_anything_restored(tally: _OutcomeCounter, prerequisites: Prerequisite
 
 def _describe_unmatched_options(
     options: Iterable[tuple[str, str]], header: KeyPlanHeader, policy: KeyRestorePolicy
-) -> list[str]:
+) -> list[str | Message]:
     """Notes for the options that select no key; raises InputError for a key that can't be restored for that reason."""
     where = f"that was changed in revision {header.undo}" if header.undo else f"in {header.snapshot} or in the cluster"
-    notes = []
+    notes: list[str | Message] = []
     for flag, value in options:
-        text = f"{format_options(flag, value)} selects no key {where}"
+        text = Message(Options(flag, value), f" selects no key {where}")
         if flag == "--key" and not (header.undo or policy.delete_extra):
-            history = format_command("history", value)
-            raise InputError(text, remedy=f"correct it or leave it out; to find a state that has it, run: {history}")
+            history = Command("history", value)
+            raise InputError(
+                text, remedy=Message("correct it or leave it out; to find a state that has it, run: ", history)
+            )
         notes.append(text)
     return notes
 
@@ -279,14 +281,14 @@ class KubernetesImpact:
                 Refused(
                     f"Kubernetes might delete the disks of {plural(len(unchecked), 'restored volume')}: the owners of "
                     f"their claims can't be checked. For example {format_key(unchecked[0])}",
-                    remedy=(f"add {format_options('--kubernetes-prefix', prefix)}, and select only keys below it"),
+                    remedy=Message("add ", Options("--kubernetes-prefix", prefix), ", and select only keys below it"),
                 )
             ]
         deleted = [key for key in claims if key in self._terminating]
         source = self._format_time_before_deletion(deleted) if deleted else header.snapshot
         return volume_deletion_errors(self.disks, get, selection.spans, source, () if header.undo else header.words)
 
-    def warnings(self) -> tuple[str, ...]:
+    def warnings(self) -> tuple[str | Message, ...]:
         """Warnings to show with the plan."""
         texts = [self._terminating_warning(), self._encryption_warning(), self._owners_warning()]
         if self.collected:
@@ -302,16 +304,17 @@ class KubernetesImpact:
             )
         return tuple(text for text in texts if text)
 
-    def _terminating_warning(self) -> str:
+    def _terminating_warning(self) -> str | Message:
         if not self._terminating:
             return ""
         example, times = next(iter(self._terminating)), self._terminating.values()
-        hint = f"; `{format_command('history', format_key(example))}` lists the changes"
+        hint = Message("; ", Command("history", format_key(example)).in_backticks, " lists the changes")
         if min(times) > max(times) - 60 > 0:  # otherwise, the state before all of them may be far too old for most
-            hint = f": {format_options('--from', self._format_time_before_deletion(self._terminating))}"
-        return (
+            hint = Message(": ", Options("--from", self._format_time_before_deletion(self._terminating)))
+        return Message(
             f"not restored, because Kubernetes was already deleting them: {plural(len(self._terminating), 'object')}, "
-            f"for example {format_key(example)}. To restore them, use the state before that{hint}"
+            f"for example {format_key(example)}. To restore them, use the state before that",
+            hint,
         )
 
     def _format_time_before_deletion(self, keys: Iterable[bytes]) -> str:
@@ -349,14 +352,17 @@ class KubernetesImpact:
                     f"{resource} to be restored are encrypted with {encryption_key}, which none of the "
                     f"current {resource} "
                     f"uses. If the API servers no longer have this key, they will be unable to list any {resource}",
-                    remedy="make sure that the EncryptionConfiguration of all API servers has this key; then add "
-                    f"{format_options('--accept', Override.OLD_ENCRYPTION_KEY)}",
+                    remedy=Message(
+                        "make sure that the EncryptionConfiguration of all API servers has this key; then add ",
+                        Options("--accept", Override.OLD_ENCRYPTION_KEY),
+                    ),
                 )
 
-    def _owners_warning(self) -> str:
+    def _owners_warning(self) -> str | Message:
         if all(parse_kubernetes_key(key, self.registry) for key in self._owned):
             return ""
-        return (
-            f"to check owners that are not below {self.registry}, set {format_options('--kubernetes-prefix')} to the "
-            "API server's --etcd-prefix"
+        return Message(
+            f"to check owners that are not below {self.registry}, set ",
+            Options("--kubernetes-prefix"),
+            " to the API server's --etcd-prefix",
         )

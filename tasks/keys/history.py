@@ -18,6 +18,7 @@ from tasks.etcd.failover import MemberClients
 from tasks.etcd.rpc import KeyValue, parse_stored_key_value
 from tasks.keys.selection import KeySelection
 from tasks.kubernetes.keys import parse_kubernetes_metadata
+from tasks.messages import Message
 from tasks.output.units import plural
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change, iter_current_segments
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
@@ -74,7 +75,11 @@ class _CollectedChanges:
 
 
 def read_key_history(
-    cluster: Cluster, live: MemberClients, selection: KeySelection, since: RecoveryTarget, warn: Callable[[str], None]
+    cluster: Cluster,
+    live: MemberClients,
+    selection: KeySelection,
+    since: RecoveryTarget,
+    warn: Callable[[str | Message], None],
 ) -> KeyHistory:
     """All known versions of the selected keys.
 
@@ -106,7 +111,7 @@ def read_key_history(
                 )
                 replaced = _find_newest_state(repository, [*changes_by_cluster][1:2])
         except EtcdFlowsError as error:
-            warn(f"stored changes can't be read: {error.message}")
+            warn(Message("stored changes can't be read: ", error.message))
     versions = [
         version
         for collected in changes_by_cluster.values()
@@ -151,11 +156,11 @@ def _add_stored_changes(
     keys: DecryptionKeys | None,
     selection: KeySelection,
     since: RecoveryTarget,
-    warn: Callable[[str], None],
+    warn: Callable[[str | Message], None],
 ) -> None:
     """Add the stored changes by etcd's cluster id, which every restore changes. A store may lack some changes."""
     for store, failure in repository.failed.items():
-        warn(f"store {store} is unavailable: {failure.message}")
+        warn(Message(f"store {store} is unavailable: ", failure.message))
     segments = [
         candidate
         for catalog in repository.catalogs
@@ -198,7 +203,7 @@ def _add_stored_changes(
             )
         history.ranges += stored
     if read_errors:
-        warn(f"{plural(len(read_errors), 'file')} of stored changes can't be read: {read_errors[0].message}")
+        warn(Message(f"{plural(len(read_errors), 'file')} of stored changes can't be read: ", read_errors[0].message))
 
 
 def find_revision_gaps(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from tasks.cluster.keyspace import Keyspace, prefix_key_range
-from tasks.config.commands import format_options
 from tasks.keys.volumes import VolumeClaimRef, parse_volume_claim
 from tasks.kubernetes.keys import parse_kubernetes_metadata, resource_key_prefixes
+from tasks.messages import Message, Options
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 
@@ -40,30 +40,22 @@ class NamespaceVolumes:
     replaced: list[bytes] = field(default_factory=list)  # their claims were created again, and are kept
     unreadable: list[bytes] = field(default_factory=list)
 
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[str | Message]:
         """Warnings to show with the plan."""
-        texts = (
-            (
-                self.disk_deleted,
-                "the data of {} is probably lost: with the reclaim policy Delete, Kubernetes deletes the disks, which "
-                "are not in etcd. Restore them from the backups of your storage, or delete their claims to start empty",
-            ),
-            (
-                self.replaced,
-                (
-                    f"{{}} will not be used: the claims were created again; "
-                    f"{format_options('--on-conflict', 'overwrite')} replaces them"
-                ),
-            ),
-            (
-                self.unreadable,
-                (
-                    f"it is unknown whether {{}} belonged to the namespace; to restore them, add "
-                    f"{format_options('--key')}"
-                ),
-            ),
-        )
-        return [text.format(_list_volumes(keys)) for keys, text in texts if keys]
+        warnings: list[str | Message] = []
+        if self.disk_deleted:
+            warnings.append(
+                f"the data of {_list_volumes(self.disk_deleted)} is probably lost: with the reclaim policy Delete, "
+                "Kubernetes deletes the disks, which are not in etcd. Restore them from the backups of your storage, "
+                "or delete their claims to start empty"
+            )
+        if self.replaced:
+            problem = f"{_list_volumes(self.replaced)} will not be used: the claims were created again"
+            warnings.append(Message(f"{problem}; ", Options("--on-conflict", "overwrite"), " replaces them"))
+        if self.unreadable:
+            problem = f"it is unknown whether {_list_volumes(self.unreadable)} belonged to the namespace"
+            warnings.append(Message(f"{problem}; to restore them, add ", Options("--key")))
+        return warnings
 
 
 def _list_volumes(keys: list[bytes]) -> str:

@@ -16,7 +16,6 @@ from tasks.cluster.keyspace import current_keyspace
 from tasks.cluster.locking import Locked, cluster_lock
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused, raise_if_errors
 from tasks.hosts.facts import HostFacts
 from tasks.keys.apply import KeyWriteProgress, apply_key_plan, transaction_limits
@@ -32,6 +31,7 @@ from tasks.keys.terminating import still_terminating_error
 from tasks.keys.undo import ChangesToUndo, read_changes_to_undo
 from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.local.durable import fsync_directory
+from tasks.messages import Command, Message, Options
 from tasks.output.keys import format_key
 from tasks.output.progress import emit
 from tasks.output.units import plural
@@ -71,16 +71,16 @@ def compare_keys(
         )
     except StillTerminating as error:
         raise still_terminating_error(
-            cluster, keyspaces, error.key, selection.registry, header.format_command()
+            cluster, keyspaces, error.key, selection.registry, header.build_command()
         ) from None
     except Refused as refusal:  # the remedy needs the old state, which the cluster may compact meanwhile
         refusal.state = preserve_refused_state(cluster, snapshot)
         raise
-    warnings = [*(undo.notes if undo else ()), *comparison.plan.warnings]
+    warnings: list[str | Message] = [*(undo.notes if undo else ()), *comparison.plan.warnings]
     try:
         check_quota(cluster, live, comparison.plan)
     except Refused as refusal:
-        warnings.append(f"{refusal.message}; before {format_options('--apply')}, {refusal.remedy}")
+        warnings.append(Message(refusal.message, "; before ", Options("--apply"), ", ", refusal.remedy or ""))
     return comparison.with_warnings(warnings)
 
 
@@ -109,8 +109,12 @@ def check_conflicts(comparison: KeyComparison, policy: KeyRestorePolicy) -> None
     snapshot_name = comparison.plan.header.snapshot
     raise Refused(
         f"{plural(conflict_count, 'selected key')} with a different value than in {snapshot_name}: {examples}",
-        remedy=f"select other keys, keep the current values with {format_options('--on-conflict', 'skip')}, or "
-        f"restore the old ones with {format_options('--on-conflict', 'overwrite')}",
+        remedy=Message(
+            "select other keys, keep the current values with ",
+            Options("--on-conflict", "skip"),
+            ", or restore the old ones with ",
+            Options("--on-conflict", "overwrite"),
+        ),
     )
 
 
@@ -156,13 +160,11 @@ def check_key_restore_allowed(state: ClusterState, restore: KeyRestore) -> None:
     """
     cluster, plan, live = restore.cluster, restore.plan, restore.keyspaces.live
     if any(host.held for host in state.observed.hosts):
-        raise Refused(
-            "a restore of this cluster is unfinished", remedy=format_command("check-cluster", cluster=cluster)
-        )
+        raise Refused("a restore of this cluster is unfinished", remedy=Command("check-cluster", cluster=cluster))
     if live.cluster_id != plan.header.cluster_id:
         raise Refused(
             f"the cluster was restored or re-created after plan {plan.short}, so revisions can't be compared",
-            remedy=f"create a new plan: run the command without {format_options('--apply')}",
+            remedy=Message("create a new plan: run the command without ", Options("--apply")),
         )
     for key, uid in plan.prerequisites.items():
         value = live.get(key)
@@ -170,7 +172,7 @@ def check_key_restore_allowed(state: ClusterState, restore: KeyRestore) -> None:
         if value is None or metadata.uid != uid or metadata.terminating:
             raise Refused(
                 f"{format_key(key)} was deleted after plan {plan.short}, and the restored objects need it",
-                remedy=f"create a new plan: {plan.header.format_command()}",
+                remedy=Message("create a new plan: ", plan.header.build_command()),
             )
     if not restore.started_marker.exists():  # otherwise the keys that are already written would count twice
         check_quota(cluster, live, plan)

@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
 from tasks.cluster.keyspace import KeyRange, OldAndNewKey
-from tasks.config.commands import format_command, format_options
 from tasks.config.etcd import PkiSettings
 from tasks.errors import InputError
 from tasks.etcd.rpc import KeyValue
@@ -30,6 +29,7 @@ from tasks.kubernetes.allocations import is_allocator_record
 from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.local.durable import rename_durably
 from tasks.local.state_dir import make_private_dir
+from tasks.messages import Command, Message, Options
 
 ConflictPolicy = Literal["skip", "overwrite", "fail"]
 
@@ -104,7 +104,7 @@ def plan_key_write(pair: OldAndNewKey, outcome: KeyOutcome) -> PlannedWrite | No
 
 
 #: Raise it with the format, and with every rule that refuses or changes plans: a saved plan may break the new rule.
-_FORMAT = 7
+_FORMAT = 8
 _SHORT_DIGEST_LENGTH = 12  # characters of the digest that operators type
 _RETENTION_SECONDS = 14 * 86400.0  # seconds for which a plan is kept
 
@@ -126,10 +126,10 @@ class KeyPlanHeader:
     spans: tuple[KeyRange, ...]
     undo: str = ""  # the revisions whose changes are undone; empty if keys are compared with a snapshot
 
-    def format_command(self, *further_words: str) -> str:
+    def build_command(self, *further_words: str) -> Command:
         """The command that creates such a plan again, with further options."""
         source = ("--undo", self.undo) if self.undo else ("--from", self.snapshot)
-        return format_command("restore-keys", *source, *self.words, *further_words)
+        return Command("restore-keys", *source, *self.words, *further_words)
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ class SavedKeyPlan:
     path: Path
     digest: str
     counts: Mapping[KeyOutcome, tuple[int, int]]  # keys and bytes of each outcome
-    warnings: tuple[str, ...]
+    warnings: tuple[str | Message, ...]
     revisions: tuple[int, int]  # the snapshot's, and the cluster's when it was compared
     # The wave in which each key is written; 0 if it is not listed. Kubernetes objects follow their owners, and volumes
     # their claims.
@@ -190,7 +190,7 @@ class KeyPlanWriter:
     def finish(
         self,
         counts: Mapping[KeyOutcome, tuple[int, int]],
-        warnings: tuple[str, ...],
+        warnings: tuple[str | Message, ...],
         revisions: tuple[int, int],
         directory: Path,
         waves: Mapping[bytes, int],
@@ -202,7 +202,7 @@ class KeyPlanWriter:
         self._write_line(
             {
                 "counts": dict(counts),
-                "warnings": warnings,
+                "warnings": [Message(warning).to_data() for warning in warnings],
                 "revisions": revisions,
                 "waves": encoded_waves,
                 "delayed_wave": delayed_wave,
@@ -270,16 +270,19 @@ def load_key_plan(directory: Path, digest: str) -> SavedKeyPlan:
     if len(paths) != 1:
         raise InputError(
             f"there is no plan {digest[:64]!r} in {directory}",
-            remedy="plans are kept for two weeks on the machine that created them: apply this one there (if there "
-            "are several workers, repeat the run until the worker on that machine picks it up), or create a "
-            f"new one without {format_options('--apply')}",
+            remedy=Message(
+                "plans are kept for two weeks on the machine that created them: apply this one there (if there are "
+                "several workers, repeat the run until the worker on that machine picks it up), or create a new one "
+                "without ",
+                Options("--apply"),
+            ),
         )
     try:
         return _read_plan(paths[0])
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise InputError(
             f"{paths[0]} is not a plan, or was modified: {error}",
-            remedy=f"delete it and create a new plan: run the command without {format_options('--apply')}",
+            remedy=Message("delete it and create a new plan: run the command without ", Options("--apply")),
         ) from error
 
 
@@ -296,7 +299,7 @@ def _read_plan(path: Path) -> SavedKeyPlan:
         raise InputError(
             f"plan {path.stem[:_SHORT_DIGEST_LENGTH]} was created by another version of etcd-flows, with "
             "other safety checks",
-            remedy=f"create a new plan: run the command without {format_options('--apply')}",
+            remedy=Message("create a new plan: run the command without ", Options("--apply")),
         )
     spans = tuple(
         KeyRange(base64.b64decode(start), None if end is None else base64.b64decode(end))
@@ -312,7 +315,7 @@ def _read_plan(path: Path) -> SavedKeyPlan:
         path,
         path.stem,
         counts,
-        tuple(tail["warnings"]),
+        tuple(map(Message.from_data, tail["warnings"])),
         revisions,
         waves,
         prerequisites,

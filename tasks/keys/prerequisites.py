@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
 from tasks.cluster.keyspace import Keyspace, OldAndNewKey, pair_by_key, prefix_key_range
-from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
 from tasks.etcd.rpc import KeyValue
 from tasks.keys.dependencies import (
@@ -37,6 +36,7 @@ from tasks.kubernetes.keys import (
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
+from tasks.messages import Command, Message, Options
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 
@@ -94,10 +94,12 @@ def _count_with_example(keys: list[bytes]) -> str:
 def left_out_error(key: bytes, left_out: LeftOutObject, registry: str) -> Refused:
     """The error for an object that was asked for, but can't be restored from this state."""
     if left_out.cause:
-        history = format_command("history", format_key(left_out.cause), *registry_words(registry))
-        remedy = (
-            f"use a state from before that deletion: an earlier snapshot with {format_options('--from')}, or the "
-            f"command that this prints: {history}"
+        history = Command("history", format_key(left_out.cause), *registry_words(registry))
+        remedy: str | Message = Message(
+            "use a state from before that deletion: an earlier snapshot with ",
+            Options("--from"),
+            ", or the command that this prints: ",
+            history,
         )
     else:
         remedy = "leave it out; if you need it, create a new object with kubectl"
@@ -318,16 +320,17 @@ class PrerequisiteResolver:
         definition, version = self._definitions[key], parse_stored_version(item.value)
         if definition is None:
             return
-        name, command = shlex.quote(definition.resource), self._header.format_command()
+        name, command = shlex.quote(definition.resource), self._header.build_command()
         if definition.is_namespaced != bool(object_name.namespace):
             problem = "has another scope now"
-            remedy = (
-                f"if you don't need the current {definition.resource}, delete them with their definition: "
-                f"`kubectl delete crd {name}`; then run: {command}"
+            remedy = Message(
+                f"if you don't need the current {definition.resource}, delete them with their definition: `kubectl "
+                f"delete crd {name}`; then run: ",
+                command,
             )
         elif version and version not in definition.versions:
             problem = f"no longer has the version {version}"
-            remedy = f"add that version with `kubectl edit crd {name}`; then run: {command}"
+            remedy = Message(f"add that version with `kubectl edit crd {name}`; then run: ", command)
         else:
             return
         message = f"the API server could not read {format_key(item.key)}: its definition {problem}"
@@ -341,9 +344,9 @@ class PrerequisiteResolver:
             error = Refused(
                 f"objects would be restored without their namespace {name}, which is deleted or terminating. For "
                 f"example {dependent}",
-                remedy=(
-                    "restore the whole namespace first: "
-                    f"{format_command('restore-keys', *undelete_words(name, self._registry))}"
+                remedy=Message(
+                    "restore the whole namespace first: ",
+                    Command("restore-keys", *undelete_words(name, self._registry)),
                 ),
             )
         elif obstacle.problem == "terminating":
@@ -356,18 +359,18 @@ class PrerequisiteResolver:
             error = Refused(
                 f"Kubernetes would delete {dependent} again: it depends on {prerequisite}, which was created again "
                 "with another UID",
-                remedy=(
-                    "select fewer keys, or review the plan that replaces the current objects with the old ones: "
-                    f"{header.format_command('--on-conflict', 'overwrite')}"
+                remedy=Message(
+                    "select fewer keys, or review the plan that replaces the current objects with the old ones: ",
+                    header.build_command("--on-conflict", "overwrite"),
                 ),
             )
         else:
             kind = "missing"
-            history = format_command("history", prerequisite, *registry_words(self._registry))
+            history = Command("history", prerequisite, *registry_words(self._registry))
             error = Refused(
                 f"Kubernetes would delete {dependent} again: it depends on {prerequisite}, which is deleted, and is "
                 f"not in {self._old.name}",
-                remedy=f"restore that first; this prints the command: {history}",
+                remedy=Message("restore that first; this prints the command: ", history),
             )
         self._result.errors.setdefault(kind, error)
 

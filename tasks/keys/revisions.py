@@ -12,6 +12,7 @@ from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.keys.compare import KeyComparison
 from tasks.keys.plan import KeyPlanHeader, SavedKeyPlan
 from tasks.keys.source import snapshot_expiry_notes
+from tasks.messages import Message
 from tasks.run import task
 from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.catalog.find import find_snapshot
@@ -47,26 +48,33 @@ def preserve_revision(cluster: Cluster, comparison: KeyComparison) -> KeyCompari
     except EtcdFlowsError as error:
         if plan.write_count:
             warnings.append(
-                f"apply this plan before the cluster compacts {revision_name}: only the cluster has the old values, "
-                f"since no snapshot could be taken ({error.message})"
+                Message(
+                    f"apply this plan before the cluster compacts {revision_name}: only the cluster has the old "
+                    "values, since no snapshot could be taken (",
+                    error.message,
+                    ")",
+                )
             )
     return comparison.with_warnings(warnings)
 
 
-def ambiguous_revision_notes(catalogs: Sequence[Catalog], header: KeyPlanHeader) -> tuple[str, ...]:
+def ambiguous_revision_notes(catalogs: Sequence[Catalog], header: KeyPlanHeader) -> tuple[str | Message, ...]:
     """Return a note if the plan's revision also exists in stored data from before a restore without etcd-flows."""
     try:
         entry = find_snapshot(catalogs, header.snapshot)
         if entry.manifest.etcd_cluster_id == header.cluster_id:
             return ()
-        alternative = f"specify {entry.name}"
+        alternative: str | Message = f"specify {entry.name}"
     except Refused as ambiguity:
         alternative = ambiguity.remedy or ""
     except EtcdFlowsError:
         return ()
     return (
-        f"{header.snapshot} exists more than once, since the cluster was restored. This plan uses the one that the "
-        f"running cluster has; for the other, {alternative}",
+        Message(
+            f"{header.snapshot} exists more than once, since the cluster was restored. This plan uses the one that "
+            "the running cluster has; for the other, ",
+            alternative,
+        ),
     )
 
 

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from tasks.cluster.keyspace import ALL_KEYS_RANGE, KeyRange, merge_key_ranges, prefix_key_range, single_key_range
-from tasks.config.commands import format_options
 from tasks.errors import InputError
 from tasks.kubernetes.keys import (
     DEFAULT_KUBERNETES_PREFIX,
@@ -15,6 +14,7 @@ from tasks.kubernetes.keys import (
     parse_kubernetes_key,
     resource_key_prefixes,
 )
+from tasks.messages import Message, Options, list_options
 
 #: Up to this number, keys are read one by one; more of them are read in ranges.
 _MAX_SINGLE_KEYS = 1000
@@ -112,15 +112,17 @@ def build_key_selection(
     if not (keys or prefixes or resources or namespaces or names):
         raise InputError(
             "no keys were chosen",
-            remedy=(
-                f"select keys: {format_options('--key')}, {format_options('--prefix')} ('' for all), or "
-                f"{format_options('--resource')}, {format_options('--namespace')}, {format_options('--name')}"
+            remedy=Message(
+                "select keys: ",
+                list_options("--key", "--prefix"),
+                " ('' for all), or ",
+                list_options("--resource", "--namespace", "--name"),
             ),
         )
     if names and not resources:
         raise InputError(
-            f"{format_options('--name')} requires {format_options('--resource')}",
-            remedy=f"add {format_options('--resource')}",
+            Message(Options("--name"), " requires ", Options("--resource")),
+            remedy=Message("add ", Options("--resource")),
         )
     for word in (*resources, *namespaces, *names):
         if not word or "/" in word:

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from tasks.cluster.keyspace import Keyspace, keyspace_at, open_snapshot_keyspace
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.run import task
@@ -106,7 +106,7 @@ def _find_source_snapshot(
     """Find the source in the stores; ``not_found_error`` replaces the usual error if none has it."""
     repository.check_any_store_readable()
     for name, store_error in repository.failed.items():
-        emit("warning", f"store {name} is unavailable: {store_error.message}")
+        emit("warning", Message(f"store {name} is unavailable: ", store_error.message))
     catalogs = repository.catalogs
     if source.is_recovery_target and source.cluster_id:
         catalogs = _drop_other_clusters(catalogs, source.cluster_id)
@@ -128,12 +128,12 @@ def _drop_other_clusters(catalogs: tuple[Catalog, ...], cluster_id: str) -> tupl
     return tuple(catalog.without_snapshots(other_ids) for catalog in catalogs)
 
 
-def snapshot_expiry_notes(cluster: Cluster, entry: CatalogEntry) -> tuple[str, ...]:
+def snapshot_expiry_notes(cluster: Cluster, entry: CatalogEntry) -> tuple[str | Message, ...]:
     """Return notes for a plan whose snapshot or changes may be removed before the plan is applied."""
     if entry.segments:
         until = datetime.fromtimestamp(entry.as_of, UTC) + cluster.snapshots.continuous.keep
         return (f"apply this plan before {until:%Y-%m-%d %H:%M} UTC: after that, the changes it needs may be removed",)
     if entry.pinned or entry.kind == "safety":
         return ()
-    command = format_command("snapshots pin", entry.id, "--reason", "for restore-keys", cluster=cluster)
-    return (f"retention may remove the snapshot before this plan is applied; to keep it: {command}",)
+    command = Command("snapshots pin", entry.id, "--reason", "for restore-keys", cluster=cluster)
+    return (Message("retention may remove the snapshot before this plan is applied; to keep it: ", command),)

@@ -23,6 +23,7 @@ from tasks.keys.source import ComparedKeyspaces
 from tasks.keys.volumes import format_retain_command
 from tasks.kubernetes.keys import KubernetesObjectName, parse_kubernetes_key, parse_kubernetes_metadata
 from tasks.kubernetes.objects import decode_kubernetes_object, get_field, get_items
+from tasks.messages import Command, Message, join_messages
 from tasks.output.keys import format_key
 from tasks.output.units import replace_unprintable
 
@@ -108,7 +109,7 @@ def _iter_namespace_blockers(name: str, value: bytes) -> Iterator[Blocker]:
 
 
 def still_terminating_error(
-    cluster: Cluster, keyspaces: ComparedKeyspaces, key: bytes, registry: str, command: str
+    cluster: Cluster, keyspaces: ComparedKeyspaces, key: bytes, registry: str, command: Command
 ) -> Refused:
     """The error for an object that Kubernetes is still deleting. Until it is done, the old state has to be kept.
 
@@ -127,7 +128,9 @@ def still_terminating_error(
     name = format_key(key.rpartition(b"/")[2])
     what = f"the namespace {name}" if is_namespace_key(key, registry) else format_key(key)
     message = f"Kubernetes is still deleting {what}, and would delete the restored objects again"
-    steps = [f"keep the disks of its volumes, now: `{format_retain_command(endangered)}`"] if endangered else []
+    steps: list[str | Message] = (
+        [f"keep the disks of its volumes, now: `{format_retain_command(endangered)}`"] if endangered else []
+    )
     if blockers:
         message += f". It is waiting for {_describe_blockers(blockers)}"
         commands = ", ".join(f"`{blocker.command}`" for blocker in blockers[:_MAX_LISTED_BLOCKERS])
@@ -136,9 +139,11 @@ def still_terminating_error(
             f"{replace_unprintable(commands)}"
         )
     steps.append(
-        f"wait until it is gone (until then, the next command names what it is waiting for); then run: {command}"
+        Message(
+            "wait until it is gone (until then, the next command names what it is waiting for); then run: ", command
+        )
     )
-    return Refused(replace_unprintable(message), state=state, remedy="; ".join(steps))
+    return Refused(replace_unprintable(message), state=state, remedy=join_messages("; ", steps))
 
 
 def _describe_blockers(blockers: Sequence[Blocker]) -> str:

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from tasks.cluster.keyspace import Keyspace, current_keyspace, single_key_range
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import InputError, Refused, TransientHostError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
@@ -24,6 +23,7 @@ from tasks.keys.selection import KeySelection, registry_words
 from tasks.keys.source import ComparedKeyspaces, KeySource, open_keyspaces
 from tasks.keys.terminating import still_terminating_error
 from tasks.kubernetes.keys import KubernetesMetadata, namespace_key, parse_kubernetes_metadata
+from tasks.messages import Command, Message, Options
 from tasks.output.keys import format_key
 from tasks.output.progress import emit
 from tasks.run import task
@@ -70,7 +70,7 @@ def open_state_before_deletion(
     with connect_to_members(cluster) as members:
         current = current_keyspace(members).read_key(namespace.key)
         exists = current is not None and not _is_terminating(current)
-        candidates: Iterable[tuple[KeySource, tuple[str, ...]]] = [(source, ())]
+        candidates: Iterable[tuple[KeySource, tuple[str | Message, ...]]] = [(source, ())]
         if not source.name:
             candidates = _iter_candidates(cluster, members, namespace, source, exists=exists)
         obstacle = None
@@ -81,7 +81,7 @@ def open_state_before_deletion(
                 except InputError as error:
                     if source.name or not candidate.is_recovery_target:
                         raise
-                    emit("warning", f"{candidate.name} can't be read: {error.message}")
+                    emit("warning", Message(f"{candidate.name} can't be read: ", error.message))
                     continue
                 if not (source.name or candidate.is_recovery_target):
                     old = _choose_snapshot_revision(old, namespace, current)
@@ -93,7 +93,7 @@ def open_state_before_deletion(
                     continue
                 keyspaces = ComparedKeyspaces(replace(old, notes=(*notes, *old.notes)), live)
                 if _is_terminating(current):
-                    command = format_command("restore-keys", *namespace.words, "--from", old.name, cluster=cluster)
+                    command = Command("restore-keys", *namespace.words, "--from", old.name, cluster=cluster)
                     raise still_terminating_error(cluster, keyspaces, namespace.key, namespace.registry, command)
                 stack.push(attempt.pop_all())
                 return keyspaces
@@ -101,9 +101,11 @@ def open_state_before_deletion(
         raise Refused(
             f"Kubernetes would delete the namespace {namespace.name} again: it depends on {format_key(obstacle.key)}, "
             "and no state from before the deletion of that object was found",
-            remedy=(
-                f"add {format_options('--from')} with an older snapshot; list them: "
-                f"{format_command('snapshots list', cluster=cluster)}"
+            remedy=Message(
+                "add ",
+                Options("--from"),
+                " with an older snapshot; list them: ",
+                Command("snapshots list", cluster=cluster),
             ),
         )
     raise _not_found_error(cluster, namespace, source, exists=exists)
@@ -128,7 +130,7 @@ def _is_before_deletion(old: KeyValue | None, current: KeyValue | None) -> bool:
 
 def _iter_candidates(
     cluster: Cluster, members: MemberClients, namespace: DeletedNamespace, source: KeySource, *, exists: bool
-) -> Iterator[tuple[KeySource, tuple[str, ...]]]:
+) -> Iterator[tuple[KeySource, tuple[str | Message, ...]]]:
     """Yield the revision before the newest known deletion, then the newest valid snapshots; each with its notes.
 
     Args:
@@ -168,29 +170,36 @@ def _deleted_twice_error(
 ) -> Refused:
     """The later namespace may be an empty one, which has only replaced the lost one for a while."""
     newest_state, earlier_state = (f"revision {deletion.first - 1}" for deletion in (newest, earlier))
-    command = partial(format_command, "restore-keys", *namespace.words, "--from", cluster=cluster)
+    command = partial(Command, "restore-keys", *namespace.words, "--from", cluster=cluster)
     return Refused(
         f"two different namespaces {namespace.name} were deleted, in revision {earlier.first} and {newest.first}",
         state=preserve_refused_state(cluster, replace(current_keyspace(members), name=newest_state)),
-        remedy=f"restore the later one with `{command(newest_state)}`; or the earlier one: {command(earlier_state)}",
+        remedy=Message(
+            "restore the later one with ",
+            command(newest_state).in_backticks,
+            "; or the earlier one: ",
+            command(earlier_state),
+        ),
     )
 
 
 def _describe_origin(
     cluster: Cluster, namespace: DeletedNamespace, origin: Deletion, earlier: Iterable[Deletion]
-) -> Iterator[str]:
+) -> Iterator[str | Message]:
     """Yield notes on the deletion that is undone, if it is an owner's, or if the namespace was deleted before."""
     if origin.key != namespace.key:
         owner = format_key(origin.key)
-        yield (
+        yield Message(
             f"the namespace was deleted because of {owner}, so it is restored as it was before that deletion. To "
-            f"restore all that was deleted with that object, add {format_options('--key', owner)}"
+            "restore all that was deleted with that object, add ",
+            Options("--key", owner),
         )
     if previous := next((deletion for deletion in earlier if deletion.first < origin.first), None):
         words = (*namespace.words, "--from", f"revision {previous.first - 1}")
-        yield (
+        yield Message(
             f"the namespace was also deleted in revision {previous.first}. If it was not restored completely after "
-            f"that, add what is missing: {format_command('restore-keys', *words, cluster=cluster)}"
+            "that, add what is missing: ",
+            Command("restore-keys", *words, cluster=cluster),
         )
 
 
@@ -220,24 +229,25 @@ def _not_found_error(cluster: Cluster, namespace: DeletedNamespace, source: KeyS
     if source.name:
         return InputError(
             f"{source.name} is not from before a deletion of the namespace {namespace.name}",
-            remedy=(
-                "let etcd-flows find the right state: "
-                f"{format_command('restore-keys', *namespace.words, cluster=cluster)}"
+            remedy=Message(
+                "let etcd-flows find the right state: ", Command("restore-keys", *namespace.words, cluster=cluster)
             ),
         )
     if exists:
-        history = format_command(
+        history = Command(
             "history", "--namespace", namespace.name, *registry_words(namespace.registry), cluster=cluster
         )
         return InputError(
             f"the namespace {namespace.name} exists, and no deletion of it was found",
-            remedy=f"to find deleted objects in it, run: {history}",
+            remedy=Message("to find deleted objects in it, run: ", history),
         )
     return InputError(
         f"the namespace {namespace.name} is neither in the known changes nor in the newest "
         f"{_MAX_SEARCHED_SNAPSHOTS} snapshots",
-        remedy=(
-            f"check its name, or add {format_options('--from')} with an older snapshot; list them: "
-            f"{format_command('snapshots list', cluster=cluster)}"
+        remedy=Message(
+            "check its name, or add ",
+            Options("--from"),
+            " with an older snapshot; list them: ",
+            Command("snapshots list", cluster=cluster),
         ),
     )

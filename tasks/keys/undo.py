@@ -8,19 +8,19 @@ from dataclasses import dataclass, field, replace
 
 from tasks.cluster.keyspace import OldAndNewKey
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.keys.deletions import find_deletions
 from tasks.keys.history import KeyHistory, KeyVersion, find_revision_gaps, read_key_history
 from tasks.keys.selection import KeySelection
 from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, parse_kubernetes_metadata
+from tasks.messages import Command, Message, Options
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 
-def _history_remedy() -> str:
-    return f"`{format_command('history', '--prefix', '')}` lists the revisions of all keys"
+def _history_remedy() -> Message:
+    return Message(Command("history", "--prefix", "").in_backticks, " lists the revisions of all keys")
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class ChangesToUndo:
     keys: frozenset[bytes] = field(repr=False)  # that were changed in these revisions
     changed_again: frozenset[bytes] = field(repr=False)  # those of them that were changed again since
     cluster_id: str = ""  # etcd's: other clusters, from before a restore, may have the same revisions
-    notes: tuple[str, ...] = ()  # what is unknown about these changes
+    notes: tuple[str | Message, ...] = ()  # what is unknown about these changes
     # The Kubernetes objects whose deletion has started in these revisions, and those of them that were deleted with
     # their dependents, which is the default.
     deleted: frozenset[bytes] = field(default=frozenset(), repr=False)
@@ -71,7 +71,7 @@ def read_changes_to_undo(cluster: Cluster, selection: KeySelection, text: str) -
         EtcdFlowsError: No member responds.
     """
     first, last = parse_undo_range(text)
-    notes = list[str]()
+    notes = list[str | Message]()
     with connect_to_members(cluster) as members:
         history = read_key_history(cluster, members, selection, first, notes.append)
         changes = find_changes_to_undo(history, first, last, selection.registry)
@@ -118,9 +118,11 @@ def find_changes_to_undo(
         raise InputError(
             f"the changes of revision {after + 1} to {until} are unknown: the cluster has compacted them, and no store "
             "has them",
-            remedy=(
-                "compare with the whole state before them: use "
-                f"{format_options('--from', f'at revision {begin - 1}')} instead of {format_options('--undo')}"
+            remedy=Message(
+                "compare with the whole state before them: use ",
+                Options("--from", f"at revision {begin - 1}"),
+                " instead of ",
+                Options("--undo"),
             ),
         )
     if not keys:
@@ -157,6 +159,7 @@ def _first_revision_since(versions: Iterable[KeyVersion], time: float) -> int:
     )
     if later and later.at is None:
         raise InputError(
-            f"the time of revision {later.revision} was not recorded", remedy=f"use revisions: {_history_remedy()}"
+            f"the time of revision {later.revision} was not recorded",
+            remedy=Message("use revisions: ", _history_remedy()),
         )
     return later.revision if later else before + 1

@@ -19,10 +19,10 @@ from functools import partial
 from pydantic_core import from_json
 
 from tasks.cluster.keyspace import KeyRange, OldAndNewKey, prefix_key_range
-from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
 from tasks.keys.outcomes import KeyOutcome
 from tasks.kubernetes.keys import KUBERNETES_PROTOBUF_MAGIC, parse_kubernetes_metadata
+from tasks.messages import Command, Message, Options
 from tasks.output.units import plural, replace_unprintable
 from tasks.snapshots.database.protobuf import iter_protobuf_fields
 
@@ -199,20 +199,20 @@ def volume_deletion_errors(
         recreated_keys = [key for key in missing if parse_kubernetes_metadata(get(key) or b"").uid]
         options, restore = (
             _claim_options(recreated_keys or missing, volume),
-            partial(format_command, "restore-keys", "--from", source),
+            partial(Command, "restore-keys", "--from", source),
         )
         why = "do not exist and are not restored"
         selected = {claim.key for claim in claims if claim.key and any(claim.key in span for span in selected_ranges)}
         if absent := sorted(selected - disks.claims.keys()):
-            history = format_command("history", *map(_format_key, absent[:_MAX_LISTED_OBJECTS]))
-            remedy = f"first restore the claims from an earlier state; this prints the command: {history}"
+            history = Command("history", *map(_format_key, absent[:_MAX_LISTED_OBJECTS]))
+            remedy = Message("first restore the claims from an earlier state; this prints the command: ", history)
         elif recreated_keys:
             why = "were deleted or created again since the snapshot"
             options += ["--on-conflict", "overwrite"]
             options += [word for key in [*unclaimed][:_MAX_LISTED_OBJECTS] for word in ("--key", _format_key(key))]
-            remedy = f"restore the old claims and their volumes first: {restore(*options)}"
+            remedy = Message("restore the old claims and their volumes first: ", restore(*options))
         else:
-            remedy = f"restore the claims too: {restore(*words, *options)}"
+            remedy = Message("restore the claims too: ", restore(*words, *options))
         errors.append(
             Refused(
                 f"Kubernetes would delete the disks of {plural(len(unclaimed), 'restored volume')}: their claims "
@@ -229,9 +229,8 @@ def volume_deletion_errors(
                 f"replaces their claims, or their owners. For example {_format_key(next(iter(replaced_claims)))}",
                 remedy=f"keep these disks: {format_retain_command(volumes)}; then run the same command again"
                 if volumes
-                else (
-                    f"run it without {format_options('--delete-extra')} and "
-                    f"{format_options('--on-conflict', 'overwrite')}"
+                else Message(
+                    "run it without ", Options("--delete-extra"), " and ", Options("--on-conflict", "overwrite")
                 ),
             )
         )

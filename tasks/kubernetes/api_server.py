@@ -14,10 +14,10 @@ from functools import partial
 from typing import Literal
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.static_pods import API_SERVER_POD, CONTROL_PLANE_PODS, StaticPod, find_static_pod
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.parallel import run_on_hosts
 from tasks.plans.model import Phase, PlainAction, RunContext, Step
@@ -45,7 +45,7 @@ class ApiServerStatus:
     """
 
     state: Literal["working", "failing", "missing", "unknown"]
-    reason: str = ""
+    reason: str | Message = ""
 
 
 def find_api_servers(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, StaticPod]:
@@ -122,14 +122,14 @@ def find_missing_api_servers(cluster: Cluster, facts: Mapping[str, HostFacts]) -
     return {name: missing for name, status in statuses.items() if status.state == "failing"}
 
 
-def select_failures(statuses: Mapping[str, ApiServerStatus]) -> dict[str, str]:
+def select_failures(statuses: Mapping[str, ApiServerStatus]) -> dict[str, str | Message]:
     """Return why API servers do not work, by the name of their host."""
     return {name: status.reason for name, status in statuses.items() if status.state == "failing"}
 
 
 def find_failing_api_servers(
     cluster: Cluster, facts: Mapping[str, HostFacts], serving: Collection[str]
-) -> dict[str, str]:
+) -> dict[str, str | Message]:
     """Like :func:`probe_api_servers`, but return only why API servers do not work."""
     return select_failures(probe_api_servers(cluster, facts, serving))
 
@@ -146,10 +146,10 @@ def wait_for_api_server(shell: Shell, pod: StaticPod, seconds: float) -> ApiServ
         if status.state != "failing":
             break
     if status.state == "unknown":
-        emit("warning", f"it is unknown whether the API server works: {status.reason}", host=name)
+        emit("warning", Message("it is unknown whether the API server works: ", status.reason), host=name)
     elif status.state == "failing":
         raise CommandFailed(
-            f"the API server does not work after {seconds:.0f} s: {status.reason}",
+            Message(f"the API server does not work after {seconds:.0f} s: ", status.reason),
             host=name,
             state="etcd is healthy",
             remedy=f"correct what its log reports ({API_SERVER_LOG} on the host)",
@@ -178,7 +178,7 @@ def _wait_for_api_servers(pods: Mapping[str, StaticPod], context: RunContext) ->
     try:
         statuses = checks.require_all("the check of Kubernetes")
     except EtcdFlowsError as error:
-        error.command = format_command("bootstrap-cluster", cluster=cluster)
+        error.command = Command("bootstrap-cluster", cluster=cluster)
         raise
     context.outcome.unverified_api_servers += tuple(name for name in statuses if statuses[name].state == "unknown")
 

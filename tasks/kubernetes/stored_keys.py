@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from tasks.config.commands import format_command
 from tasks.errors import SnapshotError
 from tasks.hosts.control_plane_files import ControlPlaneFiles
 from tasks.hosts.node_files import check_node_files_render
@@ -18,6 +17,7 @@ from tasks.kubernetes.encryption import (
     parse_encryption_config,
     sample_stored_values,
 )
+from tasks.messages import Command, Message
 from tasks.snapshots.catalog.recovery_bundle import open_first_bundle
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import load_decryption_keys
@@ -85,7 +85,7 @@ def verify_stored_keys(repository: SnapshotRepository, as_of: float, database: P
         raise SnapshotError(
             "snapshots.kubernetes_keys is set, but no backup has the keys of Kubernetes",
             state="the snapshot itself is valid",
-            remedy=f"take a new backup: {format_command('snapshot-backup', cluster=repository.cluster)}",
+            remedy=Message("take a new backup: ", Command("snapshot-backup", cluster=repository.cluster)),
         )
     return keys.evidence
 

@@ -13,17 +13,16 @@ from tasks.config.cluster import Cluster
 from tasks.errors import raise_if_errors
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
-from tasks.maintenance.nospace import CLEAR_ALARM_TASK
-from tasks.maintenance.online import DEFRAGMENT_TASK
+from tasks.messages import Message
 from tasks.parallel import ErrorsByHost
 from tasks.plans.model import Plan
 from tasks.run import task
 
 
-def skipped_defragmentation_notes(state: ClusterState) -> list[str]:
+def skipped_defragmentation_notes(state: ClusterState) -> list[str | Message]:
     """For each unreachable host, a note that no member is defragmented because of it."""
     return [
-        f"no member is defragmented: {error.message}; {error.remedy}"
+        Message("no member is defragmented: ", error.message, "; ", error.remedy or "")
         for error in host_errors_with_remedies(state).values()
     ]
 
@@ -43,8 +42,8 @@ def lock_for_maintenance(state: ClusterState, plan: Plan) -> Iterator[Locked[dic
         EtcdFlowsError: Too few hosts can be locked, or not the host of a member to defragment: as long as its database
             is full, the alarm returns.
     """
-    enough_hosts = state.cluster.quorum if plan.has_task(CLEAR_ALARM_TASK) else None
-    required_hosts = {name for phase in plan.phases if phase.task == DEFRAGMENT_TASK for name in phase.hosts}
+    enough_hosts = state.cluster.quorum if plan.has_role("clear-alarm") else None
+    required_hosts = {name for phase in plan.phases if phase.role == "defragment" for name in phase.hosts}
     lock_errors: ErrorsByHost = {}
     with cluster_lock(state.cluster.with_only_hosts(state.facts), plan.flow, enough_hosts, lock_errors) as locked:
         raise_if_errors([error for name, error in lock_errors.items() if name in required_hosts])

@@ -8,6 +8,7 @@ from tasks.cluster.keyspace import current_keyspace, iter_key_prefixes, prefix_k
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.connect import connect_to_members
+from tasks.messages import Message
 from tasks.output.keys import format_key
 from tasks.output.progress import emit
 from tasks.output.report import NamedKeys, ReportPart
@@ -61,5 +62,5 @@ def find_largest_prefixes_or_warn(cluster: Cluster) -> list[PrefixUsage]:
     try:
         return find_largest_prefixes(cluster)
     except EtcdFlowsError as error:
-        emit("warning", f"the maintenance is done, but the largest prefixes are unknown: {error.message}")
+        emit("warning", Message("the maintenance is done, but the largest prefixes are unknown: ", error.message))
         return []

@@ -18,7 +18,6 @@ from functools import partial
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, HostError, SnapshotError
 from tasks.etcd.errors import DatabaseFull
 from tasks.etcd.members import MemberStatus, lost_member_remedy
@@ -31,6 +30,7 @@ from tasks.maintenance.online import (
     plan_member_defragmentation,
     wait_until_serving,
 )
+from tasks.messages import Command, Message, Options, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.overrides import Override
@@ -39,7 +39,6 @@ from tasks.plans.phases import ClusterPhase, MemberPhase
 from tasks.shared_steps.member_list import DisarmAlarm
 from tasks.snapshots.capture.tasks import take_snapshot
 
-STORE_HISTORY_TASK, CLEAR_ALARM_TASK = "store-history", "clear-alarm"
 #: The state of a cluster whose alarm was not cleared, for errors.
 NOSPACE_STATE = "the NOSPACE alarm stays: clients can read and delete, but not write"
 _STATE_BEFORE_DISARM = "the database has space again; clients can read and delete, but not write"
@@ -62,7 +61,9 @@ def plan_nospace_recovery(
         accept: The safety checks that the operator overrides; ``no-safety-snapshot`` matters here.
     """
     disarm = Step(next(iter(survey.statuses)), "disarm", "accept writes again, and verify that on each member")
-    clear_alarm = MemberPhase(CLEAR_ALARM_TASK, "clear the NOSPACE alarm", (disarm,), partial(_clear_alarm, survey))
+    clear_alarm = MemberPhase(
+        "clear-alarm", "clear the NOSPACE alarm", (disarm,), partial(_clear_alarm, survey), role="clear-alarm"
+    )
     if not _needs_space(survey):
         return [clear_alarm]
     return [_plan_freeing_space(survey, cluster, facts, accept), clear_alarm]
@@ -102,7 +103,9 @@ def _plan_freeing_space(
     alternative = "" if survey.missing else _format_larger_quota_remedy(cluster, survey.quota_bytes or largest_bytes)
     snapshot = SnapshotBeforeCompaction(is_needed, alternative)
     store = Step(first_name, "store-history", "store a snapshot, which has the history of all keys", snapshot)
-    store_phase = ClusterPhase(STORE_HISTORY_TASK, "store a snapshot", (store,), partial(snapshot.store, accept=accept))
+    store_phase = ClusterPhase(
+        "store-history", "store a snapshot", (store,), partial(snapshot.store, accept=accept), role="store-history"
+    )
     summary = stop_summary if is_needed else "without the snapshot, nothing is compacted; otherwise the run stops"
     return Stage(store_phase, *phases, on_failure=Recovery(summary, partial(_stop_or_skip_compaction, is_needed)))
 
@@ -118,7 +121,7 @@ class SnapshotBeforeCompaction(PlainAction):
     """
 
     needed: bool
-    instead: str
+    instead: str | Message
 
     def store(self, context: RunContext, accept: Collection[str]) -> None:
         """Take the snapshot, and write it to all stores.
@@ -140,9 +143,11 @@ class SnapshotBeforeCompaction(PlainAction):
                 raise self._not_stored_error(error) from error
             emit(
                 "warning",
-                (
-                    "the history of all keys is not stored "
-                    f"({format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}): {error.message}"
+                Message(
+                    "the history of all keys is not stored (",
+                    Options("--accept", Override.NO_SAFETY_SNAPSHOT),
+                    "): ",
+                    error.message,
                 ),
             )
 
@@ -151,16 +156,18 @@ class SnapshotBeforeCompaction(PlainAction):
             cause.remedy or "make a store available (snapshots.stores in the cluster file), then run this again"
         ]
         if self.instead:
-            remedies.append(f"or {self.instead}")
+            remedies.append(Message("or ", self.instead))
         remedies.append(
-            "only if overwritten and deleted values are not needed: "
-            f"{format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}"
+            Message(
+                "only if overwritten and deleted values are not needed: ",
+                Options("--accept", Override.NO_SAFETY_SNAPSHOT),
+            )
         )
         return SnapshotError(
-            f"the history of all keys could not be stored before its compaction: {cause.message}",
+            "the history of all keys could not be stored before its compaction",
             state=f"nothing was compacted; {NOSPACE_STATE}",
-            remedy="; ".join(remedies),
-        )
+            remedy=join_messages("; ", remedies),
+        ).caused_by(cause)
 
 
 def _stop_with_alarm(context: RunContext, failure: PhaseFailure) -> None:
@@ -169,17 +176,20 @@ def _stop_with_alarm(context: RunContext, failure: PhaseFailure) -> None:
     error.state = NOSPACE_STATE
     if isinstance(error, HostError):
         resume = "run the same command again to resume"
-        error.remedy = f"{resume}. If that fails too: {error.remedy}" if error.remedy else resume
+        error.remedy = Message(f"{resume}. If that fails too: ", error.remedy) if error.remedy else resume
     raise error
 
 
 def _stop_or_skip_compaction(is_needed: bool, context: RunContext, failure: PhaseFailure) -> None:
     """Continue with the alarm if only the snapshot has failed, and there is a little space without a compaction."""
-    if failure.phase.task != STORE_HISTORY_TASK:
+    if failure.phase.role != "store-history":
         _stop_with_alarm(context, failure)
     if is_needed:
         raise failure.error
-    emit("warning", f"nothing is compacted, since the history of all keys can't be stored: {failure.error.message}")
+    emit(
+        "warning",
+        Message("nothing is compacted, since the history of all keys can't be stored: ", failure.error.message),
+    )
 
 
 def _compact_history(survey: DatabaseSurvey, context: RunContext) -> None:
@@ -218,20 +228,22 @@ def still_full_error(cluster: Cluster, survey: DatabaseSurvey, status: MemberSta
     """The error for a member whose database is full even after the compaction and the defragmentation."""
     quota_bytes = status.quota_bytes or survey.quota_bytes
     of_quota = f" of {format_size(quota_bytes)}" if quota_bytes else ""
-    remedy = _format_larger_quota_remedy(cluster, status.db_bytes)
+    remedy: str | Message = _format_larger_quota_remedy(cluster, status.db_bytes)
     if cluster.is_externally_managed:
-        largest = format_command("maintain-cluster", "--largest", "--plan", cluster=cluster)
-        remedy = f"delete keys (`{largest}` lists the largest prefixes), or {remedy}"
+        largest = Command("maintain-cluster", "--largest", "--plan", cluster=cluster)
+        remedy = Message("delete keys (", largest.in_backticks, " lists the largest prefixes), or ", remedy)
     elif survey.missing:
         name = survey.missing[0]
         replace_remedy = lost_member_remedy(cluster, name, len(cluster.hosts))
-        remedy += f". This works only while all members are running. If {name} is permanently lost, {replace_remedy}"
+        remedy += Message(
+            f". This works only while all members are running. If {name} is permanently lost, ", replace_remedy
+        )
     message = f"the database is still full: {format_size(status.db_bytes)}{of_quota}"
     return HealthCheckFailed(message, host=status.name, state=NOSPACE_STATE, remedy=remedy)
 
 
-def _format_larger_quota_remedy(cluster: Cluster, full_bytes: int) -> str:
-    remedy = format_quota_remedy(cluster, 2 * full_bytes)
+def _format_larger_quota_remedy(cluster: Cluster, full_bytes: int) -> str | Message:
+    remedy: str | Message = format_quota_remedy(cluster, 2 * full_bytes)
     if cluster.is_externally_managed:  # otherwise, the remedy's command also clears the alarm
-        remedy += f", then run: {format_command('maintain-cluster', cluster=cluster)}"
+        remedy += Message(", then run: ", Command("maintain-cluster", cluster=cluster))
     return remedy

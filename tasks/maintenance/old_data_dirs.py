@@ -16,11 +16,11 @@ from tasks.advice.live import advise_from_live_state
 from tasks.cluster.inventory import read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
-from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
 from tasks.hosts.facts import HostFacts
 from tasks.install.data_dirs import RemoveOldDataDirs
 from tasks.install.identity import find_cluster_uuid
+from tasks.messages import Command, Message, Options
 from tasks.output.units import format_size
 from tasks.parallel import run_on_hosts
 from tasks.plans.model import Phase, Step
@@ -36,9 +36,6 @@ from tasks.ssh.shell import Shell, open_shell
 from tasks.timelines.host_timelines import get_data_dir_timeline
 from tasks.timelines.record import TimelineSource, timeline_start_time
 from tasks.untrusted_input import translate_parse_errors
-
-#: Name of the task that removes old data directories.
-REMOVE_DATA_TASK = "remove-data"
 
 
 @dataclass(frozen=True)
@@ -105,7 +102,7 @@ def find_old_data(state: ClusterState, keep: int) -> DataDirPruning:
     cluster = state.cluster
     if held_names := [host.name for host in state.observed.hosts if host.held]:
         message = f"a restore is unfinished on {', '.join(held_names)}, so its previous data may still be needed"
-        raise Refused(message, remedy=format_command("check-cluster", cluster=cluster))
+        raise Refused(message, remedy=Command("check-cluster", cluster=cluster))
     old_dirs = run_on_hosts(
         cluster.with_only_hosts(state.facts).hosts,
         lambda host: _find_old_dirs.submit(host, state.facts[host.name]),
@@ -131,7 +128,7 @@ def _check_no_head_among(
     inventory = take_inventory(catalogs, read_running_members(state.cluster, state, state.views), state)
     locations = {f"{name}:{old_dir.path}" for name, host_dirs in old_dirs.items() for old_dir in host_dirs}
     if heads := [head for head in inventory.heads if head.name in locations]:
-        raise Refused(describe_missing_heads(heads), remedy=format_command("check-cluster", cluster=state.cluster))
+        raise Refused(describe_missing_heads(heads), remedy=Command("check-cluster", cluster=state.cluster))
 
 
 def list_old_data_dirs(shell: Shell, facts: HostFacts) -> tuple[OldDataDir, ...]:
@@ -206,8 +203,12 @@ def require_verified_backup(entries: Iterable[CatalogEntry], timeline_number: in
     if not timeline_backups:
         raise Refused(
             "there is no verified backup of the data in use, so the old data is kept",
-            remedy=(
-                f"run `{format_command('snapshot-backup')}` and `{format_command('verify-snapshots')}`, then this again"
+            remedy=Message(
+                "run ",
+                Command("snapshot-backup").in_backticks,
+                " and ",
+                Command("verify-snapshots").in_backticks,
+                ", then this again",
             ),
         )
     return max(timeline_backups, key=lambda entry: entry.taken_at)
@@ -243,18 +244,23 @@ def plan_old_data_removal(pruning: DataDirPruning) -> Phase:
             summary = f"remove {', '.join(paths)} ({format_size(sum(old_dir.bytes for old_dir in old_dirs))})"
             changes = tuple(f"- {describe_old_data_dir(old_dir)}" for old_dir in old_dirs)
             steps.append(Step(host_name, "remove", summary, RemoveOldDataDirs(paths), changes=changes))
-    return host_phase(REMOVE_DATA_TASK, "remove old data directories", steps)
+    return host_phase("remove-data", "remove old data directories", steps, role="remove-old-data")
 
 
-def list_pruning_notes(pruning: DataDirPruning) -> list[str]:
+def list_pruning_notes(pruning: DataDirPruning) -> list[str | Message]:
     """Return the notes of the plan: which backup has the data in use, and how much old data is kept."""
-    notes = list[str]()
+    notes = list[str | Message]()
     if backup := pruning.verified_backup:
         notes.append(f"snapshot {backup.id} in {backup.store}, verified, has the data in use")
     kept_bytes = sum(old_dir.bytes for host_name in pruning.old_dirs for old_dir in pruning.dirs_to_keep(host_name))
     if kept_bytes:
         notes.append(
-            f"{format_size(kept_bytes)} of old data is kept ({format_options('--keep', str(pruning.keep))}); "
-            f"{format_options('--keep', '0')} removes it too"
+            Message(
+                f"{format_size(kept_bytes)} of old data is kept (",
+                Options("--keep", str(pruning.keep)),
+                "); ",
+                Options("--keep", "0"),
+                " removes it too",
+            )
         )
     return notes

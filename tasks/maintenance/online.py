@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, EtcdFlowsError, Refused, TransientHostError
 from tasks.etcd.connect import MemberAddress, connect_member, find_reachable_members
 from tasks.etcd.connection import MemberConnection
@@ -23,6 +22,7 @@ from tasks.etcd.quota import get_running_quota
 from tasks.etcd.tasks import get_member_metrics
 from tasks.hosts.facts import HostFacts
 from tasks.maintenance.defragment import DEFRAGMENT_TIMEOUT_SECONDS, describe_free_space, explain_skipped_member
+from tasks.messages import Command
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.plans.executor import stop_with_state
@@ -32,8 +32,6 @@ from tasks.polling import poll_for
 from tasks.run import task
 from tasks.shared_steps.member_list import move_leadership
 from tasks.ssh.shell import open_shell
-
-DEFRAGMENT_TASK = "defragment-member"
 
 
 @dataclass(frozen=True)
@@ -93,7 +91,7 @@ def survey_databases(cluster: Cluster) -> DatabaseSurvey:
     alarm_kinds = {alarm.kind for status in statuses.values() for alarm in status.alarms}
     if not statuses or "CORRUPT" in alarm_kinds:
         problem = "the cluster has a CORRUPT alarm" if statuses else "no member has a leader"
-        raise Refused(problem, remedy=format_command("check-cluster", cluster=cluster))
+        raise Refused(problem, remedy=Command("check-cluster", cluster=cluster))
     with connect_member(members.best_address) as connection:
         entries = connection.list_members()
     missing = tuple(entry.name for entry in entries if not entry.learner and entry.member_id not in serving)
@@ -148,7 +146,7 @@ def plan_online_defragmentation(
         raise Refused(
             f"members do not respond, or are not in the cluster file: {', '.join(survey.missing)}. A defragmentation "
             "would block another one",
-            remedy=format_command("check-cluster", cluster=cluster),
+            remedy=Command("check-cluster", cluster=cluster),
         )
     state = "the remaining members were not defragmented; one that has started finishes on its own"
     return [Stage(*phases, on_failure=stop_with_state(state))], notes + online_defragmentation_notes(survey, facts)
@@ -179,7 +177,7 @@ def plan_member_defragmentation(
         if check_result:
             check_result(final_status)
 
-    return MemberPhase(DEFRAGMENT_TASK, f"defragment {name}", (step,), work)
+    return MemberPhase("defragment-member", f"defragment {name}", (step,), work, role="defragment")
 
 
 def online_defragmentation_notes(survey: DatabaseSurvey, facts: Mapping[str, HostFacts]) -> list[str]:
@@ -214,7 +212,7 @@ def _defragment_member(survey: DatabaseSurvey, name: str, context: RunContext, *
             after = connection.status()
         except TransientHostError as error:
             # The member continues without the connection: a retry would block it again as soon as it has finished.
-            raise CommandFailed(error.message, host=name, remedy=error.remedy) from error
+            raise CommandFailed.from_cause(error, host=name) from error
     emit("info", f"database: {format_size(before.db_bytes)} -> {format_size(after.db_bytes)}", host=name)
     return after
 

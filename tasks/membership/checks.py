@@ -8,13 +8,13 @@ from tasks.cluster.disk_space import required_bytes_to_join
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import exec_permission_errors
 from tasks.install.identity import latest_host_timeline
 from tasks.install.unmanaged import member_conflict_errors, unmanaged_etcd_errors
+from tasks.messages import Command, Message
 from tasks.next_steps import run_step
 from tasks.output.units import plural
 from tasks.shared_steps.host_checks import disk_space_errors, host_ownership_errors
@@ -42,7 +42,7 @@ def check_host_reachable(state: ClusterState, host: Host) -> None:
     if error := state.host_errors.get(host.name):
         if_lost = "replace it with a new machine with the same name and address; nothing has to be installed on it"
         remedy = error.or_else(if_lost).remedy or if_lost
-        raise Refused(f"its host is unavailable: {error.message}", host=host.name, remedy=remedy)
+        raise Refused("its host is unavailable", host=host.name, remedy=remedy).caused_by(error)
 
 
 def membership_change_errors(
@@ -63,13 +63,15 @@ def membership_change_errors(
     for name, member in other_entries.items():
         if host.peer_url in member.peer_urls and cluster.host(name) not in moved_peers:
             message = f"{name} still has the peer URL {host.peer_url} in the member list"
-            remedy = f"update the address of {name} first: {format_command('bootstrap-cluster', cluster=cluster)}"
+            remedy: str | Message = Message(
+                f"update the address of {name} first: ", Command("bootstrap-cluster", cluster=cluster)
+            )
             errors.append(Refused(message, host=host.name, remedy=remedy))
     corrupt_names = [name for name, member in other_entries.items() if quorum.has_corrupt_alarm(member.member_id)]
     # A learner is finished first, since etcd allows only one.
     if corrupt_names and not (entry and (entry.learner or quorum.has_corrupt_alarm(entry.member_id))):
         message = f"the CORRUPT alarm is about {corrupt_names[0]}, not about {host.name}"
-        remedy = f"first run: {cluster.member_change_command('replace-member', corrupt_names[0])}"
+        remedy = Message("first run: ", cluster.member_change_command("replace-member", corrupt_names[0]))
         errors.append(Refused(message, remedy=remedy))
     return errors
 
@@ -79,8 +81,8 @@ def _other_learner_error(cluster: Cluster, quorum: Quorum, learner: MemberListEn
     learner_name = host_name or learner.name or learner.member_id
     message = f"the cluster already has a learner ({learner_name}); it can have only one"
     if not host_name:
-        command = format_command("etcdctl", "--", "member", "remove", learner.member_id, cluster=cluster)
-        return Refused(message, remedy=f"remove it: {command}")
+        command = Command("etcdctl", "--", "member", "remove", learner.member_id, cluster=cluster)
+        return Refused(message, remedy=Message("remove it: ", command))
     finish = run_step("Finish that first", cluster.member_change_command("replace-member", host_name))
     removal = run_step("If its host is lost, remove it", cluster.member_change_command("remove-member", host_name))
     return Refused(message).with_steps([finish], [removal])
@@ -101,8 +103,12 @@ def quorum_loss_errors(cluster: Cluster, host: Host, quorum: Quorum) -> tuple[Et
     entry = quorum.membership_of(host)
     other_voters = [member for member in quorum.voters if member != entry]
     if not other_voters:
-        destroy_command = format_command("destroy-cluster", "--plan", cluster=cluster)
-        return (Refused(f"{host.name} is the only member", remedy=f"to delete the whole cluster: {destroy_command}"),)
+        destroy_command = Command("destroy-cluster", "--plan", cluster=cluster)
+        return (
+            Refused(
+                f"{host.name} is the only member", remedy=Message("to delete the whole cluster: ", destroy_command)
+            ),
+        )
     healthy_count = len(quorum.other_healthy_members(host))
     majority = len(other_voters) // 2 + 1
     if healthy_count >= majority:
@@ -110,10 +116,10 @@ def quorum_loss_errors(cluster: Cluster, host: Host, quorum: Quorum) -> tuple[Et
     message = (
         f"a quorum without {host.name} needs {plural(majority, 'healthy member')}, but there would be {healthy_count}"
     )
-    return (Refused(message, remedy=f"repair the others first: {format_command('check-cluster', cluster=cluster)}"),)
+    return (Refused(message, remedy=Message("repair the others first: ", Command("check-cluster", cluster=cluster))),)
 
 
-def foreign_host_reason(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]) -> str:
+def foreign_host_reason(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]) -> str | Message:
     """Return why a host is left unchanged when its member is removed: its etcd is not that member. Empty if it is.
 
     The address may be mistyped, or may have been given to another machine since the member's host was lost.

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from tasks.cluster.hashes import check_members_have_same_data
 from tasks.cluster.state import ClusterState
-from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused, raise_if_errors
 from tasks.etcd.members import cluster_with_running_settings
 from tasks.install.host_steps import unmounted_disk_errors
 from tasks.install.previous_setup import previous_setups_by_host
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.install.unmanaged import member_conflict_errors, unmanaged_etcd_errors
+from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.pki.plan import removable_pki_files
@@ -56,7 +56,7 @@ def check_no_unfinished_restore(state: ClusterState) -> None:
     """
     state_files = {host.name: get_state_file(state.facts[host.name]) for host in state.cluster.hosts}
     if held_names := [name for name, state_file in state_files.items() if state_file and state_file.held]:
-        remedy = format_command("check-cluster", cluster=state.cluster)
+        remedy = Command("check-cluster", cluster=state.cluster)
         raise Refused(f"a restore is unfinished on {', '.join(held_names)}", remedy=remedy)
 
 
@@ -88,8 +88,10 @@ def check_snapshot_has_all_data(state: ClusterState, _manifest: Manifest, _conte
         check_members_have_same_data(cluster.with_only_hosts(state.serving_members).hosts)
     except HealthCheckFailed as error:
         error.state = "nothing was deleted; the snapshot has the data of only one member"
-        waiver = format_options("--accept", Override.NO_SAFETY_SNAPSHOT)
-        error.remedy = f"{error.remedy}; only if the data of the others is not needed: {waiver}"
+        waiver = Options("--accept", Override.NO_SAFETY_SNAPSHOT)
+        error.remedy = Message(
+            error.remedy or "run it again", "; only if the data of the others is not needed: ", waiver
+        )
         raise
 
 
@@ -124,4 +126,4 @@ def log_what_remains(state: ClusterState, *, delete_data: bool) -> None:
     emit("info", message)
     if delete_data or not previous_setups_by_host(cluster, state.facts):
         command = cluster.unregister_hint
-        emit("info", f"if you no longer need this cluster, end its schedules and alerts in Prefect: {command}")
+        emit("info", Message("if you no longer need this cluster, end its schedules and alerts in Prefect: ", command))

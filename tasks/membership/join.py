@@ -26,6 +26,7 @@ from tasks.install import host_steps
 from tasks.install.binaries import plan_install_etcd
 from tasks.install.unmanaged import effective_etcd_settings
 from tasks.membership.checks import joining_host_errors, membership_change_errors, quorum_loss_errors
+from tasks.messages import Message
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.parallel import run_on_hosts
@@ -137,7 +138,7 @@ def prepare_join(
 
     entry = quorum.membership_of(host)
     if flow == "add-member" and entry is not None and not entry.learner:
-        remedy = f"rebuild it: {cluster.member_change_command('replace-member', host.name)}"
+        remedy = Message("rebuild it: ", cluster.member_change_command("replace-member", host.name))
         raise Refused(f"{host.name} is already a member, but it is not healthy", host=host.name, remedy=remedy)
     moved_peers = _find_moved_peers(state, quorum, host)
     raise_if_errors(

@@ -15,7 +15,6 @@ from tasks.cluster.inventory import find_prepared_heads
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
-from tasks.config.commands import format_command
 from tasks.errors import HealthCheckFailed, Refused
 from tasks.install.actions import StartMember
 from tasks.install.data_dirs import CreateEmptyDataDir, SwitchToEmptyDataDir, build_state_file, data_dirs_to_replace
@@ -24,6 +23,7 @@ from tasks.install.removal import StopMember
 from tasks.kubernetes.api_server import find_failing_api_servers, plan_api_check, plan_control_plane_restart
 from tasks.membership.join import MemberJoin
 from tasks.membership.learner import WaitForLearner
+from tasks.messages import Command, Message
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase, host_phase
 from tasks.shared_steps.member_list import (
@@ -200,9 +200,9 @@ def check_api_server_works(state: ClusterState, host: Host) -> None:
     cluster = state.cluster
     if failures := find_failing_api_servers(cluster, {host.name: state.facts[host.name]}, state.serving_members):
         raise Refused(
-            f"the member is healthy, but its API server does not work: {failures[host.name]}",
+            Message("the member is healthy, but its API server does not work: ", failures[host.name]),
             host=host.name,
-            remedy=f"restart it: {format_command('bootstrap-cluster', cluster=cluster)}",
+            remedy=Message("restart it: ", Command("bootstrap-cluster", cluster=cluster)),
         )
 
 

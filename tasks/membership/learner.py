@@ -17,6 +17,7 @@ from tasks.etcd.members import MemberStatus
 from tasks.hosts.service_logs import explain_service_failure, service_report_script
 from tasks.hosts.services import MAX_SERVICE_RESTARTS, describe_log_location, get_service_manager
 from tasks.install.actions import PROCESS_WORK_SCRIPT
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.plans.model import PlainAction, RunContext
@@ -169,7 +170,7 @@ def _query_peer_status(shell: Shell) -> MemberStatus | None:
     try:
         return connect_member(shell.host, guard=shell.guard).status()
     except EtcdFlowsError as error:
-        emit("info", f"waiting for the others: {error.message}")
+        emit("info", Message("waiting for the others: ", error.message))
         return None
 
 

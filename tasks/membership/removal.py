@@ -14,13 +14,13 @@ from tasks.cluster.quorum import Quorum
 from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.config.yaml_reader import YamlLoader
 from tasks.errors import raise_if_errors
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import HostFacts
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.membership.checks import foreign_host_reason, membership_change_errors, quorum_loss_errors
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.pki.plan import removable_pki_files
 from tasks.plans.executor import warn_and_continue
@@ -44,7 +44,7 @@ class MemberRemoval:
     state: ClusterState
     quorum: Quorum
     host: Host
-    foreign_reason: str = ""
+    foreign_reason: str | Message = ""
 
     @property
     def facts(self) -> HostFacts | None:
@@ -75,7 +75,7 @@ def inspect_for_removal(cluster: Cluster, host: Host) -> MemberRemoval:
 
 def split_off_foreign_host(
     cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]
-) -> tuple[dict[str, HostFacts], str]:
+) -> tuple[dict[str, HostFacts], str | Message]:
     """Return the facts without those of the member's host if that belongs to something else, and the reason for that.
 
     Raises:
@@ -88,7 +88,7 @@ def split_off_foreign_host(
     return own_facts, foreign_reason
 
 
-def prepare_removal(state: ClusterState, host: Host, foreign_reason: str = "") -> MemberRemoval:
+def prepare_removal(state: ClusterState, host: Host, foreign_reason: str | Message = "") -> MemberRemoval:
     """Check that the host's member may be removed.
 
     Raises:
@@ -101,15 +101,17 @@ def prepare_removal(state: ClusterState, host: Host, foreign_reason: str = "") -
     return MemberRemoval(state, quorum, host, foreign_reason)
 
 
-def list_removal_notes(removal: MemberRemoval) -> list[str]:
+def list_removal_notes(removal: MemberRemoval) -> list[str | Message]:
     """Return the notes of the plan: how many failures are tolerated afterwards, and what stays on the host."""
-    host, facts, notes = removal.host, removal.facts, list[str]()
+    host, facts, notes = removal.host, removal.facts, list[str | Message]()
     if removal.entry:
         voters_before = len(removal.quorum.voters)
         voters_after = voters_before if removal.entry.learner else voters_before - 1
         notes.append(format_fault_tolerance(voters_before, voters_after))
     if removal.foreign_reason:
-        notes.append(f"nothing is changed at {host.name}'s address, {host.ssh.address}: {removal.foreign_reason}")
+        notes.append(
+            Message(f"nothing is changed at {host.name}'s address, {host.ssh.address}: ", removal.foreign_reason)
+        )
     elif facts is None:
         notes.append(f"{host.name} is unreachable: etcd stays installed there. Make sure that the host stays off")
     elif facts.data_dir.kind == "etcd":
@@ -117,12 +119,12 @@ def list_removal_notes(removal: MemberRemoval) -> list[str]:
     return notes
 
 
-def format_removal_next_step(cluster: Cluster, host: Host) -> str:
+def format_removal_next_step(cluster: Cluster, host: Host) -> Message:
     """Return which lines to delete from the cluster file, and the command to run then."""
     location = "the cluster file"
     if cluster.source:
         location = f"{cluster.source}{_format_host_lines(cluster.source.read_text(), host.name)}"
-    return f"delete {host.name} from {location}, then run: {format_command('bootstrap-cluster', cluster=cluster)}"
+    return Message(f"delete {host.name} from {location}, then run: ", Command("bootstrap-cluster", cluster=cluster))
 
 
 def _format_host_lines(file_text: str, host_name: str) -> str:

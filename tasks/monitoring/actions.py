@@ -181,12 +181,11 @@ class ConfigureMonitoringProgram:
         try:
             shell.write_files(writes, before=setup_script, after=script)
         except CommandFailed as error:
-            _, separator, output_text = error.message.partition(f"exit code {_REJECTED_EXIT_CODE}: ")
-            if not separator:
+            if error.code != _REJECTED_EXIT_CODE:
                 raise
             raise Refused(
                 f"{program.title} rejects its new configuration: "
-                f"{output_text.replace(f'{staging_dir}/', f'{program.config_dir}/')}",
+                f"{error.last_lines.replace(f'{staging_dir}/', f'{program.config_dir}/')}",
                 host=host.name,
                 state=f"{program.title} keeps its previous configuration",
                 remedy="correct the rule file or setting, then run again",

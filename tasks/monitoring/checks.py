@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tasks.config.cluster import Cluster, MonitoringHost
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
 from tasks.hosts.services import format_disable_command, is_service_name
+from tasks.messages import Command, Message
 from tasks.monitoring.alertmanager import alertmanager_fragment_path
 from tasks.monitoring.facts import MonitoringFacts, program_unit_fact
 from tasks.monitoring.files import MAIN_CONFIG_PATHS, has_managed_header, monitoring_host, prometheus_client_cert_dir
@@ -48,9 +48,10 @@ def monitoring_setup_errors(
         errors.append(
             Refused(
                 f"there is no CA in {cluster.pki.state_dir}, but metrics over https require its certificate",
-                remedy=(
-                    f"run `{format_command('bootstrap-cluster', cluster=cluster)}` first, "
-                    "or copy that directory from the machine that created the cluster"
+                remedy=Message(
+                    "run ",
+                    Command("bootstrap-cluster", cluster=cluster).in_backticks,
+                    " first, or copy that directory from the machine that created the cluster",
                 ),
             )
         )
@@ -70,15 +71,16 @@ def _find_foreign_files(facts: MonitoringFacts, program: MonitoringProgram) -> I
             yield program.config_file
 
 
-def _foreign_program_remedy(cluster: Cluster, program: MonitoringProgram) -> str:
+def _foreign_program_remedy(cluster: Cluster, program: MonitoringProgram) -> Message:
     if program is GRAFANA:
-        return (
-            "set `monitoring.grafana: false`; to add the dashboards to that Grafana, run: "
-            f"{format_command('monitoring', cluster=cluster)}"
+        return Message(
+            "set `monitoring.grafana: false`; to add the dashboards to that Grafana, run: ",
+            Command("monitoring", cluster=cluster),
         )
-    return (
-        f"choose another machine; for your own Prometheus, run: {format_command('monitoring', cluster=cluster)}. "
-        "Only if nobody uses this program, uninstall it and delete its configuration"
+    return Message(
+        "choose another machine; for your own Prometheus, run: ",
+        Command("monitoring", cluster=cluster),
+        ". Only if nobody uses this program, uninstall it and delete its configuration",
     )
 
 

@@ -12,7 +12,6 @@ from datetime import UTC, datetime
 import yaml
 
 from tasks.config.cluster import Cluster, MonitoringHost
-from tasks.config.commands import format_command
 from tasks.config.etcd import build_common_name
 from tasks.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.config.secrets import resolve_secret
@@ -21,6 +20,7 @@ from tasks.hosts.facts import FileFact, HostFacts
 from tasks.hosts.gather import FactQuery
 from tasks.hosts.services import systemd_hardening_settings
 from tasks.install.unit import MANAGED_FILE_HEADER
+from tasks.messages import Command, Message
 from tasks.monitoring import alertmanager, grafana, prometheus
 from tasks.monitoring.actions import MonitoringConfigFile, secret_config_file
 from tasks.monitoring.flow_metrics import metrics_textfile_path
@@ -86,8 +86,10 @@ def monitoring_host(cluster: Cluster) -> MonitoringHost:
     if cluster.monitoring_host is None:
         raise InputError(
             f"{cluster.name} has no monitoring host: its cluster file has no `monitoring.host`",
-            remedy="add `monitoring: {host: {machine: ADDRESS}}`; for your own Prometheus, run: "
-            f"{format_command('monitoring', cluster=cluster)}",
+            remedy=Message(
+                "add `monitoring: {host: {machine: ADDRESS}}`; for your own Prometheus, run: ",
+                Command("monitoring", cluster=cluster),
+            ),
         )
     return cluster.monitoring_host
 

@@ -15,6 +15,7 @@ from pydantic_core import from_json
 from tasks.bounded_http import read_response
 from tasks.config.cluster import Host
 from tasks.errors import AccessDenied, CommandFailed, HostUnreachable
+from tasks.messages import Message
 from tasks.monitoring.actions import check_program_running
 from tasks.monitoring.grafana import (
     GRAFANA_ADMIN_USER,
@@ -65,7 +66,7 @@ class VerifyGrafana(PlainAction):
         try:
             problems = self._wait_for_grafana(shell)
         except AccessDenied as error:
-            emit("warning", f"Grafana is running, but was not verified: {error.message}", host=host.name)
+            emit("warning", Message("Grafana is running, but was not verified: ", error.message), host=host.name)
             problems = ()
         if problems:
             raise CommandFailed(

@@ -11,13 +11,13 @@ from tasks.advice.next_step import advise_next_step
 from tasks.cluster.facts import raise_host_errors
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import Refused, raise_if_errors
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
 from tasks.install.binaries import with_member_version
 from tasks.install.config import render_etcd_env
+from tasks.messages import Command, Message
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import EMPTY_PKI_PLAN, plan_certificates
 from tasks.plans.model import Plan, Step, make_plan
@@ -101,8 +101,8 @@ def _other_change_errors(cluster: Cluster, host: Host, facts: HostFacts) -> Iter
         yield Refused(
             f"the restart that switches on its metrics would also apply other changes: {'; '.join(reasons)}",
             host=host.name,
-            remedy=(
-                "apply all of them with one restart, then run this again: "
-                f"{format_command('bootstrap-cluster', cluster=cluster)}"
+            remedy=Message(
+                "apply all of them with one restart, then run this again: ",
+                Command("bootstrap-cluster", cluster=cluster),
             ),
         )

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, MonitoringHost
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.hosts.facts import FileFact
 from tasks.install.actions import EnsureSystemUser
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.monitoring.actions import (
     ConfigureMonitoringProgram,
     InstallMonitoringProgram,
@@ -92,7 +92,7 @@ class MonitoringChanges:
     scrape_verification: Step | None
     grafana_verification: Step | None
     receiver_test: Step | None
-    notes: tuple[str, ...]
+    notes: tuple[str | Message, ...]
 
 
 @dataclass(frozen=True)
@@ -163,14 +163,15 @@ def diff_monitoring_host(
     )
 
 
-def _missing_alert_notes(setup: _Setup) -> Iterator[str]:
+def _missing_alert_notes(setup: _Setup) -> Iterator[str | Message]:
     """Notes about what alerts still need: receivers, and metrics from check-cluster."""
     if not setup.monitor.receivers:
         yield "the cluster file has no receivers: alerts are visible, but nobody is notified"
     if not setup.facts.host.file(metrics_textfile_path(setup.cluster.name)).present:
-        yield (
-            "alerts about backups, certificates, clocks and disks need an hourly check-cluster: "
-            f"`{format_command('serve', cluster=NO_CLUSTER)}` or a worker runs it"
+        yield Message(
+            "alerts about backups, certificates, clocks and disks need an hourly check-cluster: ",
+            Command("serve", cluster=NO_CLUSTER).in_backticks,
+            " or a worker runs it",
         )
 
 

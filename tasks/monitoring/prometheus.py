@@ -8,8 +8,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from tasks.config.cluster import Cluster, MonitoringHost
-from tasks.config.commands import format_command
 from tasks.errors import InputError
+from tasks.messages import Command, Message
 from tasks.monitoring.programs import (
     ALERTMANAGER,
     NODE_EXPORTER,
@@ -73,14 +73,16 @@ def render_prometheus_files(cluster: Cluster) -> dict[str, str]:
         InputError: The cluster file has no monitoring section.
     """
     if cluster.monitoring is None:
-        remedy = "add `monitoring: {}`, "
+        remedy: str | Message = "add `monitoring: {}`, "
         if cluster.hosts:
-            remedy += (
-                f"run `{format_command('bootstrap-cluster', cluster=cluster)}` so that the members serve metrics, "
+            remedy += Message(
+                "run ",
+                Command("bootstrap-cluster", cluster=cluster).in_backticks,
+                " so that the members serve metrics, ",
             )
         raise InputError(
             f"{cluster.name} is not monitored: its cluster file has no `monitoring` section",
-            remedy=f"{remedy}then run this again",
+            remedy=Message(remedy, "then run this again"),
         )
     name = f"etcd-{cluster.name}"
     return {

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from tasks.cluster.facts import gather_certificate_facts
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
+from tasks.messages import Message
 from tasks.monitoring.flow_metrics import (
     MetricUpdate,
     configured_limit_metrics,
@@ -30,7 +31,7 @@ def publish_metrics(
     *updates: MetricUpdate,
     stores: Mapping[str, SnapshotStore] | None = None,
     read_stores: bool = True,
-) -> str:
+) -> str | Message:
     """Publish metrics for Prometheus, if the cluster file says where.
 
     Args:
@@ -49,7 +50,7 @@ def publish_metrics(
         publish_metric_updates(cluster, all_updates, lambda text: emit("warning", text))
     except Exception as error:  # noqa: BLE001 - metrics must never fail a backup
         reason = error.message if isinstance(error, EtcdFlowsError) else f"{type(error).__name__}: {error}"
-        emit("warning", f"the result of this run is not reported to Prometheus: {reason}")
+        emit("warning", Message("the result of this run is not reported to Prometheus: ", reason))
         return reason
     return ""
 
@@ -64,8 +65,10 @@ def publish_host_metrics(cluster: Cluster, names: Collection[str]) -> None:
     except EtcdFlowsError as error:
         emit(
             "warning",
-            "the state of the hosts was not reported to Prometheus (the next check-cluster will do that): "
-            f"{error.message}",
+            Message(
+                "the state of the hosts was not reported to Prometheus (the next check-cluster will do that): ",
+                error.message,
+            ),
         )
         return
     updates = (
@@ -85,7 +88,7 @@ def _read_store_metrics(cluster: Cluster, stores: Mapping[str, SnapshotStore] | 
         ):
             now = datetime.now(UTC)
     except EtcdFlowsError as error:
-        emit("warning", f"no metrics about the stores: {error.message}")
+        emit("warning", Message("no metrics about the stores: ", error.message))
         yield from (unreadable_store_metrics(store.name) for store in cluster.snapshots.stores)
         return
     yield from (store_metrics(catalog, now) for catalog in repository.catalogs)

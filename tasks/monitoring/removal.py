@@ -7,6 +7,7 @@ removed. Collected data and users are kept.
 from __future__ import annotations
 
 from tasks.config.cluster import Cluster
+from tasks.messages import Message
 from tasks.monitoring.actions import ConfigureMonitoringProgram, MonitoringConfigFile
 from tasks.monitoring.alertmanager import render_alertmanager_config
 from tasks.monitoring.facts import MonitoringFacts
@@ -47,9 +48,10 @@ def inspect_and_plan_monitoring_removal(cluster: Cluster, flow: str) -> Plan:
     host = cluster.monitoring_host.host
     facts, errors = run_on_hosts([host], lambda _: inspect_monitoring_host.submit(cluster))
     if errors:
-        note = (
-            f"{cluster.name} may still be monitored on {host.name}, which could not be checked "
-            f"({errors[host.name].message}): run {flow} again once it responds, and keep the cluster file until then"
+        note = Message(
+            f"{cluster.name} may still be monitored on {host.name}, which could not be checked (",
+            errors[host.name].message,
+            f"): run {flow} again once it responds, and keep the cluster file until then",
         )
         return make_plan(flow, cluster.name, [], [note])
     return plan_monitoring_removal(cluster, flow, facts[host.name])

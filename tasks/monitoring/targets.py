@@ -9,10 +9,10 @@ from typing import NamedTuple
 from tasks.cluster.facts import gather_all_facts, gather_certificate_facts
 from tasks.cluster.member_status import get_member_statuses, publish_member_table, require_healthy_members
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
+from tasks.messages import Command, Message
 from tasks.monitoring.programs import PROMETHEUS
 from tasks.monitoring.prometheus import render_prometheus_files
 from tasks.output.progress import emit
@@ -62,10 +62,10 @@ def update_prometheus_targets(cluster: Cluster) -> None:
     if cluster.monitoring is None:
         return
     if cluster.monitoring_host is None:
-        command = format_command("monitoring", cluster=cluster)
-        emit("info", f"to update targets and alert rules in your own Prometheus: {command}")
+        command = Command("monitoring", cluster=cluster)
+        emit("info", Message("to update targets and alert rules in your own Prometheus: ", command))
         return
-    command = format_command("enable-monitoring", cluster=cluster)
+    command = Command("enable-monitoring", cluster=cluster)
     contents_by_path = {
         f"{PROMETHEUS.clusters_dir}/{name}": text.encode() for name, text in render_prometheus_files(cluster).items()
     }
@@ -79,15 +79,23 @@ def update_prometheus_targets(cluster: Cluster) -> None:
             )
             checksums = shell.run(script, what="reading Prometheus's targets").text.split()[::2]
             if not checksums:
-                emit("info", f"{cluster.name} is not monitored yet; to start monitoring it: {command}")
+                emit("info", Message(f"{cluster.name} is not monitored yet; to start monitoring it: ", command))
                 return
             if checksums[1] != hashlib.sha256(contents_by_path[rules_path]).hexdigest():
-                emit("warning", f"Prometheus still has alert rules from the previous cluster file; run `{command}`")
+                emit(
+                    "warning",
+                    Message(
+                        "Prometheus still has alert rules from the previous cluster file; run ", command.in_backticks
+                    ),
+                )
             if checksums[0] == hashlib.sha256(contents_by_path[targets_path]).hexdigest():
                 return
             shell.write_files([FileWrite(targets_path, contents_by_path[targets_path], 0o644)])
     except EtcdFlowsError as error:
-        emit("warning", f"Prometheus's targets could not be updated: {error.message}; run `{command}`")
+        emit(
+            "warning",
+            Message("Prometheus's targets could not be updated: ", error.message, "; run ", command.in_backticks),
+        )
         return
     emit(
         "info", f"Prometheus scrapes the members in the cluster file: {', '.join(host.name for host in cluster.hosts)}"

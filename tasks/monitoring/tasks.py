@@ -7,9 +7,9 @@ from dataclasses import replace
 from datetime import datetime
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.config.release import ReleaseSpec
 from tasks.errors import CommandFailed
+from tasks.messages import Command
 from tasks.monitoring.actions import InstallMonitoringProgram
 from tasks.monitoring.facts import MonitoringFacts, gather_monitoring_facts
 from tasks.monitoring.files import monitoring_fact_query, monitoring_host, prometheus_client_cert_dir
@@ -94,9 +94,7 @@ def read_scrape_targets(cluster: Cluster) -> tuple[ScrapeTarget, ...]:
     with open_shell(monitor.host) as shell:
         if shell.run(f"test -x {shlex.quote(prometheus.tool)}", check=False).code:
             message = f"its version {program_release(monitor, PROMETHEUS).version} is not installed"
-            raise CommandFailed(
-                message, host=monitor.host.name, remedy=format_command("enable-monitoring", cluster=cluster)
-            )
+            raise CommandFailed(message, host=monitor.host.name, remedy=Command("enable-monitoring", cluster=cluster))
         samples = query_prometheus(shell, prometheus, scrape_targets_query(cluster.name))
     targets = parse_scrape_targets([(host.name, host.scrape_url) for host in cluster.hosts], samples)
     health_by_member = probe_health_endpoints(cluster, monitor.host, cert_paths)

@@ -15,7 +15,12 @@ def publish_blocks(name: str, cluster_name: str, blocks: Iterable[Block], descri
 
     Tables are Markdown, too: Prefect's own tables hide what does not fit into the view, and all rows after the tenth.
     """
-    current_run().publish(artifact_key(name, cluster_name), format_markdown(blocks), description)
+    current_run().publish(artifact_key(name, cluster_name), format_artifact(blocks), description)
+
+
+def format_artifact(blocks: Iterable[Block]) -> str:
+    """Format blocks as Markdown for Prefect's UI, with their commands as the current run shows them."""
+    return format_markdown(current_run().format_messages_in(blocks))
 
 
 def artifact_key(name: str, cluster_name: str) -> str:

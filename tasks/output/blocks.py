@@ -6,11 +6,12 @@ is wrapped or marked up by its author.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from tasks.errors import replace_control_chars
+from tasks.messages import Message
 
 #: How good the news is. A terminal shows it as a colour; the text must be clear without it.
 Tone = Literal["neutral", "ok", "warning", "error"]
@@ -22,7 +23,7 @@ MAX_UNWRAPPED_CELL = 10
 class Headline:
     """The result in one sentence, such as ``prod-a: snapshot 20261217T1432 stored``."""
 
-    text: str
+    text: str | Message
     tone: Tone = "neutral"
 
 
@@ -34,7 +35,7 @@ class Text:
         indent: Spaces in front of it; Markdown ignores them.
     """
 
-    text: str
+    text: str | Message
     tone: Tone = "neutral"
     indent: int = 0
 
@@ -49,15 +50,15 @@ class Notes:
         label: A word in front of each item, such as ``note`` or ``warning``.
     """
 
-    items: Sequence[str]
-    title: str = ""
+    items: Sequence[str | Message]
+    title: str | Message = ""
     label: str = ""
     tone: Tone = "neutral"
 
     @property
     def labelled_items(self) -> list[str]:
-        """The items, each with the label in front."""
-        return [f"{self.label}: {item}" if self.label else item for item in self.items]
+        """The items, each as text with the label in front."""
+        return [f"{self.label}: {item!s}" if self.label else str(item) for item in self.items]
 
 
 @dataclass(frozen=True)
@@ -71,7 +72,7 @@ class Table:
     """
 
     headings: tuple[str, ...]
-    rows: tuple[tuple[str, ...], ...]
+    rows: tuple[tuple[str | Message, ...], ...]
     title: str = ""
     narrow_columns: tuple[str, ...] = ()
     row_tones: tuple[Tone, ...] = ()
@@ -86,13 +87,18 @@ class Table:
         narrow_columns: Iterable[str] = (),
         row_tones: Iterable[Tone] = (),
     ) -> Table:
-        """Create a table from cells of any type, which are converted to text."""
-        text_rows = tuple(tuple(str(cell) for cell in row) for row in rows)
+        """Create a table from cells of any type, which are converted to text unless they are messages."""
+        text_rows = tuple(tuple(cell if isinstance(cell, Message) else str(cell) for cell in row) for row in rows)
         return cls(tuple(headings), text_rows, title, tuple(narrow_columns), tuple(row_tones))
+
+    @property
+    def text_rows(self) -> list[list[str]]:
+        """The rows, with each cell as text."""
+        return [[str(cell) for cell in row] for row in self.rows]
 
 
 @dataclass(frozen=True)
-class Command:
+class CommandLine:
     """A shell command to paste. It is shown exactly as it is, on one line; if it is empty, nothing is shown.
 
     Args:
@@ -100,8 +106,8 @@ class Command:
         indent: Spaces in front of it; Markdown ignores them.
     """
 
-    command: str
-    purpose: str = ""
+    command: str | Message
+    purpose: str | Message = ""
     indent: int = 0
 
 
@@ -117,7 +123,7 @@ class Verbatim:
     language: str = ""
 
 
-Block = Headline | Text | Notes | Table | Command | Verbatim
+Block = Headline | Text | Notes | Table | CommandLine | Verbatim
 
 
 def drop_empty(blocks: Iterable[Block]) -> list[Block]:
@@ -125,16 +131,18 @@ def drop_empty(blocks: Iterable[Block]) -> list[Block]:
 
     Every format starts with this, so control characters are also replaced here, wherever they come from.
     """
-    return [_sanitize(block) for block in blocks if not _is_empty(block)]
+    return [map_texts(block, lambda text: replace_control_chars(str(text))) for block in blocks if not _is_empty(block)]
 
 
-def _sanitize(block: Block) -> Block:
-    def clean(value: Any) -> Any:
-        if isinstance(value, str):
-            return replace_control_chars(value)
-        return tuple(map(clean, value)) if isinstance(value, tuple | list) else value
+def map_texts(block: Block, change: Callable[[str | Message], str]) -> Block:
+    """Return a copy of a block in which a function has changed each text and each message."""
 
-    return replace(block, **{field.name: clean(getattr(block, field.name)) for field in fields(block)})
+    def change_field(value: Any) -> Any:
+        if isinstance(value, str | Message):
+            return change(value)
+        return tuple(map(change_field, value)) if isinstance(value, tuple | list) else value
+
+    return replace(block, **{field.name: change_field(getattr(block, field.name)) for field in fields(block)})
 
 
 def _is_empty(block: Block) -> bool:
@@ -143,7 +151,7 @@ def _is_empty(block: Block) -> bool:
             return not block.items
         case Table():
             return not block.rows
-        case Command():
+        case CommandLine():
             return not block.command
     return False
 

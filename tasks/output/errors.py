@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tasks.errors import EtcdFlowsError, MultipleErrors
-from tasks.output.blocks import Block, Command, Headline, Text, Tone
+from tasks.messages import Message
+from tasks.output.blocks import Block, CommandLine, Headline, Text, Tone
 from tasks.output.next_steps import render_steps
 from tasks.output.report import FlowFailed, RenderOnly, Report, ReportPart
 
@@ -31,36 +32,36 @@ def render_error(error: EtcdFlowsError, label: str = "", tone: Tone = "error") -
 
 def _render_cause(error: EtcdFlowsError) -> Iterator[Block]:
     if isinstance(error, MultipleErrors):
-        yield Text(f"- {error.title}")
+        yield Text(Message("- ", error.title))
         for cause in error.errors:
             yield from _render_cause(cause)
     else:
-        yield Text(f"- {error.summary}")
+        yield Text(Message("- ", error.summary))
     yield from _render_next_steps(error, indent=2)
 
 
 def _render_next_steps(error: EtcdFlowsError, indent: int) -> Iterator[Block]:
     if error.state:
-        yield Text(f"state: {error.state}", indent=indent)
+        yield Text(Message("state: ", error.state), indent=indent)
     if len(error.steps) + len(error.alternatives) > 1:
         yield Text("what to do:", indent=indent)
         yield from render_steps(error.steps, error.alternatives, indent + 2)
     elif error.remedy:
-        yield Text(f"what to do: {error.remedy}", indent=indent)
-    yield Command(error.command, "then run", indent=indent)
+        yield Text(Message("what to do: ", error.remedy), indent=indent)
+    yield CommandLine(error.command, "then run", indent=indent)
 
 
 class ErrorDetails(ReportPart):
     """One error."""
 
-    message: str
+    message: str | Message
     """What failed, and why."""
     host: str | None
-    state: str | None
+    state: str | Message | None
     """The current state of the cluster."""
-    remedy: str | None
+    remedy: str | Message | None
     """What to correct."""
-    command: str
+    command: str | Message
     """Continues the work once that is corrected; empty if it is the same command."""
 
     @classmethod

@@ -3,12 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal
 
+from tasks.messages import Message
 from tasks.run import current_run
 
 #: Prefix of the names of our events and of their resources.
 EVENT_NAME_PREFIX = "etcd-flows."
+
+#: Names of our events, without that prefix.
+EventName = Literal[
+    "snapshot.completed",
+    "snapshot.failed",
+    "snapshot.skipped",
+    "changes.late",
+    "changes.replaced",
+    "keys.lost",
+    "drill.completed",
+    "drill.failed",
+    "verification.completed",
+    "verification.failed",
+    "restore.started",
+    "restore.completed",
+    "restore.failed",
+    "restore.interrupted",
+    "schedule.paused",
+    "cluster.healthy",
+    "cluster.unhealthy",
+]
 
 
 _BACKUP = (
@@ -35,7 +57,7 @@ _OR_WHY = "; or `why`, the error that ended the run"
 #: Events for automations, by their names without :data:`EVENT_NAME_PREFIX`: when they are sent, and their payload.
 #: docs/events.md is generated from this. Their resource is ``etcd-flows.cluster.NAME``, so that an automation can wait
 #: for the event of each cluster.
-EVENT_DESCRIPTIONS: Mapping[str, tuple[str, str]] = {
+EVENT_DESCRIPTIONS: Mapping[EventName, tuple[str, str]] = {
     "snapshot.completed": ("every store has the snapshot, and nothing failed afterwards", _BACKUP),
     "snapshot.failed": ("no snapshot was taken, a store lacks it, or a later step failed", _BACKUP + _OR_WHY),
     "snapshot.skipped": ("another run is working on the cluster", "why"),
@@ -80,7 +102,19 @@ EVENT_DESCRIPTIONS: Mapping[str, tuple[str, str]] = {
 }
 
 
-def publish_event(event: str, cluster: str, payload: Mapping[str, Any]) -> None:
+def publish_event(event: EventName, cluster: str, payload: Mapping[str, Any]) -> None:
     """Send one of :data:`EVENT_DESCRIPTIONS` to Prefect. It must not contain a secret."""
     resource = {"prefect.resource.id": f"{EVENT_NAME_PREFIX}cluster.{cluster}", "prefect.resource.name": cluster}
-    current_run().send(f"{EVENT_NAME_PREFIX}{event}", resource, payload)
+    current_run().send(f"{EVENT_NAME_PREFIX}{event}", resource, _format_messages(payload))
+
+
+def _format_messages(value: Any) -> Any:
+    """Return a value of a payload with each message in it as text."""
+    match value:
+        case Message():
+            return current_run().format_message(value)
+        case Mapping():
+            return {key: _format_messages(item) for key, item in value.items()}
+        case list() | tuple():
+            return [_format_messages(item) for item in value]
+    return value

@@ -6,7 +6,17 @@ import re
 import textwrap
 from collections.abc import Iterable, Sequence
 
-from tasks.output.blocks import MAX_UNWRAPPED_CELL, Block, Command, Headline, Notes, Table, Text, Verbatim, drop_empty
+from tasks.output.blocks import (
+    MAX_UNWRAPPED_CELL,
+    Block,
+    CommandLine,
+    Headline,
+    Notes,
+    Table,
+    Text,
+    Verbatim,
+    drop_empty,
+)
 
 _NO_BREAK_SPACE = "\u00a0"
 _WORD_JOINER = "\u2060"
@@ -23,16 +33,16 @@ def format_markdown(blocks: Iterable[Block]) -> str:
 def _format_block(block: Block) -> str:
     match block:
         case Headline():
-            return defuse_markdown(f"### {' '.join(block.text.split())}")
+            return defuse_markdown(f"### {' '.join(str(block.text).split())}")
         case Text():
-            return defuse_markdown("  \n".join(line.strip() for line in block.text.splitlines()))
+            return defuse_markdown("  \n".join(line.strip() for line in str(block.text).splitlines()))
         case Notes():
-            return defuse_markdown(_format_title(block.title) + _format_list(block.labelled_items))
+            return defuse_markdown(_format_title(str(block.title)) + _format_list(block.labelled_items))
         case Table():
             return defuse_markdown(_format_title(block.title) + format_markdown_table(block))
-        case Command():
-            purpose = f"{defuse_markdown(block.purpose)}:\n\n" if block.purpose else ""
-            return purpose + _format_code(block.command)
+        case CommandLine():
+            purpose = f"{defuse_markdown(str(block.purpose))}:\n\n" if block.purpose else ""
+            return purpose + _format_code(str(block.command))
         case Verbatim():
             return _format_code(block.text, block.language)
 
@@ -62,7 +72,7 @@ def format_markdown_table(table: Table) -> str:
         return "| " + " | ".join(_format_cell(cells[column]) for column in columns) + " |"
 
     rule = ["---"] * len(table.headings)
-    return "\n".join(format_row(row) for row in (table.headings, rule, *table.rows))
+    return "\n".join(format_row(row) for row in (table.headings, rule, *table.text_rows))
 
 
 def _format_cell(cell: str) -> str:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from tasks.errors import to_single_line
+from tasks.messages import Message
 from tasks.next_steps import NextStep, label_steps
-from tasks.output.blocks import Block, Command, Text
+from tasks.output.blocks import Block, CommandLine, Text
 
 
 def render_steps(steps: Sequence[NextStep], alternatives: Sequence[NextStep], indent: int) -> Iterator[Block]:
@@ -16,5 +17,5 @@ def render_steps(steps: Sequence[NextStep], alternatives: Sequence[NextStep], in
         indent: Spaces in front of each line.
     """
     for label, step in label_steps(steps, alternatives):
-        text = f"{label} {to_single_line(step.text)}"
-        yield Command(step.command, text, indent) if step.command else Text(text, indent=indent)
+        text = Message(f"{label} ", to_single_line(step.text))
+        yield CommandLine(step.command, text, indent) if step.command else Text(text, indent=indent)

@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterable
 from itertools import takewhile
 
-from tasks.output.blocks import Block, Command, Notes, Table, Text, add_spacing, drop_empty
+from tasks.output.blocks import Block, CommandLine, Notes, Table, Text, add_spacing, drop_empty
 
 #: Spaces between two columns of a table.
 COLUMN_GAP = 2
@@ -28,19 +28,19 @@ def format_lines(block: Block) -> list[str]:
             return _format_table(block)
         case Notes():
             items = "\n".join(block.labelled_items)
-            text = f"{block.title}\n{textwrap.indent(items, '  ')}" if block.title else items
-        case Command():
-            purpose = f"{block.purpose}: " if block.purpose else ""
-            text = " " * block.indent + purpose + block.command
+            text = f"{block.title!s}\n{textwrap.indent(items, '  ')}" if block.title else items
+        case CommandLine():
+            purpose = f"{block.purpose!s}: " if block.purpose else ""
+            text = " " * block.indent + purpose + str(block.command)
         case Text():
-            text = textwrap.indent(block.text, " " * block.indent)
+            text = textwrap.indent(str(block.text), " " * block.indent)
         case _:
-            text = block.text
+            text = str(block.text)
     return text.split("\n")
 
 
 def _format_table(table: Table) -> list[str]:
-    rows = [[cell.replace("\n", " ") for cell in row] for row in table.rows]
+    rows = [[cell.replace("\n", " ") for cell in row] for row in table.text_rows]
     widths = [max(map(len, column)) for column in zip(table.headings, *rows, strict=True)]
     lines = [table.title] if table.title else []
     for row in (table.headings, ["-" * width for width in widths], *rows):

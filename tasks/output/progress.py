@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import BinaryIO, Literal
 
+from tasks.messages import Message
 from tasks.output.blocks import Block
 from tasks.output.plain import format_plain
 from tasks.output.units import format_duration, format_size
@@ -40,7 +41,7 @@ class ProgressEvent:
     """Something that happens in a run."""
 
     kind: ProgressKind
-    text: str
+    text: str | Message
     host: str | None = None
     step: str | None = None
     seconds: float | None = None  # duration of the step, for ``done``
@@ -56,7 +57,12 @@ _lock = threading.Lock()
 
 
 def emit(
-    kind: ProgressKind, text: str, *, host: str | None = None, step: str | None = None, seconds: float | None = None
+    kind: ProgressKind,
+    text: str | Message,
+    *,
+    host: str | None = None,
+    step: str | None = None,
+    seconds: float | None = None,
 ) -> None:
     """Publish an event. Listeners run in the caller's thread, one event at a time."""
     _dispatch(ProgressEvent(kind, text, host, step, seconds))
@@ -68,10 +74,10 @@ def emit_blocks(kind: ProgressKind, blocks: Iterable[Block]) -> None:
     _dispatch(ProgressEvent(kind, format_plain(blocks), blocks=blocks))
 
 
-def warn_about_retry(activity: str, cause: str, next_attempt: int, max_attempts: int, delay: float) -> None:
+def warn_about_retry(activity: str, cause: str | Message, next_attempt: int, max_attempts: int, delay: float) -> None:
     """Publish the warning that work will be attempted again, after ``delay`` seconds."""
     attempt = f"attempt {next_attempt} of at most {max_attempts}"
-    emit("warning", f"{activity}: retrying in {format_duration(delay)} ({attempt}): {cause}")
+    emit("warning", Message(f"{activity}: retrying in {format_duration(delay)} ({attempt}): ", cause))
 
 
 def _dispatch(event: ProgressEvent) -> None:
@@ -92,17 +98,17 @@ def subscribe_to_progress(listener: ProgressListener) -> Iterator[None]:
             _listeners.remove(listener)
 
 
-def format_progress_event(event: ProgressEvent) -> str:
-    """Format an event as plain text, with a mark for its kind in front."""
+def format_progress_event(event: ProgressEvent) -> Message:
+    """Format an event for a log, with a mark for its kind in front."""
     host = f"{event.host}: " if event.host else ""
     mark = {"phase": "==", "done": " +", "failed": " !", "warning": " !"}.get(event.kind, "  ")
-    text = f"failed: {event.text}" if event.kind == "failed" else event.text
-    line = f"{mark} {host}{text}"
+    text = Message("failed: ", event.text) if event.kind == "failed" else event.text
+    line = Message(f"{mark} {host}", text)
     if event.kind == "start":
-        return f"{line} ..."
+        return Message(line, " ...")
     if event.transfer:
-        return f"{line}: {format_amounts(event.transfer)}"
-    return line if event.seconds is None else f"{line} ({event.seconds:.1f} s)"
+        return Message(line, f": {format_amounts(event.transfer)}")
+    return line if event.seconds is None else Message(line, f" ({event.seconds:.1f} s)")
 
 
 #: Seconds before a transfer is first reported, and between two of its events.
@@ -243,7 +249,7 @@ def report_slow_steps(every: float = PROGRESS_INTERVAL_SECONDS) -> Iterator[None
             for host, event in running_steps.copy().items():
                 if now - reported_at[host] >= every:
                     reported_at[host] = now
-                    emit("info", f"{event.text}: still running after {now - event.at:.0f} s", host=host)
+                    emit("info", Message(event.text, f": still running after {now - event.at:.0f} s"), host=host)
 
     # Prefect finds its run log through the context.
     thread = threading.Thread(target=contextvars.copy_context().run, args=(report,), daemon=True, name="long steps")

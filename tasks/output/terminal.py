@@ -18,7 +18,7 @@ from rich.table import Column
 from rich.table import Table as RichTable
 from rich.text import Text as RichText
 
-from tasks.output.blocks import MAX_UNWRAPPED_CELL, Block, Command, Headline, Table, Tone, Verbatim, add_spacing
+from tasks.output.blocks import MAX_UNWRAPPED_CELL, Block, CommandLine, Headline, Table, Tone, Verbatim, add_spacing
 from tasks.output.plain import COLUMN_GAP, format_lines
 from tasks.output.progress import TransferProgress, format_amounts
 
@@ -107,7 +107,7 @@ def _print_block(console: Console, block: Block) -> None:
     match block:
         case Table():
             _print_table(console, block)
-        case Command():
+        case CommandLine():
             _print_command(console, block)
         case Verbatim():
             console.out(block.text)
@@ -142,20 +142,22 @@ def _wrap_words(line: str, width: int, indent: int = 0) -> list[str]:
     return rows
 
 
-def _print_command(console: Console, block: Command) -> None:
+def _print_command(console: Console, block: CommandLine) -> None:
     """Print a command next to its purpose if both fit into one row, otherwise below it."""
-    margin = " " * block.indent
-    prefix = f"{margin}{block.purpose}: " if block.purpose else margin
-    if block.purpose and cell_len(prefix + block.command) > console.width:
+    margin, command = " " * block.indent, str(block.command)
+    prefix = f"{margin}{block.purpose!s}: " if block.purpose else margin
+    if block.purpose and cell_len(prefix + command) > console.width:
         _print_sentence(console, prefix)
         prefix = f"{margin}  "
-    console.print(RichText.assemble(prefix, (block.command, _COMMAND_STYLE)), soft_wrap=True)
+    console.print(RichText.assemble(prefix, (command, _COMMAND_STYLE)), soft_wrap=True)
 
 
 def _print_table(console: Console, table: Table) -> None:
     if table.title:
         _print_sentence(console, table.title, "bold")
-    used_columns = [column for column, cells in enumerate(zip(table.headings, *table.rows, strict=True)) if any(cells)]
+    used_columns = [
+        column for column, cells in enumerate(zip(table.headings, *table.text_rows, strict=True)) if any(cells)
+    ]
     parts = _split_columns(_select_columns(table, used_columns or [0]), console.width)
     if not parts:
         for line in _format_records(table):
@@ -173,7 +175,7 @@ def _split_columns(table: Table, width: int) -> list[Table]:
     """
     if _can_fit(table, width):
         return [table]
-    if len({row[0] for row in table.rows}) < len(table.rows):
+    if len({row[0] for row in table.text_rows}) < len(table.text_rows):
         return []
     groups = [[0]]
     for column in range(1, len(table.headings)):
@@ -185,7 +187,7 @@ def _split_columns(table: Table, width: int) -> list[Table]:
 
 
 def _select_columns(table: Table, columns: Sequence[int]) -> Table:
-    headings, *rows = ([row[column] for column in columns] for row in (table.headings, *table.rows))
+    headings, *rows = ([row[column] for column in columns] for row in (table.headings, *table.text_rows))
     return Table.of(headings, rows, row_tones=table.row_tones)
 
 
@@ -193,7 +195,7 @@ def _print_grid(console: Console, table: Table) -> None:
     widths = _fit_columns(table, console.width)
     columns = [Column(heading, width=width) for heading, width in zip(table.headings, widths, strict=True)]
     grid = RichTable(*columns, box=_TABLE_BOX, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
-    for number, row in enumerate(table.rows):
+    for number, row in enumerate(table.text_rows):
         cells = [RichText(_wrap_cell(cell, width)) for cell, width in zip(row, widths, strict=True)]
         if table.row_tones:
             cells[0].stylize(_COLOURS[table.row_tones[number]])
@@ -212,7 +214,7 @@ def _can_fit(table: Table, width: int) -> bool:
 
 def _fit_columns(table: Table, width: int) -> list[int]:
     """Return the widths of the columns of a table that can fit: the widest are narrowed until it does."""
-    widths = [max(map(cell_len, cells)) for cells in zip(table.headings, *table.rows, strict=True)]
+    widths = [max(map(cell_len, cells)) for cells in zip(table.headings, *table.text_rows, strict=True)]
     minimums = _measure_minimum_widths(table)
     while _add_gaps(widths) > width:
         shrinkable = [column for column, minimum in enumerate(minimums) if widths[column] > minimum]
@@ -225,7 +227,7 @@ def _add_gaps(widths: Sequence[int]) -> int:
 
 
 def _measure_minimum_widths(table: Table) -> list[int]:
-    return [max(map(_measure_minimum_width, cells)) for cells in zip(table.headings, *table.rows, strict=True)]
+    return [max(map(_measure_minimum_width, cells)) for cells in zip(table.headings, *table.text_rows, strict=True)]
 
 
 def _measure_minimum_width(cell: str) -> int:
@@ -238,7 +240,7 @@ def _measure_minimum_width(cell: str) -> int:
 def _format_records(table: Table) -> Iterator[str]:
     """Yield each row as a paragraph with one line per cell."""
     width = max(map(len, table.headings))
-    for number, row in enumerate(table.rows):
+    for number, row in enumerate(table.text_rows):
         if number:
             yield ""
         for heading, cell in zip(table.headings, row, strict=True):

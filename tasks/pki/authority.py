@@ -21,13 +21,13 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPub
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.config.etcd import PkiSettings
 from tasks.config.secrets import resolve_secret
 from tasks.errors import PkiError
 from tasks.local import state_dir
 from tasks.local.durable import rename_durably
 from tasks.local.state_dir import unusable_pki_file_error
+from tasks.messages import Command, Message
 from tasks.pki.certificates import (
     CERT_BACKDATE,
     EXTENDED_KEY_USAGES,
@@ -126,7 +126,7 @@ class CertificateAuthority:
         if not_after <= now:
             raise unusable_pki_file_error(
                 f"the CA expired on {format_utc_minute(not_after)}, so no certificate can be issued",
-                f"replace the CA first: {_format_rotate_ca_command()}",
+                Message("replace the CA first: ", _build_rotate_ca_command()),
             )
         if not_before > now:
             raise unusable_pki_file_error(
@@ -185,7 +185,7 @@ def load_ca(settings: PkiSettings, *, with_key: bool = True) -> CertificateAutho
     # While the CA is being replaced, the key may belong to the second certificate (tasks.certificates.rotation_files).
     signer = next((cert for cert in authority.trusted if cert.public_key() == key.public_key()), authority.cert)
     authority = replace(authority, cert=signer)
-    remedy = f"put the key of ca.crt there; if it is lost, replace the CA: {_format_rotate_ca_command()}"
+    remedy = Message("put the key of ca.crt there; if it is lost, replace the CA: ", _build_rotate_ca_command())
     _check_key_matches(authority, key, key_path, cert_path, remedy)
     return replace(authority, key=key, has_key_file=True)
 
@@ -290,12 +290,12 @@ def import_ca_certificate(settings: PkiSettings, cert_pem: bytes) -> Certificate
     return stored_ca
 
 
-def _format_rotate_ca_command() -> str:
-    return format_command("rotate-ca", "--stage", "trust", "--plan")
+def _build_rotate_ca_command() -> Command:
+    return Command("rotate-ca", "--stage", "trust", "--plan")
 
 
 def _check_key_matches(
-    authority: CertificateAuthority, key: PrivateKey, key_path: Path, cert_path: Path, remedy: str
+    authority: CertificateAuthority, key: PrivateKey, key_path: Path, cert_path: Path, remedy: str | Message
 ) -> None:
     if key.public_key() != authority.cert.public_key():
         raise unusable_pki_file_error(f"{key_path} is not the key of {cert_path}", remedy)

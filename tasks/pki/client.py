@@ -15,6 +15,7 @@ from tasks.config.etcd import PkiSettings
 from tasks.config.hosts import ClientCertificate
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.local import state_dir
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.pki.authority import CertificateAuthority, load_ca
 from tasks.pki.certificates import (
@@ -137,6 +138,6 @@ def get_operator_client_files(cluster: Cluster) -> ClientCertificate:
         if authority is not None and authority.can_issue:
             ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
     except EtcdFlowsError as error:
-        emit("warning", f"the operator's client certificate could not be renewed: {error.message}")
+        emit("warning", Message("the operator's client certificate could not be renewed: ", error.message))
     files = client_cert_paths(cluster.pki)
     return ClientCertificate(ca=files.ca, cert=files.cert, key=files.key)

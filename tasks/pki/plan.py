@@ -11,10 +11,10 @@ from datetime import UTC, datetime, timedelta
 from cryptography import x509
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import HealthCheckFailed, PkiError, Refused, raise_if_errors
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.hosts.services import describe_log_location
+from tasks.messages import Command, Message
 from tasks.output.units import format_age, plural
 from tasks.pki.authority import CertificateAuthority, IssuedCertificate, load_ca
 from tasks.pki.certificates import (
@@ -57,7 +57,7 @@ class PkiPlan:
 
     authority: AuthorityChange  # what happens to the CA before the steps
     steps: tuple[Step, ...]  # at most one for each host
-    notes: tuple[str, ...] = ()
+    notes: tuple[str | Message, ...] = ()
 
 
 #: Smallest value of ``renew_at``: the checks are as strict as for renewals, but nothing is renewed early.
@@ -140,26 +140,29 @@ def _drop_missing_external_certs(
 
 def _skipped_certificate_notes(
     cluster: Cluster, facts: Mapping[str, HostFacts], skipped_certs: Mapping[str, Sequence[str]]
-) -> list[str]:
+) -> list[str | Message]:
     """Notes about certificates that were left out, and how to get them issued."""
     host_names = [host_name for host_name, names in skipped_certs.items() if names]
     if not host_names:
         return []
     names = ", ".join(sorted({name for names in skipped_certs.values() for name in names}))
     return [
-        f"not issued on {', '.join(host_names)}: {names}, because the CA's private key is not here; no member needs "
-        f"this. To have it issued, {_missing_ca_key_remedy(cluster, facts)}"
+        Message(
+            f"not issued on {', '.join(host_names)}: {names}, because the CA's private key is not here; no member "
+            "needs this. To have it issued, ",
+            _missing_ca_key_remedy(cluster, facts),
+        )
     ]
 
 
-def _missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str:
+def _missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str | Message:
     directory = cluster.pki.state_dir
     holders = [host for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).kind == "file"]
     if not holders:
         remedy = f"put the CA's ca.crt and ca.key into {directory} (directory 0700, ca.key 0600) and run again"
         if any(facts[host.name].file(host_cert_path(host, "ca")).present for host in cluster.hosts):
-            rotate = format_command("rotate-ca", "--stage", "trust", "--plan", cluster=cluster)
-            return f"{remedy}. If the key is lost, replace the CA: {rotate}"
+            rotate = Command("rotate-ca", "--stage", "trust", "--plan", cluster=cluster)
+            return Message(f"{remedy}. If the key is lost, replace the CA: ", rotate)
         return (
             f"{remedy}. If the key is lost, delete ca.crt there: a new CA is made, and all clients need new "
             "certificates"

@@ -22,9 +22,9 @@ from urllib.parse import urlsplit
 from cryptography import x509
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import Refused
 from tasks.hosts.facts import FileFact, HostFacts
+from tasks.messages import Command, Message
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import (
     CERT_BACKDATE,
@@ -67,7 +67,7 @@ class CertificateDecision:
         return not self.reason
 
 
-def _conflict_error(host: str | None, path: str, what: str, remedy: str) -> Refused:
+def _conflict_error(host: str | None, path: str, what: str, remedy: str | Message) -> Refused:
     """The error for a file that etcd-flows must not replace. ``host`` is None for the operator's state directory."""
     return Refused(f"{path}: {what}", host=host, remedy=remedy)
 
@@ -131,11 +131,13 @@ def parse_pki_write_marker(content: bytes | None) -> dict[str, str]:
     return {match[1]: match[2] for match in matches if match}
 
 
-def _rotated_elsewhere_remedy() -> str:
-    trust = format_command("rotate-ca", "--stage", "trust", "--plan")
-    return (
-        "if rotate-ca was run on another machine, copy that machine's state directory to pki.state_dir on this machine "
-        f"(if it is lost, copy only the member's ca.crt into pki.state_dir, and run `{trust}`)"
+def _rotated_elsewhere_remedy() -> Message:
+    trust = Command("rotate-ca", "--stage", "trust", "--plan")
+    return Message(
+        "if rotate-ca was run on another machine, copy that machine's state directory to pki.state_dir on this "
+        "machine (if it is lost, copy only the member's ca.crt into pki.state_dir, and run ",
+        trust.in_backticks,
+        ")",
     )
 
 
@@ -177,10 +179,12 @@ def _different_ca_errors(
             host_cert_path(cluster.host(name), "ca"),
             f"the host trusts {describe_certificate(certificates[0])}, the operator's CA is "
             f"{describe_certificate(authority.cert)}",
-            f"{_rotated_elsewhere_remedy()}. Otherwise decide which CA is the right one. If it is the host's, "
-            "put its ca.crt and ca.key "
-            f"into {cluster.pki.state_dir}. If it is the operator's, move the host's PKI directory away, but only if "
-            "etcd does not run there",
+            Message(
+                _rotated_elsewhere_remedy(),
+                ". Otherwise decide which CA is the right one. If it is the host's, put its ca.crt and ca.key into "
+                f"{cluster.pki.state_dir}. If it is the operator's, move the host's PKI directory away, but only if "
+                "etcd does not run there",
+            ),
         )
         for name, (_, certificates) in ca_files.items()
         if authority.cert not in certificates
@@ -382,10 +386,12 @@ def _foreign_certificate_error(
         path,
         f"{describe_certificate(certificate)} was signed by "
         f"{certificate.issuer.rfc4514_string() or 'a nameless CA'}, {expected_issuer}",
-        f"{_rotated_elsewhere_remedy()}; otherwise put ca.crt and ca.key of the CA that signed it into "
-        "pki.state_dir. (If an intermediate "
-        f"CA signed it, add that CA's certificate to the end of {path}.) Do not move files away that a running "
-        "etcd uses",
+        Message(
+            _rotated_elsewhere_remedy(),
+            "; otherwise put ca.crt and ca.key of the CA that signed it into pki.state_dir. (If an intermediate CA "
+            f"signed it, add that CA's certificate to the end of {path}.) Do not move files away that a running etcd "
+            "uses",
+        ),
     )
 
 

@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterable
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, LockLost
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.plans.model import Phase, PhaseFailure, PhaseRecord, Recovery, RunContext, Stage
 
@@ -89,6 +89,9 @@ def warn_and_continue(consequence: str, cluster: Cluster, flow: str) -> Recovery
     """A recovery for phases that the run can do without: it warns, and names the flow that makes up for them."""
 
     def warn(context: RunContext, failure: PhaseFailure) -> None:
-        emit("warning", f"{consequence}: {failure.error.message}; run: {format_command(flow, cluster=cluster)}")
+        emit(
+            "warning",
+            Message(f"{consequence}: ", failure.error.message, "; run: ", Command(flow, cluster=cluster)),
+        )
 
     return Recovery("the run continues with a warning", warn, changes_nothing=True)

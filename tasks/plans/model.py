@@ -15,15 +15,28 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.lock import ClusterLock, new_lock_owner
+from tasks.messages import Message
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
 from tasks.timelines.inventory import HashVerdict
 from tasks.timelines.loss import DataComparison
+
+#: What a phase does, for the decisions that depend on it. The name of its task is only shown.
+PhaseRole = Literal[
+    "start-members",
+    "await-members",
+    "rolling-restart",
+    "defragment",
+    "clear-alarm",
+    "store-history",
+    "store-safety-snapshot",
+    "remove-old-data",
+]
 
 
 class Action(Protocol):
@@ -78,7 +91,7 @@ class Step:
     name: str
     summary: str
     action: Action = field(default_factory=PlainAction)
-    why: str = ""
+    why: str | Message = ""
     changes: tuple[str, ...] = ()
     destructive: bool = False
 
@@ -98,6 +111,7 @@ class Phase(ABC):
         undo: For a phase on hosts: steps that restore a healthy member's previous settings if it fails.
         meanwhile: Another phase that this one runs at the same time. The next phase starts when both have ended.
         milestone: A name under which reports find the times of this phase in the :class:`Outcome`.
+        role: What it does, if recoveries, checks or reports have to find it; else None.
     """
 
     task: str
@@ -107,6 +121,7 @@ class Phase(ABC):
     undo: tuple[Step, ...] = ()
     meanwhile: Phase | None = None
     milestone: str = ""
+    role: PhaseRole | None = None
 
     @abstractmethod
     def run(self, context: RunContext) -> None:
@@ -206,7 +221,7 @@ class Plan:
     flow: str
     cluster: str
     stages: tuple[Stage, ...]
-    notes: tuple[str, ...] = ()
+    notes: tuple[str | Message, ...] = ()
     authority: AuthorityChange = NO_AUTHORITY_CHANGE
 
     @property
@@ -244,11 +259,11 @@ class Plan:
                 digest.update(f"{phase.name}\0{step.key}\0{step.action.fingerprint()}\0".encode())
         return digest.hexdigest()
 
-    def has_task(self, task: str) -> bool:
-        """Whether a phase runs the task with this name."""
-        return any(phase.task == task for phase in self.phases)
+    def has_role(self, role: PhaseRole) -> bool:
+        """Whether a phase has this role."""
+        return any(phase.role == role for phase in self.phases)
 
-    def with_notes(self, *notes: str) -> Plan:
+    def with_notes(self, *notes: str | Message) -> Plan:
         """The same plan with further notes; its digest stays the same."""
         return replace(self, notes=(*self.notes, *notes))
 
@@ -257,7 +272,7 @@ def make_plan(
     flow: str,
     cluster: str,
     parts: Iterable[Phase | Stage],
-    notes: Iterable[str] = (),
+    notes: Iterable[str | Message] = (),
     authority: AuthorityChange = NO_AUTHORITY_CHANGE,
 ) -> Plan:
     """Build a plan, without the phases that have no steps.
@@ -322,8 +337,8 @@ class Outcome:
     safety_snapshot: str = ""
     stored_data_dirs: dict[str, StoredDataDir] = field(default_factory=dict)
     comparison: DataComparison | None = None
-    failed_hooks: dict[str, str] = field(default_factory=dict)
-    failed_api_servers: dict[str, str] = field(default_factory=dict)
+    failed_hooks: dict[str, str | Message] = field(default_factory=dict)
+    failed_api_servers: dict[str, str | Message] = field(default_factory=dict)
     unverified_api_servers: tuple[str, ...] = ()
     lost_hosts: tuple[str, ...] = ()
 

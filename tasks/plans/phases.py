@@ -13,10 +13,11 @@ from functools import partial
 
 from tasks.config.cluster import Host
 from tasks.errors import EtcdFlowsError, LockLost, TransientHostError, raise_if_errors
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.parallel import collect_results
 from tasks.plans.executor import run_and_record, run_phase
-from tasks.plans.model import HostAction, Phase, RunContext, Step
+from tasks.plans.model import HostAction, Phase, PhaseRole, RunContext, Step
 from tasks.run import Pending, Task, task
 from tasks.ssh.errors import NOTHING_RUN_STATE, is_transient_host_error
 from tasks.ssh.shell import open_shell
@@ -78,9 +79,10 @@ class HostPhase(Phase):
         except LockLost:
             raise
         except EtcdFlowsError as rollback_error:
-            error.state = (
-                f"restoring {host}'s previous settings failed as well ({rollback_error.message}); the remaining "
-                "members were not changed"
+            error.state = Message(
+                f"restoring {host}'s previous settings failed as well (",
+                rollback_error.message,
+                "); the remaining members were not changed",
             )
             if isinstance(rollback_error, TransientHostError):
                 error.remedy = f"make {host} reachable, then run again: it resumes from the current state"
@@ -95,9 +97,11 @@ class HostPhase(Phase):
             error.remedy = "correct the setting in the cluster file and run again"
 
 
-def host_phase(task: str, name: str, steps: Iterable[Step | None], *, milestone: str = "") -> HostPhase:
+def host_phase(
+    task: str, name: str, steps: Iterable[Step | None], *, milestone: str = "", role: PhaseRole | None = None
+) -> HostPhase:
     """A :class:`HostPhase` from the results of planners, which return None if a host needs nothing."""
-    return HostPhase(task, name, tuple(step for step in steps if step), milestone=milestone)
+    return HostPhase(task, name, tuple(step for step in steps if step), milestone=milestone, role=role)
 
 
 def build_steps_task(name: str, label: str, host: Host, steps: Sequence[Step], context: RunContext) -> Task[[], None]:
@@ -205,4 +209,4 @@ def _report_step_progress(step: Step) -> Iterator[None]:
 
 def _report_step_failure(step: Step, error: BaseException) -> None:
     if isinstance(error, EtcdFlowsError):  # any other error is a bug, which is reported with its traceback
-        emit("failed", f"{error.message} (step: {step.summary})", host=step.host or None, step=step.name)
+        emit("failed", Message(error.message, f" (step: {step.summary})"), host=step.host or None, step=step.name)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tasks.host_names import format_host_names
+from tasks.messages import Message
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Block, Headline, Notes, Text, Verbatim
 from tasks.output.units import plural
@@ -53,7 +54,7 @@ class _StepText(NamedTuple):
     """What is shown of a step. Hosts whose steps read the same share one line."""
 
     summary: str
-    why: str
+    why: str | Message
     changes: tuple[str, ...]
 
 
@@ -65,11 +66,11 @@ def _render_phase(title: str, phase: Phase, place: str) -> Iterator[Block]:
         hosts = hosts_by_text.setdefault(_StepText(step.summary, step.why, tuple(step.changes)), [])
         if step.host:
             hosts.append(step.host)
-    lines = list[str]()
+    lines = list[str | Message]()
     for text, hosts in hosts_by_text.items():
         prefix = f"{format_host_names(hosts)}: " if hosts else ""
-        reason = f"  ({text.why})" if text.why else ""
-        lines.append(f"{prefix}{text.summary}{reason}")
+        reason = Message("  (", text.why, ")") if text.why else ""
+        lines.append(Message(f"{prefix}{text.summary}", reason))
         if text.changes:  # no items of the list: Markdown would take their + and - for bullets
             yield _list_steps(title, lines)
             yield Verbatim("\n".join(f"     {change}" for change in text.changes))
@@ -79,11 +80,11 @@ def _render_phase(title: str, phase: Phase, place: str) -> Iterator[Block]:
         yield Text("if it does not become healthy, its previous settings are restored and the run stops", indent=2)
 
 
-def _list_steps(title: str, lines: list[str]) -> Notes:
+def _list_steps(title: str, lines: list[str | Message]) -> Notes:
     """Lines below a phase's title; without a title, they continue the previous list, and are indented like it."""
     if title:
         return Notes(lines, title)
-    return Notes([f"  {line}" for line in lines])
+    return Notes([Message("  ", line) for line in lines])
 
 
 def publish_plan(plan: Plan, place: str = "host") -> None:

@@ -10,10 +10,10 @@ from dataclasses import replace
 from statistics import median
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
+from tasks.messages import Command, Message, Options, join_messages
 from tasks.preflight.connectivity import ConnectionResult
 from tasks.preflight.firewall import firewall_findings
 from tasks.preflight.network import connectivity_findings, name_resolution_findings, port_and_address_findings
@@ -370,9 +370,12 @@ def validate_waiver_names(names: Iterable[str]) -> frozenset[str]:
     if REACHABLE_CHECK in unknown_names:
         raise InputError(
             "an unreachable host can't be waived",
-            remedy="find out why it does not respond. If it is permanently lost, put a new machine in its place "
-            f"and run `{format_command('check-cluster')}`, which shows how to rebuild the member; a "
-            "host that was never a member can be deleted from the cluster file",
+            remedy=Message(
+                "find out why it does not respond. If it is permanently lost, put a new machine in its place and run ",
+                Command("check-cluster").in_backticks,
+                ", which shows how to rebuild the member; a host that was never a member can be deleted from the "
+                "cluster file",
+            ),
         )
     if unknown_names:
         suggestions = difflib.get_close_matches(unknown_names[0].lower(), WAIVABLE_CHECKS, 1)
@@ -397,10 +400,10 @@ def apply_waivers(findings: Iterable[Finding], names: Iterable[str]) -> tuple[Fi
     )
 
 
-def waived_check_notes(findings: Iterable[Finding]) -> tuple[str, ...]:
+def waived_check_notes(findings: Iterable[Finding]) -> tuple[str | Message, ...]:
     """Notes about waived errors, for the plan."""
     return tuple(
-        f"waived by the operator: {finding.check}: {finding.host + ': ' if finding.host else ''}{finding.text}"
+        Message(f"waived by the operator: {finding.check}: {finding.host + ': ' if finding.host else ''}", finding.text)
         for finding in findings
         if finding.level == "waived"
     )
@@ -410,10 +413,10 @@ def preflight_errors(findings: Iterable[Finding]) -> list[Refused]:
     """An exception for each error that was not waived."""
     return [
         Refused(
-            f"{finding.check}: {finding.text}",
+            Message(f"{finding.check}: ", finding.text),
             host=finding.host,
             state="nothing was changed on any host",
-            remedy="; or ".join(filter(None, (finding.remedy, format_options("--waive", finding.check)))),
+            remedy=join_messages("; or ", filter(None, (finding.remedy, Options("--waive", finding.check)))),
         )
         for finding in findings
         if finding.level == "error" and finding.check != REACHABLE_CHECK

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_options
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
+from tasks.messages import Message, Options
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Notes, Text
 from tasks.output.findings import findings_table, format_remedies
@@ -113,9 +113,8 @@ def blocked_connection_errors(
             finding.text,
             host=finding.host,
             state="nothing was changed",
-            remedy=(
-                f"{finding.remedy}; if etcd can connect nevertheless, add "
-                f"{format_options('--accept', Override.BLOCKED_PEERS)}"
+            remedy=Message(
+                finding.remedy, "; if etcd can connect nevertheless, add ", Options("--accept", Override.BLOCKED_PEERS)
             ),
         )
         for finding in connectivity_findings(cluster, connections)

@@ -10,11 +10,11 @@ from tasks.cluster.faults import after_failed_start, usable_timelines
 from tasks.cluster.fencing import check_old_members_fenced, unfenced_members_error
 from tasks.cluster.state import ClusterState, dead_host_args
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
 from tasks.install.binaries import plan_install_etcd
 from tasks.install.identity import find_cluster_uuid
 from tasks.install.unmanaged import user_change_errors
+from tasks.messages import Command, Message, Options
 from tasks.next_steps import run_step
 from tasks.overrides import Override
 from tasks.pki.client import client_cert_paths
@@ -40,7 +40,7 @@ def check_request(cluster: Cluster, request: RestoreRequest) -> None:
     names = [host.name for host in cluster.hosts]
     for name in request.lost_hosts:
         if name not in names:
-            message = f"{format_options('--dead', name)}: the cluster file has no such member"
+            message = Message(Options("--dead", name), ": the cluster file has no such member")
             raise InputError(message, remedy=f"its members are {', '.join(names)}")
     if Override.NO_HOOKS not in request.accept:
         check_hook_secrets(cluster)
@@ -74,15 +74,15 @@ def _check_all_hosts_accounted_for(state: ClusterState, lost_hosts: Collection[s
         if name in state.facts:
             raise Refused(
                 f"{name} is declared lost, but it responds",
-                remedy=f"omit {format_options('--dead', name)}, or switch it off",
+                remedy=Message("omit ", Options("--dead", name), ", or switch it off"),
             )
     if state.blocking_errors.keys() - {*lost_hosts} or state.unmounted:
         raise advise_from_live_state(state).to_error()
     if unreachable := [name for name in state.unreachable_hosts if name not in lost_hosts]:
-        names, options = ", ".join(unreachable), format_options(*dead_host_args(unreachable))
+        names, options = ", ".join(unreachable), Options(*dead_host_args(unreachable))
         raise Refused(
             f"{names} unreachable: the newest data may be there",
-            remedy=f"bring {names} back; only if that is impossible, add {options}",
+            remedy=Message(f"bring {names} back; only if that is impossible, add ", options),
         )
 
 
@@ -93,13 +93,13 @@ def _check_restore_needed(state: ClusterState, *, has_start_failed: bool) -> Non
         return
     advice = advise_from_live_state(state)
     if not state.quorum:  # the members have their data, and a backup would only be older
-        raise replace(advice, headline=f"a restore is not the next step: {advice.headline}").to_error()
+        raise replace(advice, headline=Message("a restore is not the next step: ", advice.headline)).to_error()
     on_purpose = run_step(
-        f"To replace all data on purpose, add {format_options('--snapshot', 'latest')}, or an id from this list",
-        format_command("snapshots list", cluster=state.cluster),
+        Message("To replace all data on purpose, add ", Options("--snapshot", "latest"), ", or an id from this list"),
+        Command("snapshots list", cluster=state.cluster),
     )
     advice = advice.with_alternatives(on_purpose) if advice.steps else advice.with_steps(on_purpose)
-    raise replace(advice, headline=f"no restore is needed: {advice.headline}").to_error()
+    raise replace(advice, headline=Message("no restore is needed: ", advice.headline)).to_error()
 
 
 def check_source_allowed(state: ClusterState, fetched: FetchedSource, request: RestoreRequest) -> None:
@@ -153,7 +153,7 @@ def restore_source_errors(
     if not source.has_checksum and Override.NO_CHECKSUM not in accept:
         condition = "use one saved by etcdctl; if there is none" if source.is_file else "to restore it"
         message = f"{source.name} has no checksum, so damage can't be detected"
-        errors.append(Refused(message, remedy=f"{condition}: {format_options('--accept', Override.NO_CHECKSUM)}"))
+        errors.append(Refused(message, remedy=Message(f"{condition}: ", Options("--accept", Override.NO_CHECKSUM))))
     if Override.OTHER_CLUSTER not in accept:
         errors += _other_cluster_errors(cluster, source, uuid, known_members)
     errors += missing_login_errors(cluster, source)
@@ -174,8 +174,8 @@ def _other_cluster_errors(
     source_uuid = f" ({source.uuid})" if source.uuid else ""
     yield Refused(
         f"{source.name} {difference}{source_uuid}; this is {cluster.name!r} ({uuid or 'unknown'})",
-        remedy=(
-            f"to restore the other cluster's data into this one: {format_options('--accept', Override.OTHER_CLUSTER)}"
+        remedy=Message(
+            "to restore the other cluster's data into this one: ", Options("--accept", Override.OTHER_CLUSTER)
         ),
     )
 
@@ -186,8 +186,11 @@ def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[
         yield Refused(
             f"etcdutl {version} can't raise revisions (3.5.10 and later can): clients that cache them, such as "
             "Kubernetes, would silently work with wrong data",
-            remedy=f'set `version: "{NEWEST_ETCD_VERSIONS["3.5"]}"` below `etcd` in the cluster file, then run this '
-            f"again; only if no client caches revisions: {format_options('--accept', Override.NO_BUMP)}",
+            remedy=Message(
+                f'set `version: "{NEWEST_ETCD_VERSIONS["3.5"]}"` below `etcd` in the cluster file, then run this '
+                "again; only if no client caches revisions: ",
+                Options("--accept", Override.NO_BUMP),
+            ),
         )
     # The version of the data counts, not that of the member that it was read from: it may have been newer, in an
     # upgrade that was abandoned.
@@ -205,5 +208,5 @@ def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[
     # shows before the outage whether this etcd opens the data.
     if source_minor < cluster_minor and Override.OTHER_VERSION not in accept:
         yield Refused(
-            message, remedy=f"to restore it with etcd {version}: {format_options('--accept', Override.OTHER_VERSION)}"
+            message, remedy=Message(f"to restore it with etcd {version}: ", Options("--accept", Override.OTHER_VERSION))
         )

@@ -11,13 +11,13 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.config.etcd import admin_common_names
 from tasks.config.hosts import ClientLogin
 from tasks.config.values import format_size_setting
 from tasks.errors import Refused
 from tasks.etcd.members import ClusterView
 from tasks.etcd.quota import QUOTA_FULL_RATIO, is_database_full
+from tasks.messages import Command, Message, Options
 from tasks.output.keys import format_key
 from tasks.output.units import format_duration, format_size, plural
 from tasks.overrides import Override
@@ -118,8 +118,11 @@ def corrupt_snapshot_errors(source: RestoreSource, accept: Collection[str]) -> t
         Refused(
             f"{source.name} has a CORRUPT alarm: its cluster detected different data on its members, and this may be "
             "the damaged copy",
-            remedy="restore a snapshot from before the alarm ('before TIME'); if this is the data of a member that "
-            f"is not corrupt: {format_options('--accept', Override.CORRUPT)}",
+            remedy=Message(
+                "restore a snapshot from before the alarm ('before TIME'); if this is the data of a member that is "
+                "not corrupt: ",
+                Options("--accept", Override.CORRUPT),
+            ),
         ),
     )
 
@@ -131,7 +134,7 @@ def snapshot_contents_notes(
     views: Collection[ClusterView] = (),
     *,
     starts_kubernetes: bool = False,
-) -> tuple[str, ...]:
+) -> tuple[str | Message, ...]:
     """Notes on the snapshot's leases, alarms and users, shown before approval.
 
     Args:
@@ -140,8 +143,8 @@ def snapshot_contents_notes(
         starts_kubernetes: Whether the restore starts or restarts kubeadm's control plane.
     """
     if contents is None:
-        short = (
-            f"keys with a lease of up to 2 h will not be restored, unless you add {format_options('--leases', 'keep')}"
+        short = Message(
+            "keys with a lease of up to 2 h will not be restored, unless you add ", Options("--leases", "keep")
         )
         return (
             *([short] if data.revoked_ttl == SHORT_LEASE_TTL_SECONDS else []),
@@ -154,12 +157,12 @@ def snapshot_contents_notes(
     )
     revoked = {lease.id for lease in changes.revoke}
     kept = tuple(lease for lease in contents.leases if lease.id not in revoked)
-    notes = []
+    notes: list[str | Message] = []
     if changes.revoke:
         notes.append(f"not restored: {_describe_leases(changes.revoke)}; clients have to create them again")
     if kept:
-        drop = "" if data.creates_cluster else f". To leave them out, add {format_options('--leases', 'drop')}"
-        notes.append(f"restored with their full TTL: {_describe_leases(kept)}{drop}")
+        drop = "" if data.creates_cluster else Message(". To leave them out, add ", Options("--leases", "drop"))
+        notes.append(Message(f"restored with their full TTL: {_describe_leases(kept)}", drop))
     if not data.timeline.clone:
         has_unknown_ttl = "@" in data.source.name and any(
             lease.ttl == FALLBACK_LEASE_TTL_SECONDS for lease in contents.leases
@@ -173,10 +176,13 @@ def snapshot_contents_notes(
         )
         if (changes.revoke or has_unknown_ttl) and in_store:
             options = ("--from", data.source.name, "--with-leased", "--prefix", "")
-            command = format_command("restore-keys", *options, cluster=cluster)
+            command = Command("restore-keys", *options, cluster=cluster)
             notes.append(
-                "if clients can't create keys with a lease again, restore them after this, but never locks, leaders or "
-                f"registrations, which would not expire; this lists all of them: {command}"
+                Message(
+                    "if clients can't create keys with a lease again, restore them after this, but never locks, "
+                    "leaders or registrations, which would not expire; this lists all of them: ",
+                    command,
+                )
             )
         leased_keys = [key for lease in contents.leases for key in lease.keys]
         notes += _CONTROL_PLANE_NOTES if starts_kubernetes else _kubernetes_notes(contents, leased_keys)

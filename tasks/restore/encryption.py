@@ -7,7 +7,6 @@ from pathlib import Path
 
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
-from tasks.config.commands import format_options
 from tasks.errors import Refused, raise_if_errors
 from tasks.kubernetes.api_server import find_api_servers
 from tasks.kubernetes.encryption import (
@@ -18,6 +17,7 @@ from tasks.kubernetes.encryption import (
     read_encryption_config,
     sample_stored_values,
 )
+from tasks.messages import Message, Options
 from tasks.overrides import Override
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.restore.source import RestoreSource
@@ -47,8 +47,8 @@ def check_api_servers_can_decrypt(state: ClusterState, source: RestoreSource, fi
 
     _, errors = run_on_hosts(state.cluster.with_only_hosts(pods).hosts, in_thread(check_host))
     for error in errors.values():
-        override = f"to restore the data nevertheless: {format_options('--accept', Override.OLD_ENCRYPTION_KEY)}"
-        error.remedy = f"{error.remedy}; {override}" if error.remedy else override
+        override = Message("to restore the data nevertheless: ", Options("--accept", Override.OLD_ENCRYPTION_KEY))
+        error.remedy = Message(error.remedy, "; ", override) if error.remedy else override
     raise_if_errors(list(errors.values()))
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 
 from tasks.cluster.failed_runs import note_damage
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import (
     ChangesUnreadable,
     EtcdFlowsError,
@@ -24,6 +23,7 @@ from tasks.errors import (
     StoreError,
 )
 from tasks.install.download import fetch_worker_tools
+from tasks.messages import Command, Message, Options, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.overrides import Override
@@ -147,7 +147,7 @@ def _fetch_any_copy(
         except (SnapshotDamaged, StoreCorrupt) as error:
             catalogs = tuple(catalog for catalog in catalogs if catalog.store != entry.store)
             if other_copy := _find_other_copy(catalogs, entry):
-                emit("warning", f"skipped: {entry.name} in {entry.store}: {error.message}")
+                emit("warning", Message(f"skipped: {entry.name} in {entry.store}: ", error.message))
                 entry = other_copy
                 (scratch / f"{entry.id}.db").unlink(missing_ok=True)
                 continue
@@ -159,14 +159,14 @@ def _fetch_any_copy(
 def _add_fallback(error: EtcdFlowsError, repository: SnapshotRepository, entry: CatalogEntry, option: str) -> str:
     """Name the last state before the damaged data in the error's remedy, and return it; empty if there is none."""
     if isinstance(error, ChangesUnreadable):
-        before = format_options(option, error.before)
-        error.remedy = f"{error.other}; or restore the last state before these changes: {before}"
+        before = Options(option, error.before)
+        error.remedy = Message(error.other, "; or restore the last state before these changes: ", before)
         return error.before
     fallback = _find_state_before(repository, entry)
     if fallback:
-        error.remedy = f"restore the backup before it: {format_options(option, fallback)}"
+        error.remedy = Message("restore the backup before it: ", Options(option, fallback))
     else:
-        error.remedy = f"there is no earlier backup; to list all snapshots: {format_command('snapshots list')}"
+        error.remedy = Message("there is no earlier backup; to list all snapshots: ", Command("snapshots list"))
     return fallback
 
 
@@ -231,10 +231,12 @@ def _select_snapshot(
     selector = choice.snapshot or "latest"
     is_by_time = selector == "latest" or choice.is_point_in_time
     if (store_error := repository.unavailable_store_error) and is_by_time and Override.OLDER_DATA not in accept:
-        store_error.remedy = f"{store_error.remedy}; or accept that: {format_options('--accept', Override.OLDER_DATA)}"
+        store_error.remedy = Message(
+            store_error.remedy or "", "; or accept that: ", Options("--accept", Override.OLDER_DATA)
+        )
         raise store_error
     for name, error in repository.failed.items():
-        emit("warning", f"store {name} is unavailable: {error.message}")
+        emit("warning", Message(f"store {name} is unavailable: ", error.message))
     if is_by_time:  # an id may be from before the cluster was re-created
         repository = repository.filter_by_cluster_uuid(uuid)
     entry = (
@@ -258,10 +260,10 @@ def _find_latest(repository: SnapshotRepository, choice: SnapshotChoice) -> Cata
     stored = list_stored_copies(repository.catalogs)
     heads = stored.take_inventory(datetime.now(UTC)).heads
     if len(heads) > 1:
-        options = (f"{format_options(choice.option, head.name)} ({head.details})" for head in heads)
+        options = (Message(Options(choice.option, head.name), f" ({head.details})") for head in heads)
         raise Refused(
             "it is unclear which snapshot is the latest, since each of several has writes that the others lack",
-            remedy=f"choose the data to restore: {'; or '.join(options)}",
+            remedy=Message("choose the data to restore: ", join_messages("; or ", options)),
         )
     latest = find_latest_stored_state(repository.catalogs)
     return stored.entries[heads[0].name] if choice.is_data_lost else latest
@@ -297,11 +299,13 @@ def upload_pending_changes(cluster: Cluster, choice: SnapshotChoice) -> None:
     if len(errors) == len(names) and choice.snapshot in ("", "latest") and not (choice.file or choice.data_dir):
         until = datetime.fromtimestamp(max(segment.ended for segment in pending_segments), UTC)
         raise Refused(
-            f"the changes up to {until:%Y-%m-%d %H:%M:%S} UTC are only on this machine, and no store accepts them: "
-            f"{errors[0].message}",
-            remedy="run the same command once a store accepts them; to restore without them, add "
-            f"{format_options(choice.option)} with the id of a snapshot",
-        )
+            f"the changes up to {until:%Y-%m-%d %H:%M:%S} UTC are only on this machine, and no store accepts them",
+            remedy=Message(
+                "run the same command once a store accepts them; to restore without them, add ",
+                Options(choice.option),
+                " with the id of a snapshot",
+            ),
+        ).caused_by(errors[0])
 
 
 def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:
@@ -342,7 +346,7 @@ def add_store_contents(cluster: Cluster, source: RestoreSource) -> FetchedSource
             repository.check_any_store_readable()
             return _add_catalogs(repository, source)
     except EtcdFlowsError as error:
-        emit("warning", f"the stores can't be searched for newer data: {error.message}")
+        emit("warning", Message("the stores can't be searched for newer data: ", error.message))
         return FetchedSource(source, unread_stores=tuple(store.name for store in cluster.snapshots.stores))
 
 

@@ -16,11 +16,11 @@ from tasks.advice.model import Advice
 from tasks.advice.prerequisites import with_last_failure
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
-from tasks.config.commands import format_options
 from tasks.config.secrets import resolve_secret
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.facts import HostFacts
 from tasks.install.host_steps import pending_hooks_path
+from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.output.units import replace_unprintable
 from tasks.overrides import Override
@@ -92,9 +92,10 @@ def plan_before_stop_hooks(cluster: Cluster) -> Phase:
             try:
                 _run_hook_step(step, hook)
             except EtcdFlowsError as error:
-                error.remedy = (
-                    "fix what it reports; if its machine is gone, remove the hook from the cluster file; or "
-                    f"skip all hooks before the stop: {format_options('--accept', Override.NO_HOOKS)}"
+                error.remedy = Message(
+                    "fix what it reports; if its machine is gone, remove the hook from the cluster file; or skip all "
+                    "hooks before the stop: ",
+                    Options("--accept", Override.NO_HOOKS),
                 )
                 raise
 
@@ -118,7 +119,7 @@ def plan_post_verification_hooks(cluster: Cluster, names: Collection[str] | None
                 _run_hook_step(step, hook)
                 failed_hooks.pop(hook.name, None)
             except EtcdFlowsError as error:
-                failed_hooks[hook.name] = f"on {step.host}: {error.message}"
+                failed_hooks[hook.name] = Message(f"on {step.host}: ", error.message)
         _record_pending_hooks(context, list(failed_hooks))
 
     return ClusterPhase("run-start-hooks", "run the hooks after the verification", steps, run_hooks, reports_steps=True)

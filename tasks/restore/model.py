@@ -12,9 +12,9 @@ from pathlib import Path
 from tasks.cluster.disk_space import required_bytes_to_restore
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command, format_options
 from tasks.errors import Refused
 from tasks.install.data_dirs import build_state_file
+from tasks.messages import Command, Message, Options
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.restore.source import RestoreSource
@@ -192,7 +192,7 @@ class Restore:
     file: Path
     authority: CertificateAuthority | None = None
     needs_safety_snapshot: bool = False
-    source_notes: tuple[str, ...] = ()
+    source_notes: tuple[str | Message, ...] = ()
     source_comparison: DataComparison = field(default_factory=DataComparison)
 
     @cached_property
@@ -226,7 +226,7 @@ class Restore:
     def _incomplete_plan_error(self, omitted_names: list[str]) -> Refused:
         number, source = self.data.timeline_number, self.data.source
         message = f"the restore would not start {', '.join(omitted_names)}"
-        remedy = f"run: {format_command('check-cluster', cluster=self.cluster)}"
+        remedy: str | Message = Message("run: ", Command("check-cluster", cluster=self.cluster))
         for name, facts in self.state.facts.items():
             if (highest := max(known_timeline_numbers([facts]), default=0)) > number:
                 paths = self.cluster.host(name).paths
@@ -237,9 +237,10 @@ class Restore:
         if source.timeline > number:
             message += f": {source.name} is of the timeline {source.timeline}, which is in the future"
             remedy = "correct this machine's clock if it is wrong. Otherwise, choose another snapshot from "
-            remedy += (
-                f"`{format_command('snapshots list', cluster=self.cluster)}`, or fetch this one and restore it "
-                f"with {format_options('--file')}"
+            remedy += Message(
+                Command("snapshots list", cluster=self.cluster).in_backticks,
+                ", or fetch this one and restore it with ",
+                Options("--file"),
             )
         return Refused(message, state="nothing was changed", remedy=remedy)
 

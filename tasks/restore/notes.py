@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from tasks.hosts.static_pods import parse_kubernetes_version, sort_kubernetes_versions
 from tasks.install.unmanaged import has_v2_api_enabled
 from tasks.kubernetes.api_server import find_api_servers
+from tasks.messages import Message
 from tasks.output.units import format_size, format_time
 from tasks.restore.model import Restore
 from tasks.restore.previous_data import list_data_dirs_to_store
@@ -14,7 +15,7 @@ from tasks.snapshots.database.contents import describe_salvage
 from tasks.timelines.loss import describe_loss
 
 
-def restore_notes(restore: Restore) -> Iterator[str]:
+def restore_notes(restore: Restore) -> Iterator[str | Message]:
     """All notes, the most important first."""
     cluster, facts = restore.cluster, restore.state.facts
     if (contents := restore.data.source.contents) and contents.salvage_verdict:

@@ -16,7 +16,7 @@ from tasks.cluster.member_status import get_member_statuses
 from tasks.cluster.safety_snapshot import check_safety_snapshot_store
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.current_cluster import set_current_cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import resolve_etcd_version
 from tasks.install.identity import find_cluster_uuid
@@ -68,18 +68,16 @@ def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: 
 
 
 @task("fetch-snapshot")
-def fetch_source_of(owner: Cluster, cluster: Cluster, request: RestoreRequest, scratch: Path) -> FetchedSource:
+def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> FetchedSource:
     """Fetch the snapshot for a new cluster from the stores of its owner, which may be the same cluster.
 
     Raises:
         InputError: There is no such snapshot.
         SnapshotError: It is damaged.
     """
-    upload_pending_changes(owner, request.choice)
-    set_current_cluster(owner)  # errors about the stores name commands for their cluster
-    fetched = fetch_source(owner, replace(request.choice, is_data_lost=True), request.accept, scratch)
-    set_current_cluster(cluster)
-    return fetched
+    with use_cluster(owner):  # errors about the stores name commands for their cluster
+        upload_pending_changes(owner, request.choice)
+        return fetch_source(owner, replace(request.choice, is_data_lost=True), request.accept, scratch)
 
 
 def _needs_safety_snapshot(state: ClusterState, request: RestoreRequest) -> bool:

@@ -21,11 +21,11 @@ from tasks.advice.prerequisites import with_last_failure
 from tasks.cluster.safety_snapshot import plan_final_backup
 from tasks.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.config.cluster import Host
-from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.install.actions import WriteConfig
 from tasks.install.host_steps import unstored_data_path
+from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Stage, Step
@@ -157,15 +157,17 @@ def _store_and_clear_notes(
         outcome.comparison = store_previous_data_dirs(state, reachable, replacement, outcome.comparison)
     except EtcdFlowsError as error:
         if not is_optional:
-            waiver = format_command("bootstrap-cluster", "--accept", Override.NO_SAFETY_SNAPSHOT, cluster=state.cluster)
+            waiver = Command("bootstrap-cluster", "--accept", Override.NO_SAFETY_SNAPSHOT, cluster=state.cluster)
             error.state = "the members serve the restored data; the previous data stays on the hosts"
-            error.remedy = f"{error.remedy or 'run it again'}; only if that data is not needed: {waiver}"
+            error.remedy = Message(error.remedy or "run it again", "; only if that data is not needed: ", waiver)
             raise
         emit(
             "warning",
-            (
-                f"the previous data is not stored ({format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}): "
-                f"{error.message}"
+            Message(
+                "the previous data is not stored (",
+                Options("--accept", Override.NO_SAFETY_SNAPSHOT),
+                "): ",
+                error.message,
             ),
         )
     for host in map(context.lock.host, dict.fromkeys(directory.host for directory in reachable)):

@@ -20,6 +20,7 @@ from tasks.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.etcd.members import HashKV, cluster_with_running_settings
 from tasks.hosts.facts import DataDir
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.plans.model import RunContext
 from tasks.restore.comparison import RestoredState, SourceComparer, open_source_comparer, to_compared_copy
@@ -253,7 +254,7 @@ def _read_data_dirs(
         try:
             read_dir = reader.copy_and_inspect(state.cluster.host(directory.host), directory.path, timeline)
         except (InputError, SnapshotDamaged) as error:
-            warning = f"its previous data can't be read, and stays in {directory.path}: {error.message}"
+            warning = Message(f"its previous data can't be read, and stays in {directory.path}: ", error.message)
             emit("warning", warning, host=directory.host)
             unread.append(UnreadCopy(directory.name, "damaged"))
             continue

@@ -10,12 +10,12 @@ from tasks.cluster.facts import gather_all_facts, gather_reachable_facts
 from tasks.cluster.inspect import inspect_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, LockLost, MultipleErrors
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.install.actions import StartMember
 from tasks.install.data_dirs import WriteStateFile
 from tasks.install.host_steps import plan_readiness_check
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.parallel import ErrorsByHost
 from tasks.plans.executor import run_phases
@@ -43,7 +43,7 @@ def restart_on_previous_data(restore: Restore) -> Recovery:
 
 def _leave_stopped(state: str, context: RunContext, failure: PhaseFailure) -> None:
     failure.error.state = state
-    failure.error.command = format_command("check-cluster", cluster=context.cluster)
+    failure.error.command = Command("check-cluster", cluster=context.cluster)
     raise failure.error
 
 
@@ -54,9 +54,9 @@ def _roll_back(restore: Restore, context: RunContext, failure: PhaseFailure) -> 
     except LockLost:
         raise
     except EtcdFlowsError as error:
-        check = format_command("check-cluster", cluster=context.cluster)
-        failure.error.state = (
-            f"the members could not all be started on their previous data ({error.message}); run: {check}"
+        check = Command("check-cluster", cluster=context.cluster)
+        failure.error.state = Message(
+            "the members could not all be started on their previous data (", error.message, "); run: ", check
         )
     raise failure.error
 
@@ -114,7 +114,7 @@ def finish_with_majority(restore: Restore) -> Recovery:
             _finish_without_lost_hosts(restore, context, failure.error)
         except EtcdFlowsError as error:
             error.state = "the restored data may be in use; some members may not have been started"
-            error.command = format_command("bootstrap-cluster", cluster=context.cluster)
+            error.command = Command("bootstrap-cluster", cluster=context.cluster)
             raise
 
     return Recovery(
@@ -126,7 +126,7 @@ def _finish_without_lost_hosts(restore: Restore, context: RunContext, error: Etc
     facts, host_errors = _inspect_hosts(context.cluster)
     if not host_errors or len(facts) < restore.data.majority:
         raise error
-    emit("warning", f"continuing without {', '.join(host_errors)}: {error.message}")
+    emit("warning", Message(f"continuing without {', '.join(host_errors)}: ", error.message))
     context.outcome.lost_hosts = tuple(host_errors)
     context = context.with_only_hosts(facts)
     hosts = [host for host in restore.start_order if host.name in facts]

@@ -15,10 +15,10 @@ from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.faults import usable_timelines
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.connect import connect_to_members
 from tasks.install.actions import READINESS_KEY_PREFIX
+from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
 from tasks.output.units import format_time
@@ -59,9 +59,9 @@ def is_created_from_snapshot(state: ClusterState, owner: Cluster, request: Resto
         return True
     choice, cluster = request.choice, state.cluster
     source = ("--file", choice.file) if choice.file else ("--snapshot", choice.snapshot)
-    keeping = run_step("To keep it", format_command("bootstrap-cluster", cluster=cluster))
+    keeping = run_step("To keep it", Command("bootstrap-cluster", cluster=cluster))
     replacement = run_step(
-        "To replace it with a snapshot's", format_command("disaster-restore", *source, "--plan", cluster=cluster)
+        "To replace it with a snapshot's", Command("disaster-restore", *source, "--plan", cluster=cluster)
     )
     raise Refused("these hosts already have the data of a cluster").with_steps([keeping], [replacement])
 
@@ -75,7 +75,7 @@ def _is_created_as_requested(state: ClusterState, timeline: Timeline, owner: Clu
     if not choice.file and not choice.is_point_in_time:
         return _is_id_of(choice.snapshot, timeline.source)
     with restore_scratch_dir(state.cluster) as scratch:
-        fetched = fetch_source_of(owner, state.cluster, request, scratch)
+        fetched = fetch_source_of(owner, request, scratch)
     return find_timeline_restored_from(state, fetched.source) is not None
 
 
@@ -88,7 +88,7 @@ def _is_id_of(selector: str, source: TimelineSource) -> bool:
     return snapshot_id.startswith(id_prefix) and revision in (rebuilt_revision, str(source.revision))
 
 
-def check_repeated_id(state: ClusterState, choice: SnapshotChoice, command: str) -> None:
+def check_repeated_id(state: ClusterState, choice: SnapshotChoice, command: Command) -> None:
     """Refuse as :func:`find_completed_restore` does, but before a long download: an id always names the same data.
 
     Args:
@@ -103,7 +103,7 @@ def check_repeated_id(state: ClusterState, choice: SnapshotChoice, command: str)
 
 
 def find_completed_restore(
-    state: ClusterState, choice: SnapshotChoice, source: RestoreSource, command: str
+    state: ClusterState, choice: SnapshotChoice, source: RestoreSource, command: Command
 ) -> Timeline | None:
     """Return the current timeline, if the request repeats its restore and its members serve; otherwise None.
 
@@ -123,14 +123,14 @@ def find_completed_restore(
     return timeline if state.quorum else None
 
 
-def _check_no_work_remains(state: ClusterState, timeline: Timeline, command: str) -> None:
+def _check_no_work_remains(state: ClusterState, timeline: Timeline, command: Command) -> None:
     """Whether the restore was interrupted or the cluster has failed later is unknown, so the operator has to choose."""
     advice = _advise_on_remaining_work(state)
     if advice is None:
         return
     if advice.action == "wait":  # perhaps for the very run that is repeated
         raise advice.to_error()
-    advice = replace(advice, headline=f"{_describe_last_restore(state, timeline)}. {advice.headline}")
+    advice = replace(advice, headline=Message(f"{_describe_last_restore(state, timeline)}. ", advice.headline))
     raise advice.with_alternatives(_offer_restoring_again(command)).to_error()
 
 
@@ -149,7 +149,7 @@ def _describe_last_restore(state: ClusterState, timeline: Timeline) -> str:
     return f"{state.cluster.name} was last restored from {timeline.source.name} at {format_time(timeline.started)}"
 
 
-def _offer_restoring_again(command: str) -> NextStep:
+def _offer_restoring_again(command: Command) -> NextStep:
     return run_step("To discard all writes since that restore and restore again, run", command)
 
 
@@ -165,7 +165,7 @@ def find_timeline_restored_from(state: ClusterState, source: RestoreSource) -> T
 
 @task("check-for-writes")
 def check_data_unchanged(
-    state: ClusterState, timeline: Timeline, source: RestoreSource, leases: str, command: str
+    state: ClusterState, timeline: Timeline, source: RestoreSource, leases: str, command: Command
 ) -> None:
     """Refuse a repeated request, unless the cluster is verified to have the keys, users and roles that it asks for.
 
@@ -180,14 +180,14 @@ def check_data_unchanged(
     """
     if difference := _describe_difference(state, timeline, source.contents, leases):
         raise Refused(
-            f"{_describe_last_restore(state, timeline)}, but {difference}",
+            Message(f"{_describe_last_restore(state, timeline)}, but ", difference),
             state="nothing was changed; the cluster serves its current data",
         ).with_steps([NextStep("fix", "To keep that data, do nothing")], [_offer_restoring_again(command)])
 
 
 def _describe_difference(
     state: ClusterState, timeline: Timeline, contents: DatabaseContents | None, leases: str
-) -> str:
+) -> str | Message:
     """Why the cluster may have other data than is requested; empty if it has the same."""
     if contents is None:
         return "it is unknown which leases and users that data has"
@@ -209,14 +209,14 @@ def _describe_auth_changes(state: ClusterState, contents: DatabaseContents) -> s
     return ""
 
 
-def _describe_key_changes(state: ClusterState, timeline: Timeline) -> str:
+def _describe_key_changes(state: ClusterState, timeline: Timeline) -> str | Message:
     restored_revision = timeline.first_revision or timeline.source.revision
     try:
         with connect_to_members(state.cluster) as members:
             if members.call_with_failover(lambda client: _has_client_writes(client, restored_revision)):
                 return "clients have written since"
     except EtcdFlowsError as error:
-        return f"it is unknown whether clients have written since ({error.message})"
+        return Message("it is unknown whether clients have written since (", error.message, ")")
     return ""
 
 

@@ -9,19 +9,27 @@ from dataclasses import replace
 from pathlib import Path
 
 from tasks.advice.live import advise_from_live_state, summarize_backups
-from tasks.advice.restore import format_salvage_command
+from tasks.advice.restore import build_salvage_command
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.cluster.failed_runs import noting_damage, read_failed_runs
-from tasks.cluster.inventory import format_restore_command, read_running_members
+from tasks.cluster.inventory import build_restore_command, read_running_members
 from tasks.cluster.state import (
     UNMANAGED_TIMELINE,
     ClusterState,
 )
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
-from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, StoreError
+from tasks.errors import (
+    EtcdFlowsError,
+    Refused,
+    SnapshotDamaged,
+    SnapshotError,
+    StoreCorrupt,
+    StoreError,
+    join_remedies,
+)
 from tasks.etcd.members import MemberStatus
 from tasks.install.identity import find_cluster_uuid, timeline_to_sign
+from tasks.messages import Message, Options
 from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
 from tasks.output.units import plural
@@ -122,7 +130,7 @@ def _fetch_head(
     try:
         return _fetch_from_member(state, status, choice, accept, reader.scratch, plan_only=plan_only)
     except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
-        emit("warning", f"copying its data directory instead: {error.message}", host=head.host)
+        emit("warning", Message("copying its data directory instead: ", error.message), host=head.host)
         survey.members = survey.members.without(head.host)
         return None
 
@@ -145,13 +153,14 @@ def _read_catalogs(cluster: Cluster, store: str, uuid: str, accept: Collection[s
         return ()
     with open_repository(cluster, store) as all_snapshots:
         repository = all_snapshots.filter_by_cluster_uuid(uuid)
-    reason = summarize_backups(repository).unreadable_reason
-    if reason and Override.OLDER_DATA not in accept:
-        raise Refused(
-            f"the stores may have newer data that can't be used: {reason}",
-            remedy="correct that; or restore the newest data that can be read, on members or in stores: "
-            f"{format_options('--accept', Override.OLDER_DATA)}",
+    causes = summarize_backups(repository).unreadable
+    if causes and Override.OLDER_DATA not in accept:
+        remedy = Message(
+            join_remedies(causes) or "correct that",
+            "; or restore the newest data that can be read, on members or in stores: ",
+            Options("--accept", Override.OLDER_DATA),
         )
+        raise Refused("the stores may have newer data that can't be used", remedy=remedy).caused_by(*causes)
     return repository.catalogs
 
 
@@ -171,9 +180,9 @@ def _require_only_head(state: ClusterState, inventory: Inventory) -> DataCopy:
             return heads[0]
     choices = [*heads, *_list_older_choices(inventory)]
     if not choices:
-        remedy = f"restore a file: {format_options('--file', 'PATH')}"
+        remedy = Message("restore a file: ", Options("--file", "PATH"))
         if name := next((name for name, facts in state.facts.items() if facts.data_dir.database_bytes), None):
-            remedy += f"; if there is none, salvage the damaged database: {format_salvage_command(state, name)}"
+            remedy += Message("; if there is none, salvage the damaged database: ", build_salvage_command(state, name))
         raise Refused("no data can be read, neither on the hosts nor in the stores", remedy=remedy)
     raise _choice_error(state, choices, "most hosts have no record of it")
 
@@ -196,7 +205,7 @@ def _list_older_choices(inventory: Inventory) -> list[DataCopy]:
 
 def _choice_error(state: ClusterState, choices: Iterable[DataCopy], reason: str) -> Refused:
     """The error that lists copies with time, revision and number of keys, and the command that restores each."""
-    restores = [run_step(copy.details, format_restore_command(state, copy)) for copy in choices]
+    restores = [run_step(copy.details, build_restore_command(state, copy)) for copy in choices]
     message = f"it is not certain which data is the cluster's newest, since {reason}"
     return Refused(message).with_steps([NextStep("choose", "Choose the data to restore")], restores)
 
@@ -302,7 +311,7 @@ def _try_to_store(cluster: Cluster, store: Callable[[], str]) -> str:
     try:
         return store()
     except StoreError as error:
-        emit("warning", f"the data is restored without being stored as a snapshot first: {error.message}")
+        emit("warning", Message("the data is restored without being stored as a snapshot first: ", error.message))
         return ""
 
 

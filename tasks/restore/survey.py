@@ -11,8 +11,8 @@ from pathlib import Path
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.cluster.inventory import RunningMembers, take_inventory
 from tasks.cluster.state import ClusterState
-from tasks.config.commands import format_options
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged, SnapshotError
+from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.catalog.inventory import select_hashes_to_compare
@@ -71,18 +71,21 @@ class DataSurvey:
         try:
             self.read_dirs[copy.name] = copy_named_data_dir(self.state, copy.name, self.reader)
         except (InputError, SnapshotDamaged) as error:
-            emit("warning", f"its data can't be read: {error.message}", host=copy.host)
+            emit("warning", Message("its data can't be read: ", error.message), host=copy.host)
             self.read_dirs[copy.name] = None
         except EtcdFlowsError as error:
-            remedy = error.or_else(f"leave it out: {format_options('--dead', copy.host)}").remedy or "run again"
+            remedy = error.or_else(Message("leave it out: ", Options("--dead", copy.host))).remedy or "run again"
             raise SnapshotError(
-                f"the data of {copy.host} may be the newest, and could not be read: {error.message}",
+                f"the data of {copy.host} may be the newest, and could not be read",
                 state="nothing was changed",
-                remedy=(
-                    f"{remedy}; only if that is impossible, name other data with "
-                    f"{format_options('--snapshot')} or {format_options('--from-data-dir')}"
+                remedy=Message(
+                    remedy,
+                    "; only if that is impossible, name other data with ",
+                    Options("--snapshot"),
+                    " or ",
+                    Options("--from-data-dir"),
                 ),
-            ) from error
+            ).caused_by(error) from error
         return self.read_dirs[copy.name]
 
     def find_contradictions(self, inventory: Inventory, head: DataCopy, source: RestoreSource | None = None) -> bool:

@@ -15,13 +15,12 @@ from pydantic_core import from_json
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.hashes import (
     HashesByMember,
+    build_deep_check_command,
     describe_hashes,
-    format_deep_check_command,
     get_full_hashes,
     has_equal_hashes,
 )
 from tasks.config.cluster import Host
-from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, HealthCheckFailed, Refused, SnapshotDamaged, SnapshotError
 from tasks.etcd.connect import connect_member
 from tasks.etcd.errors import HistoryCompacted
@@ -32,6 +31,7 @@ from tasks.etcd.members import (
 )
 from tasks.install.actions import readiness_timeout, wait_until_ready
 from tasks.install.download import fetch_worker_tools
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.parallel import run_on_hosts
@@ -66,7 +66,7 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
     except (TemporaryMemberFailed, SnapshotDamaged):
         raise
     except SnapshotError as error:
-        emit("warning", f"etcd could not be started on the data here before the restore: {error.message}")
+        emit("warning", Message("etcd could not be started on the data here before the restore: ", error.message))
 
 
 def read_database_revision(shell: Shell, database: str) -> int:
@@ -123,7 +123,7 @@ class CompareRevision:
                 f"the member accepted writes until it was stopped: it has revision {revision}, but {self.revision} "
                 "would be restored",
                 host=host.name,
-                remedy=f"the members may work again; run: {format_command('check-cluster')}",
+                remedy=Message("the members may work again; run: ", Command("check-cluster")),
             )
 
 
@@ -253,5 +253,5 @@ def check_restored_cluster(
         raise HealthCheckFailed(
             "the members' data could not be compared: a compaction came in between in each attempt",
             state="the members run on the restored data, which is not verified",
-            remedy=f"stop the client that compacts so often, then run: {format_deep_check_command()}",
+            remedy=Message("stop the client that compacts so often, then run: ", build_deep_check_command()),
         )

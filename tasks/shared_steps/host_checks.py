@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.facts import HostFacts
 from tasks.install.host_steps import unmounted_disk_errors
 from tasks.install.unmanaged import member_conflict_errors, unmanageable_data_errors
+from tasks.messages import Command, Message
 from tasks.output.units import format_size
 
 
@@ -29,7 +29,9 @@ def disk_space_errors(host: Host, facts: HostFacts, needed_bytes: int, purpose: 
             f"{format_size(needed_bytes)} is "
             f"needed ({purpose})",
             host=host.name,
-            remedy=f"free up disk space there; `{format_command('prune-data-dirs')}` removes old data directories",
+            remedy=Message(
+                "free up disk space there; ", Command("prune-data-dirs").in_backticks, " removes old data directories"
+            ),
         )
     ]
 

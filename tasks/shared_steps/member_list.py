@@ -13,13 +13,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from tasks.config.cluster import Host
-from tasks.config.commands import format_command
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError, HealthCheckFailed, HostError, LockLost
 from tasks.etcd.connect import connect_member
 from tasks.etcd.connection import MemberConnection
 from tasks.etcd.errors import auth_remedy_or
 from tasks.etcd.etcdctl import etcdctl_function, shell_for_running_member
 from tasks.etcd.members import MemberListEntry, last_error_line
+from tasks.messages import Command, Message
 from tasks.plans.model import PlainAction, RunContext
 from tasks.polling import poll_for
 from tasks.ssh.shell import Shell
@@ -253,7 +253,9 @@ class DisarmAlarm(PlainAction):
                 f"the {self.kind} alarm is not cleared, since there is another alarm: {', '.join(other_alarms)}",
                 host=member_name,
                 state=self.state,
-                remedy=f"`{format_command('check-cluster')}` names the member to replace; then run this command again",
+                remedy=Message(
+                    Command("check-cluster").in_backticks, " names the member to replace; then run this command again"
+                ),
             )
         if alarms:
             connection.clear_alarms()

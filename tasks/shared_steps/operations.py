@@ -14,7 +14,6 @@ from tasks.cluster.inspect import inspect_cluster
 from tasks.cluster.locking import cluster_lock, host_lock
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import (
     EtcdFlowsError,
     HealthCheckFailed,
@@ -29,6 +28,7 @@ from tasks.hosts.lock import ClusterLock
 from tasks.hosts.services import SERVICE_STOP_SECONDS, get_service_manager
 from tasks.install.actions import StartMember
 from tasks.install.host_steps import plan_readiness_check
+from tasks.messages import Command, Message
 from tasks.plans.executor import run_stages
 from tasks.plans.model import Outcome, PlainAction, RunContext, Step, make_plan
 from tasks.plans.phases import HostPhase
@@ -133,7 +133,7 @@ def reboot_one_host(cluster: Cluster, host: Host, seconds: float) -> None:
             f"it has not come back from its reboot within {seconds:.0f} s",
             host=host.name,
             state="the other members were not changed",
-            remedy=f"check its console, then run {format_command('check-cluster', cluster=cluster)}",
+            remedy=Message("check its console, then run ", Command("check-cluster", cluster=cluster)),
         )
 
 
@@ -158,8 +158,9 @@ def wait_for_healthy_cluster(cluster: Cluster, seconds: float) -> None:
             last_error = error
         else:
             return
-    message = f"{cluster.name} is not healthy after {seconds:.0f} s: {last_error.summary}"
-    raise HealthCheckFailed(message, remedy=last_error.remedy) from last_error
+    on_host = f": {last_error.host}" if last_error.host else ""
+    title = f"{cluster.name} is not healthy after {seconds:.0f} s{on_host}"
+    raise HealthCheckFailed(title).caused_by(last_error) from last_error
 
 
 def check_others_healthy(state: ClusterState, host: Host) -> None:
@@ -174,7 +175,7 @@ def check_others_healthy(state: ClusterState, host: Host) -> None:
     if unhealthy:
         raise Refused(
             f"{host.name} may not be taken down, since not all other members are healthy: {', '.join(unhealthy)}",
-            remedy=f"run {format_command('check-cluster', cluster=cluster)}, which shows how to repair that",
+            remedy=Message("run ", Command("check-cluster", cluster=cluster), ", which shows how to repair that"),
         )
     if state.quorum:
         raise_if_errors(unlisted_quorum_risk_errors(cluster, state.quorum))

@@ -10,13 +10,13 @@ from typing import Literal
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, Refused, raise_if_errors
 from tasks.etcd.members import lost_member_remedy
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
 from tasks.install.host_steps import drained_marker_path
 from tasks.install.unmanaged import user_change_errors
+from tasks.messages import Command, Message
 from tasks.output.units import plural
 from tasks.pki.plan import VerifyServedCertificates
 from tasks.pki.renewal import host_cert_path
@@ -147,7 +147,9 @@ def plan_rolling_restart(
         gate = host_steps.plan_readiness_check(cluster, host, facts[host.name], after_restart=True)
         restart = wrap_in_restart_hooks(cluster, host, (move_leadership, *steps[host.name], gate))
         undo_steps = (*undo[host.name], *wrap_in_restart_hooks(cluster, host, (), after=True)) if undo else ()
-        phases.append(HostPhase("restart-member", f"restart {host.name}", restart, undo=undo_steps))
+        phases.append(
+            HostPhase("restart-member", f"restart {host.name}", restart, undo=undo_steps, role="rolling-restart")
+        )
     return phases
 
 
@@ -156,7 +158,7 @@ def _unhealthy_member_errors(cluster: Cluster, quorum: Quorum) -> list[Refused]:
         Refused(
             f"{host.name} is not healthy, so no other member may be restarted",
             host=host.name,
-            remedy=f"run {format_command('check-cluster', cluster=cluster)}, which shows how to repair it",
+            remedy=Message("run ", Command("check-cluster", cluster=cluster), ", which shows how to repair it"),
         )
         for host in cluster.hosts
         if host.name not in quorum.healthy
@@ -224,7 +226,7 @@ def unintended_upgrade_errors(
             f"a restart would start etcd {installed_version}, but the members run {', '.join(quorum.versions)}",
             host=name,
             state="no member was restarted",
-            remedy=format_command("upgrade-cluster", cluster=cluster),
+            remedy=Command("upgrade-cluster", cluster=cluster),
         )
         for name in names
         if facts[name].service.exe_replaced
@@ -244,8 +246,10 @@ def unlisted_member_errors(cluster: Cluster, quorum: Quorum, why: str) -> list[R
     return [
         Refused(
             f"{member.name} is a member, but not in the cluster file: {why}",
-            remedy=f"add {member.name} to the cluster file again. If its host is permanently lost, then "
-            f"{lost_member_remedy(cluster, member.name, len(quorum.voters))}",
+            remedy=Message(
+                f"add {member.name} to the cluster file again. If its host is permanently lost, then ",
+                lost_member_remedy(cluster, member.name, len(quorum.voters)),
+            ),
         )
         for member in quorum.unlisted_voters
     ]

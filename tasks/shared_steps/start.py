@@ -15,13 +15,15 @@ from tasks.timelines import rules
 
 def start_members(steps: Iterable[Step | None]) -> Phase:
     """Start stopped members, all in parallel: none of a new cluster is ready until a majority runs."""
-    return host_phase("start-member", "start the members", steps)
+    return host_phase("start-member", "start the members", steps, role="start-members")
 
 
 def wait_for_members(cluster: Cluster, names: Collection[str], milestone: str = "") -> Phase:
     """Wait until each of these members has a leader, and accepts a write."""
     steps = (host_steps.plan_readiness_check(cluster, host) for host in cluster.hosts if host.name in names)
-    return host_phase("wait-for-member", "wait until the member is ready", steps, milestone=milestone)
+    return host_phase(
+        "wait-for-member", "wait until the member is ready", steps, milestone=milestone, role="await-members"
+    )
 
 
 def start_members_with_current_data(state: ClusterState, milestone: str = "") -> list[Phase]:

@@ -11,8 +11,8 @@ from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_sc
 from tasks.cluster.inventory import describe_read_data_dir, read_running_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, StoreError
+from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import PlainAction, RunContext, Step, StoredDataDir
@@ -71,23 +71,28 @@ def _store_data_dir(
         if Override.NO_SAFETY_SNAPSHOT in accept:
             emit(
                 "warning",
-                (
-                    f"{location} is not stored ({format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}): "
-                    f"{error.message}"
+                Message(
+                    f"{location} is not stored (",
+                    Options("--accept", Override.NO_SAFETY_SNAPSHOT),
+                    "): ",
+                    error.message,
                 ),
             )
             return StoredDataDir()
-        remedy = f"only if that data is not needed: {format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}"
+        remedy: str | Message = Message(
+            "only if that data is not needed: ", Options("--accept", Override.NO_SAFETY_SNAPSHOT)
+        )
         if not isinstance(error, SnapshotDamaged):  # whose remedy is to restore other data
-            remedy = f"{error.remedy or 'run it again'}; {remedy}"
+            remedy = Message(error.remedy or "run it again", "; ", remedy)
         raise Refused(
-            f"{location} could not be stored as a snapshot: {error.message}",
-            state="no data was removed or replaced",
-            remedy=remedy,
-        ) from error
+            f"{location} could not be stored as a snapshot", state="no data was removed or replaced", remedy=remedy
+        ).caused_by(error) from error
     if stored.snapshot:
-        compare_command = format_command("restore-keys", "--from", stored.snapshot, "--prefix", "", cluster=cluster)
-        emit("info", f"{location} is stored as snapshot {stored.snapshot}; to see what only it has: {compare_command}")
+        compare_command = Command("restore-keys", "--from", stored.snapshot, "--prefix", "", cluster=cluster)
+        emit(
+            "info",
+            Message(f"{location} is stored as snapshot {stored.snapshot}; to see what only it has: ", compare_command),
+        )
     return stored
 
 
@@ -112,7 +117,7 @@ def store_data_of_member(
     try:
         copy = reader.copy_and_inspect(cluster.host(host_name), path, get_timeline_in_use(state.facts[host_name]))
     except (InputError, SnapshotDamaged) as error:
-        emit("warning", f"its data can't be read, and stays in {path}: {error.message}", host=host_name)
+        emit("warning", Message(f"its data can't be read, and stays in {path}: ", error.message), host=host_name)
         return StoredDataDir()
     peer_facts = {name: facts for name, facts in state.facts.items() if name not in {host_name, *diverged_members}}
     members = read_running_members(cluster, replace(state, facts=peer_facts), state.views)
@@ -135,7 +140,11 @@ def store_data_of_member(
         seems_behind = verdict == "not-compared" and is_same_cluster and _shares_member_list(state, host_name)
         if not (verdict == "equal" or (seems_behind and isinstance(error, StoreError))):
             raise
-        emit("warning", f"its data seems to be only behind, and stays in {path}: {error.message}", host=host_name)
+        emit(
+            "warning",
+            Message(f"its data seems to be only behind, and stays in {path}: ", error.message),
+            host=host_name,
+        )
         return StoredDataDir(verdict=verdict)
     if verdict == "not-compared" and their_hash:  # only now, since this compacts the copy
         with suppress(EtcdFlowsError):

@@ -248,12 +248,15 @@ class Shell:
         lines = [line for line in output.stderr.splitlines() if line.strip()][-5:]
         if not lines and output.code in (126, 127):  # the shell's message may have been sent to /dev/null
             lines = ["a required program is missing or can't be executed there"]
-        detail = ": " + " | ".join(lines) if lines else ""
-        raise CommandFailed(
+        last_lines = " | ".join(lines)
+        detail = f": {last_lines}" if lines else ""
+        error = CommandFailed(
             f"{what} failed with exit code {output.code}{detail}",
             host=self.host.name,
             remedy="see the message above, fix the cause, then run again to resume",
         )
+        error.code, error.last_lines = output.code, last_lines
+        raise error
 
 
 class _CountedInput:

@@ -8,12 +8,12 @@ from dataclasses import replace
 from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_options
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
 from tasks.install.binaries import ActivateRelease, InstallRelease
 from tasks.install.download import fetch_etcd_releases
+from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.output.units import format_duration
 from tasks.overrides import Override
@@ -56,25 +56,25 @@ def plan_rehearsal(state: ClusterState, changes: Sequence[VersionChange], accept
 
 def _check_rehearsal_passes(state: ClusterState, versions: Sequence[str]) -> None:
     """Raise ``Refused`` if the upgrade fails with copies of the data, or can't be rehearsed."""
-    override = f"to upgrade without a rehearsal: {format_options('--accept', Override.NO_REHEARSAL)}"
+    override = Message("to upgrade without a rehearsal: ", Options("--accept", Override.NO_REHEARSAL))
     try:
         rehearsal = rehearse_upgrade(state.cluster, state.facts, versions, drill_host=state.cluster.drill_host)
     except EtcdFlowsError as error:
         raise Refused(
-            f"the upgrade could not be rehearsed: {error.message}",
+            "the upgrade could not be rehearsed",
             host=error.host,
             state="no member was changed",
-            remedy=f"{error.remedy or 'run it again'}; {override}",
-        ) from error
+            remedy=Message(error.remedy or "run it again", "; ", override),
+        ).caused_by(error) from error
     if not rehearsal.ok:
         reason = rehearsal.failure or next(version.differences for version in rehearsal.versions if version.differences)
         raise Refused(
             f"the upgrade failed with copies of the data: {reason}",
             state="no member was changed",
-            remedy=f"keep the current version, and correct the cause; {override}",
+            remedy=Message("keep the current version, and correct the cause; ", override),
         )
     if rehearsal.snapshot_only_reason:
-        emit("warning", f"rehearsed only with a snapshot on one member: {rehearsal.snapshot_only_reason}")
+        emit("warning", Message("rehearsed only with a snapshot on one member: ", rehearsal.snapshot_only_reason))
     slowest = max(seconds for version in rehearsal.versions for _, seconds in version.restart_seconds)
     emit("info", f"the upgrade works with copies of the data; the slowest restart took {format_duration(slowest)}")
 

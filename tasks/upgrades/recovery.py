@@ -12,7 +12,6 @@ from tasks.cluster.inspect import refresh_state
 from tasks.cluster.member_status import get_member_statuses
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import (
     EtcdFlowsError,
     HealthCheckFailed,
@@ -23,6 +22,7 @@ from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
 from tasks.install.actions import WriteConfig
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.plans.executor import run_phases
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
@@ -51,10 +51,10 @@ def roll_back_all_members(state: ClusterState, change: VersionChange, plan_chang
 
     def recover(context: RunContext, failure: PhaseFailure) -> None:
         error = failure.error
-        if failure.phase.task != "restart-member" or isinstance(error, TransientHostError):
+        if failure.phase.role != "rolling-restart" or isinstance(error, TransientHostError):
             raise error
         error.remedy = f"correct the cause, which is in etcd's log on {error.host}"
-        error.command = format_command("upgrade-cluster", cluster=state.cluster)
+        error.command = Command("upgrade-cluster", cluster=state.cluster)
         current_state = _inspect_for_rollback(state, change.previous_version)
         host = state.cluster.host(failure.phase.hosts[0])
         if failure.phase.undo or _can_roll_back_last_member(current_state):
@@ -63,7 +63,7 @@ def roll_back_all_members(state: ClusterState, change: VersionChange, plan_chang
             current_state = _inspect_for_rollback(state, change.previous_version)
             error.state = _roll_back(current_state, plan_change, context) or _describe_rollback(change.previous_version)
         else:
-            error.command = format_command("check-cluster", cluster=state.cluster)
+            error.command = Command("check-cluster", cluster=state.cluster)
             error.state = (
                 f"all members have etcd {change.version}. Nothing was rolled back: etcd {change.previous_version} "
                 "can't start once the last member has joined"
@@ -93,7 +93,9 @@ def _try_previous_version(state: ClusterState, host: Host, change: VersionChange
     try:
         run_phases([_plan_member_version(state.cluster, host, state.facts[host.name])], context)
     except HealthCheckFailed as error:
-        emit("warning", f"etcd {change.previous_version} does not serve either: {error.message}", host=host.name)
+        emit(
+            "warning", Message(f"etcd {change.previous_version} does not serve either: ", error.message), host=host.name
+        )
         with suppress(HealthCheckFailed):  # as before, which the first error explains
             run_phases([_plan_member_version(change.cluster, host, state.facts[host.name])], context)
         return False
@@ -123,7 +125,7 @@ def _inspect_for_rollback(state: ClusterState, version: str) -> ClusterState:
     return refresh_state(replace(state, cluster=state.cluster.with_version(version)), gather_all_facts(state.cluster))
 
 
-def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunContext) -> str:
+def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunContext) -> str | Message:
     """Return all members to the version of ``state.cluster``, which is possible until all have run a newer one.
 
     Returns:
@@ -144,7 +146,9 @@ def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunCont
     except LockLost:
         raise
     except EtcdFlowsError as error:
-        return f"members run etcd {', '.join(sorted(running_versions))}; going back failed as well: {error.message}"
+        return Message(
+            f"members run etcd {', '.join(sorted(running_versions))}; going back failed as well: ", error.message
+        )
     return _describe_rollback(version)
 
 

@@ -29,6 +29,7 @@ from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.hosts.facts import HostFacts
 from tasks.install.config import render_etcd_env
+from tasks.messages import Message
 from tasks.releases.etcd_versions import minor_version_of
 from tasks.snapshots.capture.data_dir_copy import DataDirListing, list_remote_data_dir
 from tasks.snapshots.capture.member import open_snapshot_capture
@@ -72,7 +73,7 @@ class UpgradeRehearsal:
 
     versions: tuple[RehearsedVersion, ...]
     failure: str = ""  # what failed, with member, version and the reason in etcd's log; empty if the upgrade worked
-    snapshot_only_reason: str = ""  # why only a snapshot was upgraded; empty if the whole cluster was
+    snapshot_only_reason: str | Message = ""  # why only a snapshot was upgraded; empty if the whole cluster was
     machine: str = ""  # where it ran; empty for this machine
     seconds: float = 0.0
 
@@ -108,7 +109,7 @@ def rehearse_upgrade(
         with _open_member_copies(cluster, facts, versions, drill_host or local_machine) as sandbox:
             rehearsal = _upgrade_copies(sandbox, versions)
     except EtcdFlowsError as error:
-        why = f"{error.host}: {error.message}" if error.host else error.message
+        why = Message(f"{error.host}: ", error.message) if error.host else error.message
         with _open_restored_snapshot(cluster, sources, versions, local_machine) as sandbox:
             rehearsal = replace(_upgrade_copies(sandbox, versions), snapshot_only_reason=why)
     machine = drill_host.host.name if drill_host and not rehearsal.snapshot_only_reason else ""
@@ -133,9 +134,9 @@ def _upgrade_copies(sandbox: SandboxCluster, versions: Sequence[str]) -> Upgrade
             rehearsed_versions.append(RehearsedVersion(version, seconds, state.describe_differences(first_state)))
     except SandboxMemberFailed as error:
         if not rehearsed_versions:
-            why = f"copies of the data do not even work with the current version: {error}"
-            raise SnapshotError(why, remedy="run it again") from error
-        return UpgradeRehearsal(tuple(rehearsed_versions), str(error))
+            title = "copies of the data do not even work with the current version"
+            raise SnapshotError(title, remedy="run it again").caused_by(error) from error
+        return UpgradeRehearsal(tuple(rehearsed_versions), str(error.message))
     return UpgradeRehearsal(tuple(rehearsed_versions))
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster, Host, bracket_ipv6, is_ip_address
-from tasks.errors import CommandFailed
+from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.etcd.etcdctl import etcdctl_command_line, parse_hashkv
 from tasks.etcd.members import HashKV, MemberListEntry, hashkv_timeout, parse_member_list
 from tasks.hosts.env_file import render_env_file
@@ -94,7 +94,7 @@ def create_sandbox_network(scratch: RemoteScratchDir, cluster: Cluster) -> dict[
     return addresses
 
 
-class SandboxMemberFailed(Exception):
+class SandboxMemberFailed(EtcdFlowsError):
     """A copy does not start or respond; the message says which one, and why."""
 
 
@@ -217,7 +217,7 @@ class SandboxCluster:
                     host, version, variables + _REPORT, "comparing the data"
                 ).text.split("----\n")
             except CommandFailed as error:
-                raise SandboxMemberFailed(f"{host.name} does not work with etcd {version}: {error.message}") from error
+                raise SandboxMemberFailed(f"{host.name} does not work with etcd {version}").caused_by(error) from error
             hashes[host.name] = parse_hashkv(host.name, hash_json, revision)
             revision = hashes[host.name].revision
             members = frozenset(

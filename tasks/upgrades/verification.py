@@ -8,8 +8,8 @@ from tasks.cluster.member_status import publish_member_table, require_healthy_me
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import HealthCheckFailed
+from tasks.messages import Command, Message
 from tasks.releases.etcd_versions import (
     parse_version,
 )
@@ -62,7 +62,7 @@ def _inspect_same_members(previous_state: ClusterState) -> ClusterState:
     cluster = previous_state.cluster
     state = refresh_state(previous_state, gather_all_facts(cluster))
     if state.quorum and previous_state.quorum and _member_roles(state.quorum) != _member_roles(previous_state.quorum):
-        remedy = f"see the member list: {format_command('etcdctl', '--', 'member', 'list', cluster=cluster)}"
+        remedy = Message("see the member list: ", Command("etcdctl", "--", "member", "list", cluster=cluster))
         raise HealthCheckFailed("the member list is not the same as before the upgrade", remedy=remedy)
     return state
 

@@ -15,13 +15,13 @@ from tasks.advice.next_step import advise_next_step
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.config.release import DEFAULT_ETCD_VERSION
 from tasks.errors import InputError, Refused, raise_if_errors
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.install import host_steps
 from tasks.install.actions import WriteConfig
 from tasks.install.unmanaged import has_unmanaged_etcd
+from tasks.messages import Command
 from tasks.releases.etcd_versions import (
     NEWEST_ETCD_VERSIONS,
     compute_upgrade_path,
@@ -81,7 +81,7 @@ def check_no_downgrade(state: ClusterState) -> None:
         raise Refused(
             f"this would be a downgrade: members run etcd {newest_version}, the cluster file has {target_version}",
             state="nothing was changed",
-            remedy=format_command("upgrade-cluster", "--downgrade", "--plan", cluster=state.cluster),
+            remedy=Command("upgrade-cluster", "--downgrade", "--plan", cluster=state.cluster),
         )
 
 
@@ -123,7 +123,7 @@ def find_version_changes(state: ClusterState) -> list[VersionChange]:
 
 
 def _unmanaged_member_errors(state: ClusterState) -> list[Refused]:
-    remedy = format_command("check-cluster", cluster=state.cluster)
+    remedy = Command("check-cluster", cluster=state.cluster)
     return [
         Refused("etcd-flows did not create this member", host=host.name, remedy=remedy)
         for host in state.cluster.hosts

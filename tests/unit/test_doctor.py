@@ -115,7 +115,7 @@ def test_secrets_are_looked_up_and_not_shown(tmp_path: Path) -> None:
         "warning secrets",
         "error secrets",
     ]
-    assert "K" in " ".join(finding.text for finding in findings if finding.level == "error")
+    assert "K" in " ".join(str(finding.text) for finding in findings if finding.level == "error")
     assert "Canary" not in str(findings)
     secret.chmod(0o600)
     (resolved,) = secret_findings("prod-a", cluster, {"SUDO": "Canary", "K": "Canary"})
@@ -192,7 +192,7 @@ def test_older_snapshots_keep_the_encryption_that_they_had(tmp_path: Path) -> No
         text += f"  signing: {{public_key: '{TRUSTED}'}}\n"
         cluster = make_cluster(tmp_path, f"{text}  encryption: {{recipients: [{now}], identity: 'file:{file}'}}\n")
         findings = access.store_access_findings("prod-a", cluster, cluster.snapshots.stores[0])
-        return [finding.text for finding in findings if finding.check == "encryption"]
+        return [str(finding.text) for finding in findings if finding.check == "encryption"]
 
     unencrypted = f"local: snapshots without encryption: 1, the newest is {plain_snapshot.id}"
     assert encryption_texts(str(keys[1])) == [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import pickle
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 
 import tasks.errors
 from deployments.cli.output import print_command_failure
-from tasks.errors import EtcdFlowsError, Refused
+from tasks.errors import EtcdFlowsError, HostUnreachable, Refused, StoreError
 
 ROOT = Path(__file__).parents[2]
 CLASSES = {"PrefectApiError"} | {
@@ -41,11 +42,12 @@ FILES_WITH_INTERNAL_ERRORS = {
 
 def errors_without_remedy(path: Path) -> Iterator[str]:
     nodes = list(ast.walk(ast.parse(path.read_text())))
-    with_steps = [node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr == "with_steps"]
+    setters = ("with_steps", "caused_by")
+    with_remedy = [node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr in setters]
     for node in nodes:
         if (
             isinstance(node, ast.Call)
-            and node not in with_steps
+            and node not in with_remedy
             and isinstance(node.func, ast.Name)
             and node.func.id in CLASSES - HANDLED_BY_CALLERS
         ):
@@ -74,3 +76,42 @@ def test_names_from_elsewhere_do_not_control_the_terminal() -> None:
     name = "etcd-01\x1b]0;owned\x07\x9b2J\r\u202e"
     error = Refused(f"{name} is a member", state=f"{name} runs", remedy=f"remove {name}")
     assert not {"\x1b", "\x07", "\x9b", "\r", "\u202e"} & set(str(error))
+
+
+NO_CREDENTIALS = StoreError("store s3: no credentials found", remedy="set AWS_ACCESS_KEY_ID")
+NOT_MOUNTED = StoreError("store nas: /backups is missing", remedy="mount it")
+
+
+@pytest.mark.parametrize(
+    ("error", "message", "remedy"),
+    [
+        (
+            Refused("no backup").caused_by(NO_CREDENTIALS),
+            "no backup: store s3: no credentials found",
+            "set AWS_ACCESS_KEY_ID",
+        ),
+        (
+            Refused("no backup", remedy="wait").caused_by(NOT_MOUNTED),
+            "no backup: store nas: /backups is missing",
+            "wait",
+        ),
+        (
+            Refused("no backup").caused_by(NOT_MOUNTED, NO_CREDENTIALS, NOT_MOUNTED),
+            "no backup: store nas: /backups is missing; store s3: no credentials found",
+            "mount it; set AWS_ACCESS_KEY_ID",
+        ),
+        (Refused.from_cause(NOT_MOUNTED), "store nas: /backups is missing", "mount it"),
+        (
+            HostUnreachable("no backup").caused_by(NOT_MOUNTED).or_else("replace it"),
+            "no backup: store nas: /backups is missing",
+            "mount it; if the host is permanently lost, replace it",
+        ),
+    ],
+    ids=["its remedy", "own remedy", "each cause once", "another class", "with an alternative"],
+)
+def test_an_error_that_is_passed_on_keeps_its_class_and_remedy(
+    error: EtcdFlowsError, message: str, remedy: str
+) -> None:
+    received_error = pickle.loads(pickle.dumps(error))  # noqa: S301 - as Prefect passes the errors of tasks
+    assert (received_error.message, received_error.remedy) == (message, remedy)
+    assert {type(cause) for cause in received_error.causes} == {StoreError}

@@ -45,7 +45,7 @@ def test_advice_disables_only_a_single_unit(unit: str, is_named: bool) -> None:
     scenario.set_probe(HOST.name, sockets=(ListeningSocket("0.0.0.0", 2379, 7, "other", unit),))
     (finding,) = scenario.problems()
     for remedy in (refusal.remedy or "", finding.remedy):
-        assert shlex.split(remedy.partition("systemctl disable --now")[2]) == ([unit] if is_named else [])
+        assert shlex.split(str(remedy).partition("systemctl disable --now")[2]) == ([unit] if is_named else [])
 
 
 def test_a_mount_point_is_one_word_of_a_command() -> None:

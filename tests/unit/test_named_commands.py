@@ -13,8 +13,8 @@ import click
 import pytest
 
 from deployments.cli.main import main
-from tasks.config.commands import format_command
-from tasks.config.current_cluster import set_current_cluster
+from tasks.config.current_cluster import use_cluster
+from tasks.messages import Command
 from tasks.parallel import ContextThreadPool
 from tests.support.config import etcd_specs
 
@@ -138,7 +138,7 @@ def test_messages_refer_to_no_page_of_the_repository() -> None:
 
 
 def test_messages_contain_no_handwritten_commands() -> None:
-    """A command in a text is neither quoted nor complete: :mod:`tasks.config.commands` builds them."""
+    """A command in a text is neither quoted nor complete: :mod:`tasks.messages` builds them."""
     names = "|".join(main.commands)
     command = re.compile(rf"etcd-flows (?:{names})\b|\b[Rr]un:? (?=[a-z]+-)(?:{names})\b")
     handwritten_commands = {
@@ -168,10 +168,7 @@ def test_unknown_commands_and_options_are_detected(text: str) -> None:
 def test_commands_built_in_threads_name_the_cluster_of_the_caller() -> None:
     """`doctor` checks several clusters in parallel; a command for another one could do harm."""
     first, other = (replace(etcd_specs.make_cluster(), source=Path(name)) for name in ("one.yaml", "other.yaml"))
-    set_current_cluster(first)
-    caller = copy_context()
-    set_current_cluster(other)
-    with ContextThreadPool(1) as pool:
-        assert (
-            caller.run(pool.submit, format_command, "prune-snapshots").result() == "etcd-flows prune-snapshots one.yaml"
-        )
+    with use_cluster(first):
+        caller = copy_context()
+    with use_cluster(other), ContextThreadPool(1) as pool:
+        assert caller.run(pool.submit, Command, "prune-snapshots").result().cluster == "one.yaml"

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from deployments.cli.cluster_files import work_on_cluster
 from deployments.cli.command_builder import (
     CommandWithProgress,
     cluster_argument,
@@ -15,12 +16,12 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.output import print_report
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.config.etcd import MAX_COMMON_NAME_LENGTH
 from tasks.config.load import load_cluster
 from tasks.errors import InputError
 from tasks.local import state_dir
-from tasks.output.blocks import Block, Command, Headline, Text, Verbatim
+from tasks.messages import Command, Message
+from tasks.output.blocks import Block, CommandLine, Headline, Text, Verbatim
 from tasks.output.report import RenderOnly, Report
 from tasks.pki.authority import load_ca
 from tasks.pki.certificates import CertificateSpec, format_utc_minute, parse_pem_certificates
@@ -54,8 +55,8 @@ class ClientCertificateReport(Report):
         urls = ",".join(host.client_url for host in self.hosts)
         match self.application:
             case "etcdctl":
-                yield Command(f"export ETCDCTL_ENDPOINTS={urls}")
-                yield Command(f"export ETCDCTL_CACERT={ca} ETCDCTL_CERT={cert} ETCDCTL_KEY={key}")
+                yield CommandLine(f"export ETCDCTL_ENDPOINTS={urls}")
+                yield CommandLine(f"export ETCDCTL_CACERT={ca} ETCDCTL_CERT={cert} ETCDCTL_KEY={key}")
             case "kubernetes":
                 yield Text("Options of kube-apiserver:")
                 yield Verbatim(
@@ -111,7 +112,7 @@ def run_client_certificate(
     If the cluster has etcd users, the application logs in as the user NAME; Patroni needs a user name and password
     instead.
     """
-    cluster = load_cluster(cluster_name).cluster
+    cluster = work_on_cluster(load_cluster(cluster_name).cluster)
     cluster.check_supports("setup", "client-certificate")
     ca, cert, key = _issue_certificate(cluster, name, target, days, directory.resolve(), datetime.now(UTC))
     end = parse_pem_certificates(cert.read_bytes())[0].not_valid_after_utc
@@ -138,8 +139,11 @@ def _issue_certificate(
     if authority is None:
         raise InputError(
             f"there is no CA in {cluster.pki.state_dir}",
-            remedy="run this on the machine that created the cluster, or copy ca.crt and ca.key from there. "
-            f"If the cluster is not set up yet: {format_command('bootstrap-cluster', '--plan', cluster=cluster)}",
+            remedy=Message(
+                "run this on the machine that created the cluster, or copy ca.crt and ca.key from there. If the "
+                "cluster is not set up yet: ",
+                Command("bootstrap-cluster", "--plan", cluster=cluster),
+            ),
         )
     # etcd's gateway for HTTP clients, such as Patroni, refuses certificates with a common name if there are etcd users.
     common_name = "" if target == "patroni" else name

@@ -32,13 +32,13 @@ from deployments.cli.commands.demo_server import serve_demo
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.cli.output import print_blocks, print_message
 from flows.runtime.prefect.links import format_ui_link
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.load import load_cluster
 from tasks.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE, ReleaseSpec, default_release_source
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, InputError, ReleaseError
 from tasks.keys.plan import key_plans_dir
-from tasks.output.blocks import Command, Headline, Verbatim
+from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.output.blocks import CommandLine, Headline, Verbatim
 from tasks.output.errors import render_error
 from tasks.overrides import Override
 from tasks.polling import poll_for
@@ -102,7 +102,7 @@ class Demo:
         """
         words = [verb, self.file.name, *options]
         click.echo()
-        print_blocks([Command(f"$ {format_command(verb, *options, cluster=self.file.name)}")])
+        print_blocks([CommandLine(Message("$ ", Command(verb, *options, cluster=self.file.name)))])
         # A separate process group: Ctrl-C in the terminal reaches the command only once, from here.
         with subprocess.Popen(  # noqa: S603 - our own Python
             [*_PROGRAM, *words],
@@ -233,13 +233,11 @@ def run_demo(directory: Path | None, *, keep: bool, ui: bool) -> int:
             else:
                 demo.run_scenario(version)
         click.echo()
-        init = format_command("init", "NAME", "HOST", "HOST", "HOST", cluster=NO_CLUSTER)
-        print_blocks([Command(init, "Next, on your own hosts")])
+        init = Command("init", "NAME", "HOST", "HOST", "HOST", cluster=NO_CLUSTER)
+        print_blocks([CommandLine(init, "Next, on your own hosts")])
         if keep:
-            remove = format_command(
-                "destroy-cluster", "--confirm", DEMO_CLUSTER_NAME, "--delete-data", cluster=str(demo.file)
-            )
-            print_blocks([Command(remove, "To remove the demo")])
+            remove = Command("destroy-cluster", "--confirm", DEMO_CLUSTER_NAME, "--delete-data", cluster=str(demo.file))
+            print_blocks([CommandLine(remove, "To remove the demo")])
     except KeyboardInterrupt:
         print_message("interrupted" + ("" if keep else ": the demo's processes have been stopped"))
         return 1
@@ -254,7 +252,7 @@ def _run_with_ui(demo: Demo, version: str) -> None:
     print_message("Starting Prefect's server and a worker ...")
     with serve_demo(_PROGRAM, demo.root, demo.environment) as server:
         login = f"Open {server.url}, and log in with the line that this prints"
-        print_blocks([Command(f"cat {shlex.quote(str(server.auth_file))}", login)])
+        print_blocks([CommandLine(f"cat {shlex.quote(str(server.auth_file))}", login)])
         demo.environment |= server.client_settings()
         demo.run_scenario(version)
         _print_title("Look around")

@@ -22,7 +22,7 @@ from deployments.cli.output import print_blocks, print_report, print_warning
 from deployments.server.api import REGISTRATION_INCOMPLETE, configure_prefect_client, translate_api_errors
 from deployments.server.specs import RegistrationChange, build_git_pull_steps
 from tasks.errors import InputError, raise_if_errors
-from tasks.output.blocks import Block, Command, Headline, Notes
+from tasks.output.blocks import Block, CommandLine, Headline, Notes
 from tasks.output.report import Report, ReportPart
 
 
@@ -51,7 +51,9 @@ class DeployReport(Report):
             yield Headline("plan only: nothing was changed")
             return
         result = "done" if any(deployment.change != "keep" for deployment in self.deployments) else "nothing to do"
-        yield Command(f"prefect worker start --pool {self.pool}", f"{result}; the deployments need a running worker")
+        yield CommandLine(
+            f"prefect worker start --pool {self.pool}", f"{result}; the deployments need a running worker"
+        )
 
 
 @click.command("deploy", cls=CommandWithProgress, examples=("--plan", "prod-a", "--notify slack-webhook/on-call"))

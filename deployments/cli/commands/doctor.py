@@ -12,8 +12,9 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextvars import Context, copy_context
-from dataclasses import dataclass, field, replace
+from contextlib import nullcontext
+from contextvars import copy_context
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -41,12 +42,12 @@ from deployments.cli.commands.doctor_access import (
 from deployments.cli.output import print_report
 from deployments.server.api import find_prefect_api
 from tasks.config.cluster import Cluster, find_secret_references
-from tasks.config.commands import NO_CLUSTER, format_command
-from tasks.config.current_cluster import set_current_cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.config.load import FOREIGN_FILE_HINT, ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
 from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.findings import Finding, FindingLevel, worst_finding_level
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.output.blocks import Block, Headline, Notes
 from tasks.output.findings import findings_table, format_remedies
 from tasks.output.report import Report
@@ -114,7 +115,11 @@ def collect_doctor_findings(
     blocks = {ref for cluster in clusters.values() for _, ref in find_secret_references(cluster) if ref.kind == "block"}
     sorted_blocks = sorted(blocks, key=str)
     checks = [
-        *(check for name, cluster in clusters.items() for check in _list_cluster_checks(name, cluster)),
+        *(
+            replace(check, cluster=cluster)
+            for name, cluster in clusters.items()
+            for check in _list_cluster_checks(name, cluster)
+        ),
         DoctorCheck(
             PREFECT_API_CHECK,
             None,
@@ -126,8 +131,6 @@ def collect_doctor_findings(
 
 
 def _list_cluster_checks(name: str, cluster: Cluster) -> list[DoctorCheck]:
-
-    set_current_cluster(cluster)
     return [
         *(
             DoctorCheck("logins", f"{name} {host.name}", partial(ssh_login_findings, name, host))
@@ -222,7 +225,7 @@ def _find_all_files(environ: Mapping[str, str]) -> tuple[dict[str, Path], list[F
 
 
 def _config_problem_findings(name: str, problems: Iterable[ConfigProblem]) -> list[Finding]:
-    remedy = f"`{format_command('schema', cluster=NO_CLUSTER)}` describes all keys"
+    remedy = Message(Command("schema", cluster=NO_CLUSTER).in_backticks, " describes all keys")
     return [
         Finding(problem.severity, CLUSTER_FILE_CHECK, str(replace(problem, hint=None)), name, problem.hint or remedy)
         for problem in problems
@@ -250,7 +253,15 @@ def secret_findings(name: str, cluster: Cluster, environ: Mapping[str, str]) -> 
         try:
             resolve_secret(ref, environ)
         except InputError as error:
-            findings.append(Finding("error", "secrets", f"{key}: {error.message}", name, f"{ref}: {error.remedy}"))
+            findings.append(
+                Finding(
+                    "error",
+                    "secrets",
+                    Message(f"{key}: ", error.message),
+                    name,
+                    Message(f"{ref}: ", error.remedy or ""),
+                )
+            )
         else:
             findings += _group_readable_findings(name, key, ref)
     if references and not findings:
@@ -301,6 +312,7 @@ class DoctorCheck:
         run: Returns the findings. An error of ours that it raises becomes a finding, too.
         level: Of the finding for an error or a timeout.
         time_factor: How many times as long as the others it may take, since it transfers data.
+        cluster: The cluster that it works on; None for this machine.
     """
 
     name: str
@@ -308,7 +320,7 @@ class DoctorCheck:
     run: Callable[[], Sequence[Finding]]
     level: FindingLevel = "error"
     time_factor: int = 1
-    context: Context = field(default_factory=copy_context)
+    cluster: Cluster | None = None
 
 
 def run_doctor_checks(checks: Sequence[DoctorCheck], seconds: float = DOCTOR_TIMEOUT_SECONDS) -> list[Finding]:
@@ -319,9 +331,13 @@ def run_doctor_checks(checks: Sequence[DoctorCheck], seconds: float = DOCTOR_TIM
     results: list[Sequence[Finding]] = [[_timeout_finding(check)] for check in checks]
 
     def run(index: int) -> None:
-        results[index] = checks[index].context.run(run_doctor_check, checks[index])
+        check = checks[index]
+        with use_cluster(check.cluster) if check.cluster else nullcontext():
+            results[index] = run_doctor_check(check)
 
-    threads = [threading.Thread(target=run, args=(index,), daemon=True) for index in range(len(checks))]
+    threads = [
+        threading.Thread(target=copy_context().run, args=(run, index), daemon=True) for index in range(len(checks))
+    ]
     started = time.monotonic()
     for thread in threads:
         thread.start()

@@ -20,7 +20,6 @@ from pydantic_core import from_json
 
 from deployments.server.api import CREDENTIALS_REJECTED, LocalPrefectServer, PrefectApi
 from tasks.config.cluster import Cluster, Host, MemberEndpoint, find_secret_references
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.release import ReleaseSpec
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import StoreSettings
@@ -28,6 +27,7 @@ from tasks.errors import EtcdFlowsError, InputError, ReleaseError, TransientHost
 from tasks.etcd.connect import connect_endpoint
 from tasks.findings import Finding, FindingLevel
 from tasks.local.state_dir import cluster_state_dir
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.output.units import format_age, plural
 from tasks.pki.authority import CertificateAuthority, load_ca
 from tasks.releases.etcd_tools import ETCD_PRODUCT, worker_arch
@@ -121,7 +121,9 @@ def local_ca_finding(name: str, cluster: Cluster, authority: CertificateAuthorit
     text = f"the CA in {state_dir} expire{'s' if days >= 0 else 'd'} on {expiry:%Y-%m-%d}"
     text += f", in {plural(days, 'day')}" if days >= 0 else ""
     if days < DOCTOR_CA_WARNING_DAYS:
-        remedy = f"replace it: {format_command('rotate-ca', '--stage', 'trust', '--plan', cluster=cluster)}"
+        remedy: str | Message = Message(
+            "replace it: ", Command("rotate-ca", "--stage", "trust", "--plan", cluster=cluster)
+        )
         return Finding("warning" if days > 0 else "error", "state directory", text, name, remedy)
     if not authority.can_issue:
         remedy = "copy ca.key (0600) here for runs that issue certificates; all others need only ca.crt"
@@ -159,7 +161,7 @@ def encryption_key_finding(name: str, cluster: Cluster) -> Finding:
     """Whether snapshots are encrypted, and whether this machine can decrypt them."""
     settings = cluster.snapshots.encryption
     if not settings.enabled:
-        text = "snapshots are not encrypted: anyone who can read a store gets all secrets of the cluster"
+        text: str | Message = "snapshots are not encrypted: anyone who can read a store gets all secrets of the cluster"
         return Finding(
             "warning", "encryption", text, name, "set snapshots.encryption.recipients; age-keygen creates a key"
         )
@@ -170,7 +172,7 @@ def encryption_key_finding(name: str, cluster: Cluster) -> Finding:
     try:
         keys = load_decryption_keys(cluster.snapshots)
     except InputError as error:
-        text = f"{error.message}; without it, nothing can be verified or restored here"
+        text = Message(error.message, "; without it, nothing can be verified or restored here")
         return Finding("warning", "encryption", text, name, error.remedy or "")
     if keys is not None and settings.recipients and not set(keys.public_keys) & set(settings.recipients):
         text = "snapshots.encryption.identity does not belong to any key in snapshots.encryption.recipients"
@@ -192,7 +194,7 @@ def store_access_findings(name: str, cluster: Cluster, settings: StoreSettings) 
         repository.check_any_store_readable()
         findings = [
             store_catalog_finding(
-                name, repository.catalogs[0], datetime.now(UTC), format_command("snapshots list", cluster=cluster)
+                name, repository.catalogs[0], datetime.now(UTC), Command("snapshots list", cluster=cluster)
             )
         ]
         findings += old_encryption_findings(name, repository.catalogs[0], cluster)
@@ -221,17 +223,19 @@ def store_probe_findings(name: str, cluster: Cluster, settings: StoreSettings) -
         # A machine that can't sign takes no backups, so its credentials need not write.
         is_needed = use == "restores" or (use == "backups" and has_signing_key(cluster))
         level: FindingLevel = "error" if is_needed else "warning"
-        findings.append(Finding(level, "store test", f"{use} would fail: {error.message}", name, error.remedy or ""))
+        findings.append(
+            Finding(level, "store test", Message(f"{use} would fail: ", error.message), name, error.remedy or "")
+        )
     return findings
 
 
-def store_catalog_finding(name: str, catalog: Catalog, now: datetime, listing: str = "") -> Finding:
+def store_catalog_finding(name: str, catalog: Catalog, now: datetime, listing: str | Message = "") -> Finding:
     """The state of a store's snapshots; ``listing`` is the command that lists them. Pure."""
     store = f"{catalog.store} ({catalog.where})"
     if lost := describe_lost_snapshots(catalog):
         level: FindingLevel = "error" if catalog.state == "deleted" else "warning"
         remedy = "" if catalog.state == "unknown" else lost_snapshots_remedy(catalog)
-        return Finding(level, "store", f"{store}: {lost}", name, remedy)
+        return Finding(level, "store", Message(f"{store}: ", lost), name, remedy)
     if catalog.state == "empty":
         return Finding("ok", "store", f"{store}: readable; no snapshot of this cluster yet", name)
     if not catalog.entries:
@@ -246,8 +250,10 @@ def old_encryption_findings(name: str, catalog: Catalog, cluster: Cluster) -> It
     plain = [entry.id for entry in catalog.entries if entry.manifest.encryption == "none" and not entry.pinned]
     if plain and cluster.snapshots.encryption.enabled:
         text = f"{catalog.store}: snapshots without encryption: {len(plain)}, the newest is {plain[0]}"
-        remedy = "retention will eventually remove them, except for imported ones; to delete the newest now: "
-        remedy += format_command("prune-snapshots", "--remove", plain[0], "--plan", cluster=cluster)
+        remedy: str | Message = (
+            "retention will eventually remove them, except for imported ones; to delete the newest now: "
+        )
+        remedy += Command("prune-snapshots", "--remove", plain[0], "--plan", cluster=cluster)
         yield Finding("warning", "encryption", text, name, remedy)
     with suppress(InputError):  # reported by encryption_key_finding()
         keys = load_decryption_keys(cluster.snapshots)
@@ -285,7 +291,7 @@ def release_access_findings(name: str, release: ReleaseSpec) -> list[Finding]:
     except ReleaseError as error:
         if release.version_set or not any(release.cache.glob(f"{_COMPLETE_DOWNLOADS}/etcd-v*-linux-*.tar.gz")):
             raise
-        text = f"{error.message} (only new clusters need this release; existing ones keep their version)"
+        text = Message(error.message, " (only new clusters need this release; existing ones keep their version)")
         return [Finding("warning", "release", text, name, error.remedy or "")]
     return [Finding("ok", "release", f"{title}: {source.redacted_tarball}", name)]
 
@@ -303,7 +309,11 @@ def prefect_api_findings(api: PrefectApi | None, blocks: Iterable[SecretRef] = (
     if api is None:
         text = "none is set: flows run without Prefect, so no UI shows them and no schedule starts them"
         findings = [
-            Finding("ok", PREFECT_API_CHECK, f"{text}; `{format_command('serve', cluster=NO_CLUSTER)}` starts a server")
+            Finding(
+                "ok",
+                PREFECT_API_CHECK,
+                Message(f"{text}; ", Command("serve", cluster=NO_CLUSTER).in_backticks, " starts a server"),
+            )
         ]
         return findings + [
             missing_block_finding(ref, "can't be read, since no Prefect API is configured") for ref in blocks
@@ -336,10 +346,11 @@ def prefect_api_findings(api: PrefectApi | None, blocks: Iterable[SecretRef] = (
 
 def unusable_api_finding(api: PrefectApi, problem: str) -> Finding:
     """The finding for an API that no run can use; see :meth:`PrefectApi.probe_problem`."""
-    remedy = (
-        f"check the server and PREFECT_API_AUTH_STRING (`{format_command('serve', cluster=NO_CLUSTER)}` keeps it "
-        "in the file `auth` in its --state directory), or unset the URL: flows then run from the command line, but "
-        "not on a schedule"
+    remedy = Message(
+        "check the server and PREFECT_API_AUTH_STRING (",
+        Command("serve", cluster=NO_CLUSTER).in_backticks,
+        " keeps it in the file `auth` in its --state directory), or unset the URL: flows then run from the command "
+        "line, but not on a schedule",
     )
     level: FindingLevel = "error" if problem == CREDENTIALS_REJECTED else "warning"
     return Finding(level, PREFECT_API_CHECK, f"{api.redacted_url} (from {api.source}) {problem}", None, remedy)
@@ -377,9 +388,10 @@ def passwordless_api_finding(api: PrefectApi) -> Finding:
         f"{api.redacted_url} requires no password: anyone who reaches it can start a restore and read all secrets "
         "in blocks"
     )
-    remedy = (
-        "set PREFECT_SERVER_API_AUTH_STRING for the server; "
-        f"`{format_command('serve', cluster=NO_CLUSTER)}` does that automatically"
+    remedy = Message(
+        "set PREFECT_SERVER_API_AUTH_STRING for the server; ",
+        Command("serve", cluster=NO_CLUSTER).in_backticks,
+        " does that automatically",
     )
     return Finding("warning", PREFECT_API_CHECK, text, None, remedy)
 
@@ -401,7 +413,7 @@ def server_password_findings(environ: Mapping[str, str]) -> list[Finding]:
                 PREFECT_API_CHECK,
                 text,
                 None,
-                f"{remedy}restart `{format_command('serve', cluster=NO_CLUSTER)}`",
+                Message(f"{remedy}restart ", Command("serve", cluster=NO_CLUSTER).in_backticks),
             )
         ]
     return []

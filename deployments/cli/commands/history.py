@@ -19,7 +19,6 @@ from deployments.cli.commands.history_values import print_changes, print_version
 from deployments.cli.options import show_secrets_option
 from deployments.cli.output import print_message, print_report, truncate_rows
 from flows.declarations.backups import RestoreKeys
-from tasks.config.commands import format_command
 from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.keys.deletions import DeletionTracer
@@ -27,7 +26,8 @@ from tasks.keys.history import KeyEventKind, KeyHistory, KeyVersion, read_key_hi
 from tasks.keys.selection import KeySelection, build_key_selection
 from tasks.keys.suggestions import suggest_undos
 from tasks.keys.value_text import ValueFormatter
-from tasks.output.blocks import Block, Command, Headline, Table, Text
+from tasks.messages import Command, Message
+from tasks.output.blocks import Block, CommandLine, Headline, Table, Text
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import format_size
@@ -66,7 +66,7 @@ class HistoryReport(Report):
     cluster: str
     versions: list[KeyHistoryEntry]
     """Newest first."""
-    undo_commands: RenderOnly[list[Command]]
+    undo_commands: RenderOnly[list[CommandLine]]
 
     def render(self) -> Iterator[Block]:
         """Yield one row per version, and how to undo the newest changes."""
@@ -155,7 +155,7 @@ def run_history(
             members,
             selection,
             target,
-            lambda text: print_message(f"versions may be missing: {text}", "warning", stderr=True),
+            lambda text: print_message(Message("versions may be missing: ", text), "warning", stderr=True),
         )
         tracer = DeletionTracer.for_cluster(cluster, members, target, kubernetes_prefix)
         undo_commands = [] if diff or show or as_json else list(suggest_undo_commands(history, selection, tracer))
@@ -172,11 +172,13 @@ def run_history(
     return print_report(report, as_json=as_json)
 
 
-def suggest_undo_commands(history: KeyHistory, selection: KeySelection, tracer: DeletionTracer) -> Iterator[Command]:
+def suggest_undo_commands(
+    history: KeyHistory, selection: KeySelection, tracer: DeletionTracer
+) -> Iterator[CommandLine]:
     """Yield how to undo the newest incidents, and how to find what a restore has replaced."""
     versions = [version for version in history.versions if not version.before_restore]
     for suggestion in suggest_undos(versions, selection, tracer):
-        yield Command(format_command(suggestion.command, *suggestion.words), suggestion.purpose)
+        yield CommandLine(Command(suggestion.command, *suggestion.words), suggestion.purpose)
     if history.replaced:
-        command = format_command("restore-keys", "--from", history.replaced, *selection.words)
-        yield Command(command, "The cluster was restored since. To find, and restore, what was lost then")
+        command = Command("restore-keys", "--from", history.replaced, *selection.words)
+        yield CommandLine(command, "The cluster was restored since. To find, and restore, what was lost then")

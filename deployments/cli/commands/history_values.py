@@ -16,6 +16,7 @@ from tasks.keys.history import KeyHistory, KeyVersion
 from tasks.keys.source import KeySource, open_keyspaces
 from tasks.keys.undo import parse_undo_range, resolve_revision_range
 from tasks.keys.value_text import ValueFormatter, ValueNotShown
+from tasks.messages import Message
 from tasks.output.keys import format_key
 from tasks.output.units import format_size
 
@@ -106,7 +107,7 @@ def _read_previous_values(cluster: Cluster, cluster_id: str, versions: Collectio
             keyspace = open_keyspaces(stack, cluster, source).snapshot
             return {item.key: item.value for item in keyspace.items(single_key_range(v.key) for v in versions)}
     except EtcdFlowsError as error:
-        print_message(f"previous values can't be read: {error.message}", "warning", stderr=True)
+        print_message(Message("previous values can't be read: ", error.message), "warning", stderr=True)
         return {}
 
 

@@ -28,8 +28,7 @@ from deployments.cli.etcdctl_variables import (
 from deployments.cli.output import print_message, print_report
 from deployments.cli.ssh_config import SshConfigEntry, run_openssh, split_destination
 from tasks.config.cluster import Host, is_loopback_address
-from tasks.config.commands import NO_CLUSTER, format_command
-from tasks.config.current_cluster import set_current_cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.config.load import parse_cluster
 from tasks.config.ownership import describe_foreign_control
 from tasks.config.secrets import SecretRef, resolve_secret
@@ -37,7 +36,8 @@ from tasks.config.snapshots import parse_store_location
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
 from tasks.local.state_dir import write_file_atomically
-from tasks.output.blocks import Block, Command, Headline, Text
+from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.output.blocks import Block, CommandLine, Headline, Text
 from tasks.output.report import Report
 from tasks.snapshots.format.age_keys import DecryptionKeys
 
@@ -63,10 +63,10 @@ class InitReport(Report):
             yield Text(f"The password is not in the file: each run reads it from {self.password_reference}.")
         if self.is_existing_cluster:
             yield Headline(f"wrote {self.file} for the etcd that runs there. Its setup stays as it is. Next:")
-            yield Command(format_command(self.next_flow, cluster=str(self.file)), indent=2)
+            yield CommandLine(Command(self.next_flow, cluster=str(self.file)), indent=2)
         else:
             yield Headline(f"wrote {self.file}. To see what will be done on the hosts:")
-            yield Command(format_command("bootstrap-cluster", "--plan", cluster=str(self.file)), indent=2)
+            yield CommandLine(Command("bootstrap-cluster", "--plan", cluster=str(self.file)), indent=2)
 
 
 @click.command(
@@ -145,9 +145,9 @@ def _init_from_etcdctl_variables(name: str, file: Path, backups: str) -> InitRep
     """Write the file for the cluster that etcdctl reaches, if a backup of it is allowed."""
     urls = read_endpoint_urls(os.environ)
     cluster = parse_cluster(_render_endpoints_file(name, urls, backups).encode(), file, os.environ).cluster
-    set_current_cluster(cluster)
     try:
-        urls, unreachable_members = verify_endpoints(cluster)
+        with use_cluster(cluster):
+            urls, unreachable_members = verify_endpoints(cluster)
     except EtcdFlowsError as error:
         error.state = f"{file} was not written"
         if isinstance(error, AccessDenied):
@@ -229,9 +229,9 @@ def _discover_or_warn(host: Host) -> DiscoveredEtcd | None:
     try:
         return discover_etcd(host)
     except HostError as error:
-        print_message(f"{host.name}: could not find out whether etcd runs there: {error.message}", stderr=True)
+        print_message(Message(f"{host.name}: could not find out whether etcd runs there: ", error.message), stderr=True)
         if error.remedy:
-            print_message(f"  what to do: {error.remedy}", stderr=True)
+            print_message(Message("  what to do: ", error.remedy), stderr=True)
         return None
 
 
@@ -279,10 +279,10 @@ def _render_snapshots_section(backups: str) -> list[str]:
         kind, settings = server
         pairs = ", ".join(f"{key}: {value}" for key, value in settings.items())
         store = f"{{name: offsite, {kind}: {{{pairs}}}}}"
+    serve_command = Command("serve", cluster=NO_CLUSTER)
     return [
         "snapshots:",
-        f'  schedule: "H H/6 * * *"{"":16}# every six hours, '
-        f"while `{format_command('serve', cluster=NO_CLUSTER)}` runs",
+        f'  schedule: "H H/6 * * *"{"":16}# every six hours, while `{serve_command!s}` runs',
         f"  stores: [{store}]",
     ]
 

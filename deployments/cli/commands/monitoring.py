@@ -19,6 +19,7 @@ import click
 import yaml
 from pydantic_core import from_json
 
+from deployments.cli.cluster_files import work_on_cluster
 from deployments.cli.command_builder import (
     CommandWithProgress,
     cluster_argument,
@@ -49,7 +50,7 @@ from tasks.monitoring.prometheus import (
     scrape_tls_dir_name,
 )
 from tasks.monitoring.rules import ALERT_RUNBOOK_FILE, alert_runbook_url, build_alert_rule_groups
-from tasks.output.blocks import Block, Command, Text, Verbatim
+from tasks.output.blocks import Block, CommandLine, Text, Verbatim
 from tasks.output.report import RenderOnly, Report
 from tasks.pki.authority import load_ca
 from tasks.pki.certificates import format_utc_minute, parse_pem_certificates
@@ -120,7 +121,7 @@ def run_monitoring(
     Also writes the scrape configuration, and a client certificate if the members serve metrics over TLS. DIRECTORY is
     by default etcd-CLUSTER in the current directory.
     """
-    cluster = load_cluster(cluster_name).cluster
+    cluster = work_on_cluster(load_cluster(cluster_name).cluster)
     request = MonitoringExportRequest(target, directory, prometheus_url, release)
     directory = request.directory or Path(f"etcd-{cluster.name}")
     client_files = _load_client_files(cluster)
@@ -216,7 +217,7 @@ def _render_instructions(request: MonitoringExportRequest, directory: Path) -> I
     """Yield how to use the files."""
     if request.target == "prometheus-operator":
         yield Text("Apply them in the namespace of kube-prometheus-stack:")
-        yield Command(f"kubectl apply -n monitoring -f {directory}", indent=2)
+        yield CommandLine(f"kubectl apply -n monitoring -f {directory}", indent=2)
         yield Text(
             f"These files are for the Helm release {request.release}; if yours has another name, use --release NAME."
         )
@@ -255,7 +256,9 @@ def _render_client_instructions(
     yield Text(f"Take ca.crt, {cert} and {key} from {cluster.hosts[0].paths.pki_dir} on a member,", indent=2)
     if on_kubernetes:
         sources = f"--from-file=ca.crt --from-file=tls.crt={cert} --from-file=tls.key={key}"
-        yield Command(f"kubectl -n monitoring create secret generic etcd-{cluster.name}-client {sources}", "and run", 2)
+        yield CommandLine(
+            f"kubectl -n monitoring create secret generic etcd-{cluster.name}-client {sources}", "and run", 2
+        )
     else:
         yield Text(f"and save them as ca.crt, client.crt and client.key in {directory / tls_dir}", indent=2)
 

@@ -16,10 +16,10 @@ from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, json_option
 from deployments.cli.output import print_report, truncate_rows
 from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
-from tasks.config.commands import format_command
 from tasks.errors import InputError
 from tasks.kubernetes.keys import parse_kubernetes_key
-from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Tone
+from tasks.messages import Command, Message
+from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Tone
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import plural
@@ -110,7 +110,7 @@ class SalvageReport(Report):
     """Has one JSON object for each of these keys, with `key`, `key_base64` and `reason`; null if there are none."""
     unlisted_risks: list[Risk]
     """What can be wrong without being listed."""
-    restore_command: RenderOnly[str]
+    restore_command: RenderOnly[str | Message]
 
     def render(self) -> Iterator[Block]:
         """Yield the verdict, the damage, what may be wrong, and the next step."""
@@ -134,14 +134,14 @@ class SalvageReport(Report):
         yield Notes(risks, "What can be wrong without being listed:")
         yield Text("Keep the damaged data. Restore this snapshot only if no intact member or backup is good enough.")
         if self.restore_command:
-            yield Command(self.restore_command, "to plan the restore")
+            yield CommandLine(self.restore_command, "to plan the restore")
         else:
             yield from self._render_manual_restore()
 
     def _render_manual_restore(self) -> Iterator[Block]:
         words = ["etcdutl", "snapshot", "restore", self.snapshot, "--data-dir", f"{self.snapshot}.etcd"]
         words += ["--bump-revision", str(MIN_REVISION_BUMP), "--mark-compacted"]
-        yield Command(shlex.join(words), "to restore it into a new directory")
+        yield CommandLine(shlex.join(words), "to restore it into a new directory")
         yield Text("To replace a member's data, add its --name, --initial-advertise-peer-urls and --initial-cluster.")
 
     def _render_doubts(self) -> Iterator[Block]:
@@ -222,7 +222,7 @@ def run_salvage(source: str, snapshot: Path, *, cluster_name: str, as_json: bool
         doubtful_keys=groups,
         doubtful_keys_file=str(keys_path) if groups else None,
         unlisted_risks=salvage.risks,
-        restore_command=format_command("disaster-restore", "--file", str(snapshot), "--plan") if cluster_name else "",
+        restore_command=Command("disaster-restore", "--file", str(snapshot), "--plan") if cluster_name else "",
     )
     return print_report(report, as_json=as_json)
 

@@ -54,7 +54,7 @@ from deployments.server.process import (
 from flows.runtime.prefect.links import format_ui_link
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.output.blocks import Command
+from tasks.output.blocks import CommandLine
 from tasks.output.units import plural
 from tasks.polling import poll_for
 
@@ -202,7 +202,7 @@ def _serve(options: ServeOptions, children: _ChildProcesses, stop: threading.Eve
         server.url_file.write_text(url + "\n")
         print_message(f"UI: {url.removesuffix('/api')}, with the user and password in {server.auth_file}")
         settings = f"PREFECT_API_URL={url} PREFECT_API_AUTH_STRING=$(cat {server.auth_file})"
-        print_blocks([Command(f"export {settings}", "for other programs")])
+        print_blocks([CommandLine(f"export {settings}", "for other programs")])
     if stop.is_set():
         return 0
     file_stats = _stat_cluster_files()

@@ -30,12 +30,12 @@ from tasks.cluster.keyspace import (
     pair_by_key,
     prefix_key_range,
 )
-from tasks.config.commands import format_command
 from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.rpc import KeyValue
 from tasks.keys.selection import KeySelection, build_key_selection
 from tasks.keys.value_text import ValueFormatter, ValueNotShown
+from tasks.messages import Command, Message
 from tasks.output.blocks import Block, Headline, Notes, Table
 from tasks.output.keys import KeyName, format_key
 from tasks.output.report import Report, ReportPart
@@ -160,8 +160,10 @@ def run_snapshots_get(
             with connect_to_members(load_cluster_with_secrets(cluster_name)) as members:
                 _print_changes(items, _iter_selected(current_keyspace(members), selection), formatter)
         elif not _print_values(items, formatter):
-            browse = format_command("snapshots browse", snapshot)
-            raise InputError(f"{keyspace.name} has none of the selected keys", remedy=f"list its prefixes: {browse}")
+            browse = Command("snapshots browse", snapshot)
+            raise InputError(
+                f"{keyspace.name} has none of the selected keys", remedy=Message("list its prefixes: ", browse)
+            )
     return 0
 
 

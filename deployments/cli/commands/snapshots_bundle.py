@@ -19,12 +19,12 @@ from deployments.cli.command_builder import (
 from deployments.cli.output import print_report
 from deployments.cli.ssh_config import read_configured_login, split_destination
 from tasks.config.cluster import Cluster
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.config.load import ClusterFileError, parse_cluster
 from tasks.config.snapshots import parse_store_location
 from tasks.config.values import PathContext
 from tasks.errors import InputError
 from tasks.hosts.control_plane_files import ControlPlaneFiles
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.overrides import Override
@@ -84,7 +84,7 @@ class BundleReport(Report):
         steps = [] if self.has_new_hosts else [f"put the new hosts into {file}"]
         steps += [
             "make sure that the old hosts are wiped or fenced (switched off is not enough)",
-            format_command("bootstrap-cluster", *options, cluster=file),
+            str(Command("bootstrap-cluster", *options, cluster=file)),
             "the same without --plan; README.txt lists what else is needed"
             + ("" if self.has_kubernetes_keys else " (Kubernetes' encryption keys)"),
         ]
@@ -221,7 +221,7 @@ def _make_placeholder_cluster(name: str, location: BackupLocation) -> Cluster:
     except ClusterFileError as error:
         message = "; ".join(f"{problem.key}: {problem.message}" for problem in error.problems)
         raise InputError(
-            message, remedy=f"see `{format_command('snapshots bundle', '--help', cluster=NO_CLUSTER)}`"
+            message, remedy=Message("see ", Command("snapshots bundle", "--help", cluster=NO_CLUSTER).in_backticks)
         ) from None
 
 

@@ -99,7 +99,9 @@ def run_snapshots_copy(
                 source_store, target_store, SEGMENT_KEY_PREFIX, source_catalog.trusted_keys
             )
             for reason, count in Counter(manifest.reason for manifest in source_catalog.ignored).items():
-                print_message(f"not copied: {plural(count, 'manifest')} ({replace_unprintable(reason)})", stderr=True)
+                print_message(
+                    f"not copied: {plural(count, 'manifest')} ({replace_unprintable(str(reason))})", stderr=True
+                )
         for entry in entries or find_snapshots_to_copy(source_catalog, target_catalog):
             copy = copy_snapshot(entry, source_store, target_store, target_catalog, key, lambda: datetime.now(UTC))
             if pin_reason and key is not None:

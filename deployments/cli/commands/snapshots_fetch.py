@@ -15,6 +15,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
+from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import format_size
@@ -87,8 +88,8 @@ def resolve_snapshot_argument(repository: SnapshotRepository, snapshot: str) -> 
     entry = find_snapshot(repository.catalogs, snapshot)
     if snapshot == "latest":
         newer_snapshots = find_skipped_newer_snapshots(repository.catalogs, entry)
-        skipped = [f"{newer.id} in {newer.store}: {reason}" for newer, reason in newer_snapshots]
+        skipped: list[str | Message] = [f"{newer.id} in {newer.store}: {reason}" for newer, reason in newer_snapshots]
         if ignored := find_newer_ignored_manifest(repository.catalogs, entry):
-            skipped.append(f"{ignored.id} in {ignored.store}: {ignored.reason}")
+            skipped.append(Message(f"{ignored.id} in {ignored.store}: ", ignored.reason))
         print_blocks([Notes(skipped, label="skipped", tone="warning")], stderr=True)
     return entry

@@ -15,6 +15,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import store_option
 from deployments.cli.output import print_report
+from tasks.messages import Message
 from tasks.output.blocks import Block, Notes, Text
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import replace_unprintable
@@ -128,7 +129,7 @@ class SnapshotListReport(Report):
     deleted ones can't be listed; empty = there have never been any."""
     deleted: dict[str, list[str]]
     """Ids of deleted or damaged snapshots that can be recovered."""
-    failed: dict[str, str]
+    failed: dict[str, str | Message]
     """The error of each store that could not be read."""
     copies: RenderOnly[list[SnapshotCopies]]
     catalogs: RenderOnly[Sequence[Catalog]]
@@ -144,7 +145,7 @@ class SnapshotListReport(Report):
         if self.copies:
             yield build_snapshots_table(self.copies, self.now)
         ignored = [
-            replace_unprintable(f"{manifest.key} in {manifest.store}: {manifest.reason}")
+            replace_unprintable(f"{manifest.key} in {manifest.store}: {manifest.reason!s}")
             for manifest in self.ignored[:MAX_IGNORED_SHOWN]
         ]
         if len(self.ignored) > MAX_IGNORED_SHOWN:
@@ -153,7 +154,7 @@ class SnapshotListReport(Report):
         for catalog in self.catalogs:
             yield Text(summarize_catalog(catalog))
             if catalog.state in ("deleted", "missing"):
-                yield Text(f"to recover: {lost_snapshots_remedy(catalog)}", "error", indent=2)
+                yield Text(Message("to recover: ", lost_snapshots_remedy(catalog)), "error", indent=2)
         if any(catalog.trusted_keys is None and catalog.ignored for catalog in self.catalogs):
             yield Text(NO_TRUSTED_KEY_REMEDY, "warning")
 

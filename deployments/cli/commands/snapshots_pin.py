@@ -15,8 +15,8 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_report
-from tasks.config.commands import format_command
 from tasks.errors import Refused
+from tasks.messages import Command, Message
 from tasks.output.blocks import Block, Headline
 from tasks.output.report import RenderOnly, Report
 from tasks.snapshots.catalog.find import (
@@ -92,7 +92,7 @@ def run_snapshots_unpin(cluster_name: str, snapshot: str, reason: str, *, store:
         if not copies:
             raise Refused(
                 f"snapshot {snapshot[:60]} is not pinned",
-                remedy=f"`{format_command('snapshots list', '--pinned')}` lists the pinned ones",
+                remedy=Message(Command("snapshots list", "--pinned").in_backticks, " lists the pinned ones"),
             )
         for copy in copies:
             sidecar = make_unpin_sidecar(copy.manifest, datetime.now(UTC), copy.verification.pins, reason)

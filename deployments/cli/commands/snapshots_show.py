@@ -19,6 +19,7 @@ from deployments.cli.command_builder import (
 from deployments.cli.commands.snapshots_list import ListedCopy
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_report
+from tasks.messages import Message
 from tasks.output.blocks import Block, Text
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import format_duration, format_size, plural, replace_unprintable
@@ -50,7 +51,7 @@ class SidecarRecord(ReportPart):
     """A record next to a snapshot, of a verification or a pin."""
 
     key: str
-    ignored: str
+    ignored: str | Message
     """Why it does not count; empty if it does."""
     mark: dict[str, Any] | None
     """Its contents; null if it can't be read."""
@@ -157,20 +158,22 @@ def _describe_copy(copy: CopyWithRecords, now: datetime) -> Iterator[tuple[str, 
     yield "verified", describe_verification(copy.entry, now)
     yield "bundle", "yes" if copy.bundle else "no"
     for sidecar in copy.entry.sidecars:
-        yield "mark", _describe_sidecar(sidecar)
+        yield "mark", str(_describe_sidecar(sidecar))
 
 
-def _describe_sidecar(sidecar: StoredSidecar) -> str:
+def _describe_sidecar(sidecar: StoredSidecar) -> str | Message:
     mark = sidecar.record
     if mark is None:
-        return f"{sidecar.key}: unreadable: {sidecar.ignored}"
+        return Message(f"{sidecar.key}: unreadable: ", sidecar.ignored)
     result: str = mark.kind
     if mark.kind == "verification":
         contents = f", {format_database_contents(mark.contents)}" if mark.contents else ""
         result = f"{mark.level}: passed{contents}" if mark.ok else f"{mark.level}: FAILED"
     reason = f": {mark.reason}" if mark.reason else ""
-    ignored = f" [does not count: {sidecar.ignored}]" if sidecar.ignored else ""
-    return f"{datetime.fromtimestamp(mark.at, UTC):%Y-%m-%d %H:%M:%S} UTC by {mark.by}  {result}{reason}{ignored}"
+    ignored = Message(" [does not count: ", sidecar.ignored, "]") if sidecar.ignored else ""
+    return Message(
+        f"{datetime.fromtimestamp(mark.at, UTC):%Y-%m-%d %H:%M:%S} UTC by {mark.by}  {result}{reason}", ignored
+    )
 
 
 def format_database_contents(contents: VerifiedContents) -> str:

@@ -16,9 +16,9 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import store_option
 from deployments.cli.output import print_message, print_report
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, StoreError
-from tasks.output.blocks import Block, Command
+from tasks.messages import Command, Message
+from tasks.output.blocks import Block, CommandLine
 from tasks.output.plain import format_plain
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.plans.model import Plan
@@ -45,8 +45,8 @@ class UndeleteReport(Report):
     planned: list[PlannedRecovery]
     recovered: dict[str, list[str]]
     """Ids by store; none with --plan."""
-    notes: list[str]
-    failed: dict[str, str]
+    notes: list[str | Message]
+    failed: dict[str, str | Message]
     """The error of each store that failed."""
     cluster_name: RenderOnly[str]
 
@@ -58,7 +58,7 @@ class UndeleteReport(Report):
     def render(self) -> Iterator[Block]:
         """Yield what to do next. The plan was shown before it was applied."""
         if self.recovered:
-            yield Command(format_command("verify-snapshots"), f"{self.cluster_name}: backups recovered; to verify them")
+            yield CommandLine(Command("verify-snapshots"), f"{self.cluster_name}: backups recovered; to verify them")
 
 
 @click.command("undelete", cls=CommandWithProgress)

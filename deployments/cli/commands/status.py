@@ -13,19 +13,19 @@ from pathlib import Path
 
 import click
 
-from deployments.cli.cluster_files import discover_cluster_files, load_cluster_with_secrets
+from deployments.cli.cluster_files import discover_cluster_files, use_cluster_file
 from deployments.cli.command_builder import CommandWithProgress, json_option
 from deployments.cli.output import print_report
 from tasks.checks.member_health import member_health_findings, select_health_errors
 from tasks.checks.summary import ClusterHealth, ClusterOverview
 from tasks.config.cluster import Cluster, MemberEndpoint
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError
 from tasks.etcd.connect import connect_endpoint, list_member_endpoints
 from tasks.etcd.endpoints import read_endpoint_cert_expiries
 from tasks.etcd.members import ClusterView
 from tasks.host_names import format_host_names
-from tasks.output.blocks import Block, Command, Table, Text, Tone
+from tasks.messages import NO_CLUSTER, Command, Message, join_messages
+from tasks.output.blocks import Block, CommandLine, Table, Text, Tone
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.snapshots.catalog.sidecars import VerificationLevel
@@ -56,7 +56,7 @@ class ClusterStatus(ReportPart):
     """Duration of that drill."""
     certificate_days: float | None
     """Days until the first certificate expires."""
-    attention: list[str]
+    attention: list[str | Message]
     """What needs attention; `check-cluster` says what to do."""
     overview: RenderOnly[ClusterOverview]
 
@@ -100,8 +100,8 @@ class StatusReport(Report):
         for status in self.clusters:
             if status.attention:
                 yield Text("")
-                yield Text(f"{status.cluster}: {'; '.join(status.attention)}", "warning")
-                yield Command(format_command("check-cluster", cluster=status.overview.argument), indent=2)
+                yield Text(Message(f"{status.cluster}: ", join_messages("; ", status.attention)), "warning")
+                yield CommandLine(Command("check-cluster", cluster=status.overview.argument), indent=2)
 
 
 @click.command("status", cls=CommandWithProgress, examples=("", "prod-a prod-b --watch"))
@@ -129,7 +129,7 @@ def run_status(cluster_names: Sequence[str], *, watch: bool, as_json: bool) -> i
 def _list_all_clusters() -> list[str]:
     if files := discover_cluster_files(os.environ):
         return [str(file) for file in files]
-    remedy = f"give the path of one, or write one: {format_command('init', '--help', cluster=NO_CLUSTER)}"
+    remedy = Message("give the path of one, or write one: ", Command("init", "--help", cluster=NO_CLUSTER))
     raise InputError("there is no cluster file here", remedy=remedy)
 
 
@@ -137,17 +137,20 @@ def read_cluster_overview(cluster_name: str) -> ClusterOverview:
     """Query the members and read the stores of a cluster. Never raises: errors are added to ``attention``."""
     overview = ClusterOverview(Path(cluster_name).stem, cluster_name)
     try:
-        cluster = load_cluster_with_secrets(cluster_name)
+        with use_cluster_file(cluster_name) as cluster:
+            _add_members_and_backups(cluster, overview)
     except EtcdFlowsError as error:
         overview.attention.append(error.message)
-        return overview
+    return overview
+
+
+def _add_members_and_backups(cluster: Cluster, overview: ClusterOverview) -> None:
     overview.cluster = cluster.name
     for read in (partial(_query_members, cluster, overview), partial(overview.add_backups, cluster)):
         try:
             read()
         except EtcdFlowsError as error:
             overview.attention.append(error.message)
-    return overview
 
 
 def _query_members(cluster: Cluster, overview: ClusterOverview) -> None:
@@ -159,9 +162,9 @@ def _query_members(cluster: Cluster, overview: ClusterOverview) -> None:
             views[endpoint.name] = ClusterView(client.status(), client.list_members(), alarms=())
         expiries.extend(read_endpoint_cert_expiries(endpoint).values())
 
-    problems = defaultdict[str, list[str]](list)
+    problems = defaultdict[str | Message, list[str]](list)
     for name, error in run_on_hosts(list_member_endpoints(cluster), in_thread(query)).errors.items():
         problems["no response" if isinstance(error, HostUnreachable) else error.message].append(name)
-    overview.attention += [f"{format_host_names(names)}: {problem}" for problem, names in problems.items()]
+    overview.attention += [Message(f"{format_host_names(names)}: ", problem) for problem, names in problems.items()]
     health_errors = select_health_errors(member_health_findings(cluster, views, errors={}, quotas={}))
     overview.add_members(cluster, [view.status for view in views.values()], expiries, health_errors)

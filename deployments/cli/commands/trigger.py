@@ -22,8 +22,8 @@ from deployments.server.api import PrefectApiError, configure_prefect_client, tr
 from flows.declarations import FLOWS, FLOWS_BY_NAME
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.links import format_ui_link
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.errors import InputError, Refused
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.output.blocks import Block, Text, Verbatim
 from tasks.output.report import RenderOnly, Report
 from tasks.polling import NO_TIMEOUT, poll_for
@@ -144,8 +144,11 @@ def run_trigger(
                     raise PrefectApiError(
                         f"the Prefect API at {url} failed while run {run.id} was followed ({type(error).__name__})",
                         state="the run was started, and may still be running",
-                        remedy="do not start it again; see the run in the UI once the API responds; until then, "
-                        f"`{format_command('locks', cluster=cluster_name)}` shows whether it is changing hosts",
+                        remedy=Message(
+                            "do not start it again; see the run in the UI once the API responds; until then, ",
+                            Command("locks", cluster=cluster_name).in_backticks,
+                            " shows whether it is changing hosts",
+                        ),
                     ) from error
     except KeyboardInterrupt:
         print_message("stopped waiting: the run continues; to cancel it, use the UI", stderr=True)
@@ -173,7 +176,7 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
     flows = list(FLOWS_BY_NAME)
     if flow not in flows:
         similar = difflib.get_close_matches(flow, flows, 1)
-        remedy = f"did you mean {similar[0]}?" if similar else f"the flows are {', '.join(flows)}"
+        remedy: str | Message = f"did you mean {similar[0]}?" if similar else f"the flows are {', '.join(flows)}"
         raise InputError(f"no flow is called {flow!r}", remedy=remedy)
     for deployment in read_registered_deployments(client, [cluster_name, SHARED_DEPLOYMENT_TAG], flow).values():
         if deployment.runs_for(cluster_name):
@@ -184,7 +187,7 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
     remedy = (
         f"did you mean {similar[0]}?"
         if similar
-        else f"after adding a cluster file: {format_command('deploy', cluster=NO_CLUSTER)}"
+        else Message("after adding a cluster file: ", Command("deploy", cluster=NO_CLUSTER))
     )
     raise InputError(f"{flow} is not deployed for {cluster_name}", remedy=remedy)
 

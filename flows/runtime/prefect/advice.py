@@ -1,15 +1,20 @@
-"""Advice for people in Prefect's UI, who have no shell on the worker.
+"""How a command reaches Prefect's UI, where people have no shell on the worker.
 
-A command becomes a deployment to run, and an option becomes a parameter.
-Only what is sent to Prefect is reworded. Plans, files on hosts and the errors that callers get keep their commands.
+1. Code puts a ``Command`` or ``Options`` into a ``Message`` (:mod:`tasks.messages`). There it stays data, through
+   errors, findings, plans and reports.
+2. Whatever is sent to Prefect (log lines, states, artifacts, events, the overview page, the approval form) becomes text
+   in ``format_message`` of the current run (:class:`tasks.run.Run`).
+3. If the run's cluster has deployments, that is :meth:`DeployedCluster.format_message`: a command becomes a deployment
+   to run, and an option becomes a parameter. Otherwise, it is the command line that a terminal shows.
+
+Files on hosts, and the reports and errors that callers get, keep their command lines.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Any, get_origin
@@ -23,9 +28,9 @@ from flows.declarations import FLOWS
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.declarations.options import FlowOption
-from tasks.config.commands import FormattedCommand, find_formatted_commands, format_command
 from tasks.config.load import find_cluster_file
 from tasks.errors import InputError
+from tasks.messages import Command, Message, Options
 
 
 @dataclass(frozen=True)
@@ -42,47 +47,35 @@ class DeployedCluster:
     pool: str
     flow: str = ""
 
-    def reword_commands(self, text: str) -> str:
-        """Replace each option, and each command for this cluster, that was formatted in this process."""
+    def format_message(self, message: str | Message) -> str:
+        """Return a message with deployments instead of this cluster's commands, and parameters instead of options."""
+        return "".join(map(self._format_part, Message(message).parts))
 
-        def reword(command: FormattedCommand) -> str:
-            if not command.name:
-                return _format_parameters(self.flow, command)
-            if command.words and _get_file_name(command.words[0]) == self.name:
-                return self._format_advice(command.name, command.words[1:])
-            return command.line
+    def _format_part(self, part: str | Command | Options) -> str:
+        match part:
+            case Options():
+                return _format_parameters(self.flow, part)
+            case Command() if _get_file_name(part.cluster) == self.name:
+                return self._format_command(part)
+        return str(part)
 
-        return _replace_formatted_commands(text, reword)
-
-    def _format_advice(self, command_name: str, words: Sequence[str]) -> str:
+    def _format_command(self, command: Command) -> str:
         """The deployment with its parameters. A command that is no flow stays one, with a name instead of a path."""
-        declaration = next((declared for declared in FLOWS if declared.flow.name == command_name), None)
-        parameters = convert_to_parameters(declaration.options(), words) if declaration else None
+        declaration = next((declared for declared in FLOWS if declared.flow.name == command.name), None)
+        parameters = convert_to_parameters(declaration.options(), command.words) if declaration else None
         if parameters is None:
-            return format_command(command_name, *words, cluster=self.name)
+            return str(Command(command.name, *command.words, cluster=self.name))
         assignments = _format_assignments({"cluster": self.name, **parameters})
-        return f"deployment {deployment_name(command_name, self.name, self.pool)} with {assignments}"
+        return f"deployment {deployment_name(command.name, self.name, self.pool)} with {assignments}"
 
 
-def reword_options(text: str, flow: str) -> str:
-    """Replace the options in a help text by the parameters of this flow."""
-    return _replace_formatted_commands(
-        text, lambda command: command.line if command.name else _format_parameters(flow, command)
-    )
+def format_option_help(text: str | Message, flow: str) -> str:
+    """Return the help text of an option for the form of this flow, with parameters instead of options."""
+    parts = Message(text).parts
+    return "".join(_format_parameters(flow, part) if isinstance(part, Options) else str(part) for part in parts)
 
 
-def _replace_formatted_commands(text: str, reword: Callable[[FormattedCommand], str]) -> str:
-    """Replace what ``format_command`` and ``format_options`` have returned; nothing is parsed."""
-    commands = {command.line: command for command in find_formatted_commands(text)}
-    if not commands:
-        return text
-    # The longest first, and in one pass: a command contains options, and may be the beginning of another command.
-    lines = "|".join(re.escape(line) for line in sorted(commands, key=len, reverse=True))
-    whole_words = rf"(?<![\w-])(?:{lines})(?!\.?[\w=-])"  # `status prod` is not in `status prod-b`
-    return re.sub(whole_words, lambda match: reword(commands[match[0]]), text)
-
-
-def _format_parameters(flow: str, options: FormattedCommand) -> str:
+def _format_parameters(flow: str, options: Options) -> str:
     """Options as the parameters of this flow; if it lacks them, as those of the first flow that has them."""
     for declaration in sorted(FLOWS, key=lambda declared: declared.flow.name != flow):
         parameters = convert_to_parameters(declaration.options(), options.words)
@@ -91,7 +84,7 @@ def _format_parameters(flow: str, options: FormattedCommand) -> str:
         (name, value), *_ = parameters.items()
         lacks_value = len(options.words) == 1 and not isinstance(value, bool)
         return f"parameter {name}" if lacks_value else _format_assignments(parameters)
-    return options.line
+    return str(options)
 
 
 def find_deployed_cluster(cluster_argument: str) -> DeployedCluster | None:

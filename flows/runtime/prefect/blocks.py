@@ -11,6 +11,7 @@ from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.pki.shared_keys import LAST_SYNC_FILE, KeyFileContents, SharedKeys
 
@@ -86,5 +87,5 @@ def sync_shared_keys(cluster: Cluster) -> None:
     except InputError as error:  # a restore at night must not depend on Prefect
         if not (cluster.pki.state_dir / LAST_SYNC_FILE).exists():
             raise
-        emit("warning", f"{error.message}; continuing with this machine's copy of the keys")
+        emit("warning", Message(error.message, "; continuing with this machine's copy of the keys"))
     shared.sync_on_change()

@@ -20,15 +20,15 @@ from pydantic import Field
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import FlowOption, FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
-from flows.runtime.prefect.advice import find_deployed_cluster, reword_options
+from flows.runtime.prefect.advice import find_deployed_cluster, format_option_help
 from flows.runtime.prefect.interruption import build_interruption_hooks
 from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, quiet_engine_logs, write_run_log
 from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
 from flows.runtime.prefect.schedules import scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
 from tasks.config.cluster import Cluster
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.errors import EtcdFlowsError, InputError
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.output.errors import render_error
 from tasks.output.events import publish_event
 from tasks.output.plain import format_plain, format_state_message
@@ -111,7 +111,7 @@ def _build_signature(options_class: type[FlowOptions]) -> inspect.Signature:
             default=inspect.Parameter.empty if option.required else _to_json_default(option.default),
             annotation=Annotated[
                 _build_parameter_type(option),
-                Field(description=reword_options(option.help, options_class.flow.name), ge=option.minimum),
+                Field(description=format_option_help(option.help, options_class.flow.name), ge=option.minimum),
             ],
         )
         for option in options_class.options()
@@ -169,13 +169,13 @@ def _run_unless_skipped(run: Callable[[], Report]) -> State[Any]:
     except EtcdFlowsError as error:
         if current_run().deployed:
             _publish_invalid_file_event(error)
-        blocks = list(render_error(error))
+        blocks = current_run().format_messages_in(render_error(error))
         write_run_log(RESULT_LOGGER_NAME, logging.ERROR, format_plain(blocks))
-        message = current_run().format_advice(format_state_message(blocks, failed=True))
+        message = format_state_message(blocks, failed=True)
         return Failed(name=STATE_NAMES_BY_EXIT_CODE[error.exit_code], message=message, data=error)
-    write_run_log(RESULT_LOGGER_NAME, logging.INFO, str(report))
-    message = current_run().format_advice(format_state_message(report.render(), failed=False))
-    return Completed(message=message, data=report)
+    blocks = current_run().format_messages_in(report.render())
+    write_run_log(RESULT_LOGGER_NAME, logging.INFO, format_plain(blocks))
+    return Completed(message=format_state_message(blocks, failed=False), data=report)
 
 
 def wait_for_prefect_api() -> None:
@@ -193,8 +193,8 @@ def _publish_invalid_file_event(error: EtcdFlowsError) -> None:
     """
     if isinstance(error, InputError) and flow_run.flow_name == CheckCluster.flow.name:
         name = str(flow_run.parameters["cluster"])
-        reason = f"its flows can't run on worker {platform.node()}: {error.message}"
-        reason += (
-            f" (if the cluster no longer exists, run: {format_command('deploy', '--remove', name, cluster=NO_CLUSTER)})"
+        reason: str | Message = Message(f"its flows can't run on worker {platform.node()}: ", error.message)
+        reason += Message(
+            " (if the cluster no longer exists, run: ", Command("deploy", "--remove", name, cluster=NO_CLUSTER), ")"
         )
         publish_event("cluster.unhealthy", name, {"why": reason})

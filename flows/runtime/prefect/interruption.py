@@ -17,6 +17,7 @@ from flows.runtime.prefect.final_message import replace_final_message, replace_f
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME
 from flows.runtime.prefect.run import PrefectRun
 from tasks.config.cluster import Cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.errors import EtcdFlowsError
 from tasks.output.blocks import Text
 from tasks.output.errors import render_error
@@ -50,15 +51,17 @@ def build_interruption_hooks(on_interrupted: Callable[[Cluster, str], EtcdFlowsE
             flow_run = client.read_flow_run(flow_run.id)  # the one that a worker passes may lack its work pool
         with _EndedRun(flow_run, flow.name) as run, closing(run):
             cluster = load_cluster_with_keys(str(flow_run.parameters["cluster"]), "members", flow.name).cluster
-            error = on_interrupted(cluster, "has crashed" if state.is_crashed() else "was cancelled")
+            with use_cluster(cluster):
+                error = on_interrupted(cluster, "has crashed" if state.is_crashed() else "was cancelled")
             close_unused_connections()
 
         blocks = list(render_error(error))
         if state.is_crashed():
             blocks.append(Text(f"cause: {state.message}", indent=2))
         emit_blocks("warning", blocks)  # for a terminal; the run's log no longer gets progress
-        flow_run_logger(flow_run, flow).getChild(STEP_LOGGER_NAME).error(run.format_advice(format_plain(blocks)))
-        message = run.format_advice(format_state_message(blocks, failed=True))
+        blocks = run.format_messages_in(blocks)
+        flow_run_logger(flow_run, flow).getChild(STEP_LOGGER_NAME).error(format_plain(blocks))
+        message = format_state_message(blocks, failed=True)
         if state.is_final():
             replace_final_message(flow_run.id, message)
         else:

@@ -8,7 +8,6 @@ from prefect.exceptions import MissingContextError
 from prefect.logging import get_run_logger
 
 from tasks.errors import EtcdFlowsError
-from tasks.run import current_run
 
 #: Ends of the names of our loggers: for progress, which ``etcd-flows trigger`` shows, and for a run's last message.
 STEP_LOGGER_NAME, RESULT_LOGGER_NAME = "steps", "result"
@@ -22,7 +21,7 @@ def write_run_log(logger_name: str, level: int, text: str) -> None:
         logger = get_run_logger()
     except MissingContextError:
         return
-    logger.getChild(logger_name).log(level, current_run().format_advice(text))  # type: ignore[union-attr]
+    logger.getChild(logger_name).log(level, text)  # type: ignore[union-attr]
 
 
 def quiet_engine_logs(flow_run_id: str) -> None:

@@ -32,11 +32,13 @@ from flows.runtime.prefect.links import format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
 from flows.runtime.prefect.overview import update_line
 from flows.runtime.prefect.snapshot_list import update_snapshots
+from tasks.messages import Message
 from tasks.output.overview_line import LinePart
+from tasks.output.plain import format_plain
 from tasks.output.progress import ProgressEvent, emit, format_progress_event, subscribe_to_progress, throttle_progress
 from tasks.output.snapshot_list import SnapshotList
 from tasks.output.units import plural
-from tasks.run import Pending, Run, TaskCall
+from tasks.run import Pending, Run, TaskCall, current_run
 
 T = TypeVar("T")
 
@@ -89,29 +91,24 @@ class PrefectRun(Run):
 
     def publish(self, key: str, data: str | float, description: str) -> None:
         """Create an artifact, or replace the one with this key that is waiting to be sent."""
-        self._outbox.put_artifact(key, self.format_advice(data) if isinstance(data, str) else data, description)
+        self._outbox.put_artifact(key, data, description)
 
     def publish_line(self, part: LinePart) -> None:
         """Replace a part of a cluster's line on the overview page."""
-        reworded = part.model_copy(update={"attention": self.format_advice(part.attention)})
-        self._outbox.add_request(f"{part.cluster}: {part.subject}", lambda client: update_line(client, reworded))
+        self._outbox.add_request(f"{part.cluster}: {part.subject}", lambda client: update_line(client, part))
 
-    def format_advice(self, text: str) -> str:
-        """Replace commands by deployments, if the run's cluster has them."""
-        return self._deployed_cluster.reword_commands(text) if self._deployed_cluster else text
+    def format_message(self, message: str | Message) -> str:
+        """Show commands as deployments and options as parameters, if the run's cluster has deployments."""
+        return self._deployed_cluster.format_message(message) if self._deployed_cluster else str(message)
 
     def publish_snapshots(self, snapshots: SnapshotList) -> None:
         """Replace the page with a cluster's snapshots, and the choices in its forms."""
-        reworded = replace(snapshots, page=self.format_advice(snapshots.page))
-        self._outbox.add_request(f"{snapshots.cluster}: snapshots", lambda client: update_snapshots(client, reworded))
+        self._outbox.add_request(f"{snapshots.cluster}: snapshots", lambda client: update_snapshots(client, snapshots))
 
     def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
         """Send an event. If this fails, only warn."""
-        reworded = {
-            key: self.format_advice(value) if isinstance(value, str) else value for key, value in payload.items()
-        }
         try:
-            emit_event(event=event, resource=dict(resource), payload=reworded)
+            emit_event(event=event, resource=dict(resource), payload=dict(payload))
         except Exception as error:  # noqa: BLE001 - an event must never fail the run
             emit("warning", f"the event could not be sent ({type(error).__name__}: {error})")
 
@@ -135,7 +132,11 @@ def use_prefect_run(deployed_cluster: DeployedCluster | None = None) -> Iterator
 
 def write_progress_to_run_log(event: ProgressEvent) -> None:
     """Write an event to the log of the current flow run or task run."""
-    write_run_log(STEP_LOGGER_NAME, _LEVELS.get(event.kind, logging.INFO), format_progress_event(event).strip())
+    run = current_run()
+    if event.blocks:
+        event = replace(event, text=format_plain(run.format_messages_in(event.blocks)))
+    text = run.format_message(format_progress_event(event))
+    write_run_log(STEP_LOGGER_NAME, _LEVELS.get(event.kind, logging.INFO), text.strip())
 
 
 #: Seconds between two attempts to send.

@@ -28,6 +28,7 @@ from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalReque
 from flows.runtime.prefect.run import API_RETRY_SECONDS
 from flows.runtime.prefect.schedules import format_late_start
 from tasks.errors import to_single_line
+from tasks.messages import Message
 from tasks.output.artifacts import artifact_key
 from tasks.output.markdown import defuse_markdown
 from tasks.output.units import plural
@@ -140,6 +141,6 @@ def _described(plan: Plan, why_again: str) -> str:
     return "\n".join([*lines, "", f"Every step is in the artifact `{artifact}`."])
 
 
-def _format_note(note: str) -> str:
+def _format_note(note: str | Message) -> str:
     """A note with parameters instead of options. It may quote keys, which any client of the cluster can choose."""
-    return defuse_markdown(to_single_line(current_run().format_advice(note)))
+    return defuse_markdown(to_single_line(current_run().format_message(note)))

@@ -11,9 +11,9 @@ from datetime import UTC, datetime
 from functools import partial
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.members import HashKV
+from tasks.messages import Command, Message
 from tasks.output.events import publish_event
 from tasks.output.progress import emit
 from tasks.overrides import Override
@@ -56,9 +56,9 @@ class BackupComparison:
     lost_keys: LostKeys | None = None
 
 
-def format_confirmation_command(cluster: Cluster) -> str:
+def build_confirmation_command(cluster: Cluster) -> Command:
     """Return the command with which the operator confirms that the cluster's data is right."""
-    return format_command("snapshot-backup", "--accept", Override.CURRENT_DATA, cluster=cluster)
+    return Command("snapshot-backup", "--accept", Override.CURRENT_DATA, cluster=cluster)
 
 
 def describe_missing_heads(heads: Sequence[DataCopy], current: DataCopy | None = None) -> str:
@@ -123,7 +123,7 @@ def compare_new_backup(
     if missing_heads:
         payload = {
             "why": missing_data,
-            "next": format_command("check-cluster", cluster=cluster),
+            "next": Command("check-cluster", cluster=cluster),
         }
         publish_event("changes.replaced", cluster.name, payload)
 
@@ -159,7 +159,7 @@ def warn_if_backup_lacks_data(
     try:
         comparison = compare_new_backup(cluster, stores, manifest, read_hash)
     except EtcdFlowsError as error:
-        emit("warning", f"{manifest.id} could not be compared with earlier snapshots: {error.message}")
+        emit("warning", Message(f"{manifest.id} could not be compared with earlier snapshots: ", error.message))
         return
     if comparison.missing_data:
         emit("warning", comparison.missing_data)

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 from pydantic import Field
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import NO_CLUSTER, format_command
 from tasks.errors import InputError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, MemberStatus, last_error_line
 from tasks.hosts.services import MAX_SERVICE_RESTARTS, get_service_manager
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.next_steps import run_step
 from tasks.polling import poll_for
 from tasks.releases.etcd_tools import LocalEtcdBinaries
@@ -178,7 +178,7 @@ def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) ->
         raise SnapshotError(
             f"{listing.where} changed while it was copied: it is in use by a running etcd",
             state="the copy is inconsistent and is not used",
-            remedy=f"the member may be loading its data, or have recovered; run: {format_command('check-cluster')}"
+            remedy=Message("the member may be loading its data, or have recovered; run: ", Command("check-cluster"))
             if shell
             else "stop that etcd, then run again",
         )
@@ -340,10 +340,8 @@ def _enable_auth_in_stream(pieces: Iterator[bytes], path: Path) -> Iterator[byte
 
 def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> SnapshotDamaged:
     """The error for a data directory of which not even the database can be read."""
-    other_data = run_step("Use another member's data, or one of these snapshots", format_command("snapshots list"))
-    salvage = run_step("If there is neither, see", format_command("salvage", "--help", cluster=NO_CLUSTER))
-    return SnapshotDamaged(
-        f"etcd does not start on a copy of {listing.where}: {error.message}",
-        host=listing.host or None,
-        state="nothing was changed",
-    ).with_steps([other_data], [salvage])
+    other_data = run_step("Use another member's data, or one of these snapshots", Command("snapshots list"))
+    salvage = run_step("If there is neither, see", Command("salvage", "--help", cluster=NO_CLUSTER))
+    title = f"etcd does not start on a copy of {listing.where}"
+    damage = SnapshotDamaged(title, host=listing.host or None, state="nothing was changed").caused_by(error)
+    return damage.with_steps([other_data], [salvage])

@@ -224,6 +224,4 @@ def all_stores_failed_error(errors: Collection[StoreError]) -> StoreError:
         error.state = "there is no new snapshot"
         return error
     error_type = StoreUnavailable if errors and all(error.transient for error in errors) else StoreError
-    messages = "; ".join(error.message for error in errors)
-    remedy = "; ".join(dict.fromkeys(error.remedy for error in errors if error.remedy))
-    return error_type(f"no store has the snapshot: {messages}", state="there is no new snapshot", remedy=remedy)
+    return error_type("no store has the snapshot", state="there is no new snapshot").caused_by(*errors)

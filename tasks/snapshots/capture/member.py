@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Literal
 
 from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import format_command
 from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
 from tasks.etcd.connect import MemberAddress, connect_member
 from tasks.etcd.connection import MemberConnection
@@ -25,6 +24,7 @@ from tasks.etcd.members import (
     hashkv_timeout,
     may_hash_all_data,
 )
+from tasks.messages import Command, Message
 from tasks.output.units import format_size
 from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
 
@@ -133,12 +133,11 @@ def manifest_members_from_config(cluster: Cluster, status: MemberStatus) -> tupl
 def capture_interrupted_error(member_name: str, received: int, expected: int, cause: EtcdFlowsError) -> SnapshotError:
     """The error for a member that failed, or became unreachable, while it was read."""
     return SnapshotError(
-        f"the stream from the member ended after {format_size(received)} of about {format_size(expected)}: "
-        f"{cause.message}",
+        f"the stream from the member ended after {format_size(received)} of about {format_size(expected)}",
         host=member_name,
         state="the incomplete data was discarded; the member was only read",
-        remedy=f"run: {format_command('check-cluster')}",
-    )
+        remedy=Message("run: ", Command("check-cluster")),
+    ).caused_by(cause)
 
 
 class MemberSnapshotCapture(SnapshotCapture):
@@ -180,7 +179,7 @@ class MemberSnapshotCapture(SnapshotCapture):
         try:
             return self._connection.count_keys()
         except EtcdFlowsError as error:
-            self._notes.append(f"the member did not report its number of keys: {error.message}")
+            self._notes.append(f"the member did not report its number of keys: {error.message!s}")
             return None
 
     def _list_members(self) -> tuple[ManifestMember, ...]:
@@ -188,7 +187,7 @@ class MemberSnapshotCapture(SnapshotCapture):
             return to_manifest_members(self._connection.list_members())
         except EtcdFlowsError as error:
             reason = error.message if self._status_before.has_leader else "there was no quorum"
-        self._notes.append(f"the member list is that of the cluster file, since {reason}")
+        self._notes.append(f"the member list is that of the cluster file, since {reason!s}")
         return manifest_members_from_config(self._cluster, self._status_before)
 
     def _get_hash(self) -> HashKV | None:
@@ -197,7 +196,7 @@ class MemberSnapshotCapture(SnapshotCapture):
         try:
             return self._connection.hash_kv()
         except EtcdFlowsError as error:
-            self._notes.append(f"the member did not report its hash: {error.message}")
+            self._notes.append(f"the member did not report its hash: {error.message!s}")
             return None
 
 

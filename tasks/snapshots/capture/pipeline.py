@@ -11,6 +11,7 @@ import hashlib
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextvars import copy_context
 from dataclasses import dataclass
 from time import monotonic
 from typing import Generic, Literal, TypeVar
@@ -192,7 +193,9 @@ class _Transfer:
         self._object_hash = hashlib.sha256()
         self._error: BaseException | None = None
         self._threads = [
-            threading.Thread(target=self._run_or_stop_all, args=(work,), name=f"snapshot-{name}", daemon=True)
+            threading.Thread(
+                target=copy_context().run, args=(self._run_or_stop_all, work), name=f"snapshot-{name}", daemon=True
+            )
             for name, work in (("hash", self._hash_and_compress), ("encrypt", self._encrypt_and_store))
         ]
         for thread in self._threads:

@@ -18,11 +18,11 @@ from importlib.metadata import version as installed_version
 from typing import NamedTuple
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError, ManifestError, SnapshotError, StoreConflict, StoreError
 from tasks.etcd.connect import MemberAddress, ReachableMembers
 from tasks.etcd.errors import LoginFailed, is_auth_error
 from tasks.etcd.ranking import RankedMember
+from tasks.messages import Command, Message
 from tasks.output.progress import emit, report_if_slow
 from tasks.parallel import ContextThreadPool
 from tasks.run import current_run
@@ -107,7 +107,7 @@ class CompletedBackup(StoredSnapshot):
 
     source: RankedMember
     lost_snapshot_warnings: tuple[str, ...] = ()
-    kubernetes_keys_problem: str = ""
+    kubernetes_keys_problem: str | Message = ""
 
 
 class UploadTarget:
@@ -175,8 +175,8 @@ def take_and_store_snapshot(
         except EtcdFlowsError as error:
             if member is sources.choices[-1] or _is_refused_by_all_members(error):
                 raise _all_members_failed_error(sources, error) from error
-            emit("warning", f"{member.name}: {error.message}; trying the next member")
-    raise SnapshotError("there is no member to read from", remedy=f"run: {format_command('check-cluster')}")
+            emit("warning", Message(f"{member.name}: ", error.message, "; trying the next member"))
+    raise SnapshotError("there is no member to read from", remedy=Message("run: ", Command("check-cluster")))
 
 
 def store_snapshot(
@@ -240,7 +240,7 @@ class _RecoveryBundle(NamedTuple):
     """The encrypted bundle; if there is none, it is empty, and the notes for the manifest say why."""
 
     content: bytes = b""
-    notes: tuple[str, ...] = ()
+    notes: tuple[str | Message, ...] = ()
 
 
 @dataclass(repr=False)
@@ -266,7 +266,7 @@ class _ManifestWriter:
             facts = self.capture.facts()
             if self.bundle is None:
                 self.bundle = self._make_bundle(facts)
-            facts = replace(facts, notes=(*facts.notes, *self.bundle.notes))
+            facts = replace(facts, notes=(*facts.notes, *map(str, self.bundle.notes)))
             for name in new_names:
                 manifest = self._make_manifest(facts, transferred, transferred.stored[name])
                 store = self.target.stores[name]
@@ -322,7 +322,7 @@ class _ManifestWriter:
                 control_plane=self.target.control_plane.files,
             )
         except EtcdFlowsError as error:  # that does not fail the backup
-            return _RecoveryBundle(notes=(f"there is no recovery bundle: {error.message}",))
+            return _RecoveryBundle(notes=(Message("there is no recovery bundle: ", error.message),))
         problem = self.target.control_plane.problem
         return _RecoveryBundle(content, (problem,) if problem else ())
 
@@ -366,21 +366,21 @@ def _is_refused_by_all_members(error: EtcdFlowsError) -> bool:
 
 def _all_members_failed_error(sources: ReachableMembers, last_error: EtcdFlowsError) -> SnapshotError:
     state = "no snapshot was made; the members were only read"
-    remedy = last_error.remedy or f"run: {format_command('check-cluster')}"
+    remedy = last_error.remedy or Message("run: ", Command("check-cluster"))
     if is_auth_error(last_error.message) and all(status.leader_id == "0" for status in sources.statuses):
-        remedy = (
-            "etcd's authentication refuses snapshots, and without a quorum nobody can change that: "
-            f"`{format_command('check-cluster')}` shows how to restore the members' data"
+        remedy = Message(
+            "etcd's authentication refuses snapshots, and without a quorum nobody can change that: ",
+            Command("check-cluster").in_backticks,
+            " shows how to restore the members' data",
         )
     if _is_refused_by_all_members(last_error):
-        return SnapshotError(last_error.message, state=state, remedy=remedy)
+        return SnapshotError.from_cause(last_error, state=state, remedy=remedy)
     return SnapshotError(
-        f"none of {', '.join(choice.name for choice in sources.choices)} could be read completely; last error: "
-        f"{last_error.message}",
+        f"none of {', '.join(choice.name for choice in sources.choices)} could be read completely; last error",
         host=last_error.host,
         state=state,
         remedy=remedy,
-    )
+    ).caused_by(last_error)
 
 
 def build_backup_request(

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
+from tasks.messages import Message
+from tasks.output.artifacts import format_artifact
 from tasks.output.blocks import Block, Notes, Table, Text
-from tasks.output.markdown import format_markdown
 from tasks.output.snapshot_list import SnapshotList
 from tasks.output.units import format_size, format_time, plural
 from tasks.snapshots.catalog.find import (
@@ -37,7 +38,7 @@ def build_snapshot_list(repository: SnapshotRepository, observed: datetime) -> S
         cluster=cluster.name,
         file_name=cluster.source.stem if cluster.source else cluster.name,
         observed=observed,
-        page=format_markdown(_render_page(repository, snapshots, observed)),
+        page=format_artifact(_render_page(repository, snapshots, observed)),
         labels={copies[0].id: _format_label(copies) for copies in restorable},
     )
 
@@ -55,7 +56,9 @@ def _render_page(
 ) -> Iterator[Block]:
     """Two tables, since no more columns fit next to Prefect's own column."""
     yield Text(f"{plural(len(snapshots), 'snapshot')} as of {format_time(observed)}.")
-    yield Notes([f"the snapshots in {name} are unknown: {error.message}" for name, error in repository.failed.items()])
+    yield Notes(
+        [Message(f"the snapshots in {name} are unknown: ", error.message) for name, error in repository.failed.items()]
+    )
 
     newest = snapshots[:_MAX_PAGE_ROWS]
     yield Table.of(("snapshot", "time", "kind", "keys", "reason"), map(_build_contents_row, newest))

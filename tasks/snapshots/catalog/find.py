@@ -7,9 +7,9 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from textwrap import shorten
 
-from tasks.config.commands import format_command
 from tasks.config.current_cluster import get_current_cluster
 from tasks.errors import InputError, Refused
+from tasks.messages import NO_COMMAND, Command, Message, join_messages
 from tasks.output.blocks import Table
 from tasks.output.units import format_age, format_size, format_time, plural, replace_unprintable
 from tasks.snapshots.catalog.inventory import find_latest_entry
@@ -129,7 +129,7 @@ def _describe_verification_of_copies(copies: SnapshotCopies, now: datetime) -> s
     return describe_verification(min(copies, key=lambda copy: copy.verified_at or 0.0), now)
 
 
-def summarize_catalog(catalog: Catalog) -> str:
+def summarize_catalog(catalog: Catalog) -> Message:
     """Summarize one store in one line: its snapshots, their size, the newest one, recovery windows and losses."""
     stored_bytes = sum(entry.bytes for entries in catalog.objects.values() for entry in entries)
     verified = sum(entry.verified and not entry.invalid_reason for entry in catalog.entries)
@@ -140,8 +140,8 @@ def summarize_catalog(catalog: Catalog) -> str:
         f"{catalog.store} ({catalog.where}): {plural(len(catalog.entries), 'snapshot')}, {format_size(stored_bytes)}, "
         f"{verified} verified; {newest}"
     )
-    return "; ".join(
-        part for part in (summary, describe_recovery_windows(catalog), describe_lost_snapshots(catalog)) if part
+    return join_messages(
+        "; ", (part for part in (summary, describe_recovery_windows(catalog), describe_lost_snapshots(catalog)) if part)
     )
 
 
@@ -186,7 +186,7 @@ def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState | None) ->
     return tuple(notes)
 
 
-def describe_lost_snapshots(catalog: Catalog) -> str:
+def describe_lost_snapshots(catalog: Catalog) -> str | Message:
     """Describe the snapshots that the store no longer lists; empty if none are known."""
     if catalog.state == "deleted":
         if not catalog.deleted:
@@ -201,27 +201,29 @@ def describe_lost_snapshots(catalog: Catalog) -> str:
         location = f" (in {catalog.missing.where})" if catalog.missing.where != catalog.where else ""
         return f"{subject} are missing; the newest was {catalog.missing.id}{location}"
     if catalog.state == "unknown":
-        return f"it is unknown whether snapshots were deleted: {catalog.version_listing_error}"
+        return Message("it is unknown whether snapshots were deleted: ", catalog.version_listing_error)
     return ""
 
 
-def lost_snapshots_remedy(catalog: Catalog) -> str:
+def lost_snapshots_remedy(catalog: Catalog) -> str | Message:
     """Return the command that recovers the store's deleted snapshots, or other advice if that is not possible."""
     if catalog.state == "deleted":
-        return format_command("snapshots undelete", "--plan")
+        return Command("snapshots undelete", "--plan")
     if catalog.missing and catalog.missing.mount:
         mount_point = catalog.missing.mount
         return f"if the snapshots are on another disk, mount it at {mount_point}; otherwise find out who removed them"
-    copy_command = format_store_copy_command(catalog.store)
-    copy_advice = f"`{copy_command}` copies them from another store, and " if copy_command else ""
-    return f"find out who removed them; {copy_advice}`{format_command('snapshot-backup')}` takes a new one"
+    copy_command = build_store_copy_command(catalog.store)
+    copy_advice = Message(copy_command.in_backticks, " copies them from another store, and ") if copy_command else ""
+    return Message(
+        "find out who removed them; ", copy_advice, Command("snapshot-backup").in_backticks, " takes a new one"
+    )
 
 
-def format_store_copy_command(store: str) -> str:
+def build_store_copy_command(store: str) -> Command:
     """Return the command that fills a store from another one; empty if the cluster has no other store."""
     cluster = get_current_cluster()
     other_stores = [settings.name for settings in cluster.snapshots.stores if settings.name != store] if cluster else []
-    return format_command("snapshots copy", "--from", other_stores[0], "--to", store) if other_stores else ""
+    return Command("snapshots copy", "--from", other_stores[0], "--to", store) if other_stores else NO_COMMAND
 
 
 _RESTORE_BY_ID_HINT = "restore it by its id if you need its data"
@@ -383,7 +385,7 @@ def check_nothing_newer_deleted(
                 raise Refused(
                     f"a newer snapshot than {newest.id} was deleted or damaged in {catalog.store}: {entry.id}",
                     state="nothing was touched; it can be recovered",
-                    remedy=f"run `{lost_snapshots_remedy(catalog)}`; to use the older one, give its id",
+                    remedy=Message("run `", lost_snapshots_remedy(catalog), "`; to use the older one, give its id"),
                 )
         if until is None and catalog.deleted_changes:
             last = catalog.deleted_changes[-1]
@@ -392,7 +394,9 @@ def check_nothing_newer_deleted(
                     f"changes after {newest.id}, until {RecoveryTarget(time=last.ended)}, were deleted in "
                     f"{catalog.store}",
                     state="nothing was touched; they can be recovered",
-                    remedy=f"run `{lost_snapshots_remedy(catalog)}`; to use the snapshot without them, give its id",
+                    remedy=Message(
+                        "run `", lost_snapshots_remedy(catalog), "`; to use the snapshot without them, give its id"
+                    ),
                 )
 
 
@@ -400,10 +404,10 @@ def _time_sort_key(entry: CatalogEntry) -> tuple[datetime, str]:
     return entry.taken_at, entry.id
 
 
-def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[CatalogEntry]) -> str:
+def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[CatalogEntry]) -> str | Message:
     lost = next((catalog for catalog in catalogs if catalog.state in ("deleted", "missing")), None)
     if lost is not None:
-        return f"{lost.store}: {describe_lost_snapshots(lost)}. {lost_snapshots_remedy(lost)}"
+        return Message(f"{lost.store}: ", describe_lost_snapshots(lost), ". ", lost_snapshots_remedy(lost))
     if any(catalog.trusted_keys is None and catalog.ignored for catalog in catalogs):
         return NO_TRUSTED_KEY_REMEDY
     if later_backups:
@@ -411,11 +415,12 @@ def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[Cat
         ended = datetime.fromtimestamp(first.manifest.finished, UTC)
         return f"the earliest valid snapshot was complete at {ended:%Y-%m-%d %H:%M:%S} UTC ({first.id})"
     if any(catalog.entries or catalog.ignored for catalog in catalogs):
-        listing = format_command("snapshots list")
-        return f"`{listing}` shows all snapshots, and why some don't count; give the id of one"
-    return (
-        "check the stores in the cluster file, and the cluster's name, which is part of the path; for the first backup "
-        f"of a running cluster: {format_command('snapshot-backup')}"
+        listing = Command("snapshots list")
+        return Message(listing.in_backticks, " shows all snapshots, and why some don't count; give the id of one")
+    return Message(
+        "check the stores in the cluster file, and the cluster's name, which is part of the path; for the first "
+        "backup of a running cluster: ",
+        Command("snapshot-backup"),
     )
 
 
@@ -434,9 +439,9 @@ def _find_by_id(catalogs: Sequence[Catalog], id_prefix: str, *, damaged: bool) -
     copies = [entry for entry in entries if entry.id == ids[0]]
     best = _best_copy(copies)
     if best.invalid_reason and not damaged:
-        remedy = "use another snapshot"
+        remedy: str | Message = "use another snapshot"
         if not best.problem:  # a later verification may pass
-            remedy = f"{remedy}, or check this one again: {format_command('verify-snapshots', '--snapshot', best.id)}"
+            remedy = Message(remedy, ", or check this one again: ", Command("verify-snapshots", "--snapshot", best.id))
         raise Refused(f"snapshot {best.id} in {best.store}: {best.invalid_reason}", remedy=remedy)
     return best
 
@@ -446,7 +451,7 @@ def _unknown_id_error(catalogs: Sequence[Catalog], id_prefix: str) -> InputError
         for ignored in catalog.ignored:
             if id_prefix and ignored.id.startswith(id_prefix):
                 return InputError(
-                    f"the manifest of {ignored.id} in {catalog.store} can't be used: {ignored.reason}",
+                    Message(f"the manifest of {ignored.id} in {catalog.store} can't be used: ", ignored.reason),
                     remedy=ignored.remedy or "use another snapshot, or its manifest in another store",
                 )
     for catalog in catalogs:
@@ -455,11 +460,13 @@ def _unknown_id_error(catalogs: Sequence[Catalog], id_prefix: str) -> InputError
                 return InputError(
                     f"snapshot {entry.id} was deleted or damaged in {catalog.store}",
                     state="nothing was touched; it can be recovered",
-                    remedy=f"run `{lost_snapshots_remedy(catalog)}`",
+                    remedy=Message("run `", lost_snapshots_remedy(catalog), "`"),
                 )
     return InputError(
         f"no snapshot's id starts with {id_prefix[:60]!r} in {', '.join(catalog.store for catalog in catalogs)}",
-        remedy=f"`{format_command('snapshots list')}` shows the ids; or use latest, or 'before 2026-11-24T14:30'",
+        remedy=Message(
+            Command("snapshots list").in_backticks, " shows the ids; or use latest, or 'before 2026-11-24T14:30'"
+        ),
     )
 
 

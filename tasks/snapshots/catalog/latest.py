@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 
-from tasks.config.commands import format_options
 from tasks.errors import Refused
+from tasks.messages import Message, Options, join_messages
 from tasks.snapshots.catalog.find import (
     find_latest_snapshot,
     find_newer_ignored_manifest,
@@ -53,11 +53,11 @@ def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry, option
     Args:
         option: The command-line option that selects a snapshot, for the remedy.
     """
-    use_older_remedy = f"to restore the older state: {format_options(option, latest.name)}"
+    use_older_remedy = Message("to restore the older state: ", Options(option, latest.name))
     if newer := find_newer_ignored_manifest(catalogs, latest):
         return Refused(
-            f"{newer.id} in {newer.store} is newer than {latest.name}, but can't be used: {newer.reason}",
-            remedy="; ".join(filter(None, (newer.remedy, use_older_remedy))),
+            Message(f"{newer.id} in {newer.store} is newer than {latest.name}, but can't be used: ", newer.reason),
+            remedy=join_messages("; ", filter(None, (newer.remedy, use_older_remedy))),
         )
     readable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}
     for catalog in catalogs:
@@ -65,14 +65,17 @@ def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry, option
         if lost and lost.id not in readable_ids and parse_snapshot_id_time(lost.id).timestamp() > latest.as_of:
             return Refused(
                 f"{lost.id} is newer than {latest.name}, but is missing; it was in {lost.where}",
-                remedy=f"{lost_snapshots_remedy(catalog)}; {use_older_remedy}",
+                remedy=Message(lost_snapshots_remedy(catalog), "; ", use_older_remedy),
             )
         if catalog.untrusted_changes_until > latest.as_of + UNTRUSTED_CHANGE_SLACK_SECONDS:
             return Refused(
                 f"changes after {latest.name} in {catalog.store}, until "
                 f"{RecoveryTarget(time=catalog.untrusted_changes_until)}, are "
                 "signed by a key that is not trusted here",
-                remedy="add the key of the machine that stored them (`snapshots key` prints it there) to "
-                f"snapshots.signing.previous_keys in the cluster file; {use_older_remedy}",
+                remedy=Message(
+                    "add the key of the machine that stored them (`snapshots key` prints it there) to "
+                    "snapshots.signing.previous_keys in the cluster file; ",
+                    use_older_remedy,
+                ),
             )
     return None

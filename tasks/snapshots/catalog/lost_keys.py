@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
+from tasks.messages import Command, Message
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.sidecars import Sidecar
 from tasks.snapshots.format.manifest import Manifest
@@ -39,14 +39,16 @@ class LostKeys:
         """What has happened, and what was done."""
         return f"many keys were deleted: {self.reason}. {self.snapshot}, which has them, is pinned"
 
-    def compare_command(self, cluster: Cluster) -> str:
+    def compare_command(self, cluster: Cluster) -> Command:
         """Return the command that shows what was deleted, and changes nothing."""
-        return format_command("restore-keys", "--from", self.snapshot, "--prefix", "", cluster=cluster)
+        return Command("restore-keys", "--from", self.snapshot, "--prefix", "", cluster=cluster)
 
-    def remedy(self, cluster: Cluster) -> str:
+    def remedy(self, cluster: Cluster) -> Message:
         """Return what the operator can do."""
-        unpin_command = format_command("snapshots unpin", self.snapshot, cluster=cluster)
-        return f"to see what was deleted: {self.compare_command(cluster)}; if that was on purpose: {unpin_command}"
+        unpin_command = Command("snapshots unpin", self.snapshot, cluster=cluster)
+        return Message(
+            "to see what was deleted: ", self.compare_command(cluster), "; if that was on purpose: ", unpin_command
+        )
 
 
 def find_newly_lost_keys(catalogs: Iterable[Catalog], manifest: Manifest) -> LostKeys | None:

@@ -11,16 +11,16 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import MAXYEAR, datetime, timedelta
 
-from tasks.config.commands import format_command, format_options
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.errors import InputError, Refused
+from tasks.messages import Command, Message, Options, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size, format_time, plural
 from tasks.overrides import Override
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
 from tasks.snapshots.catalog.find import (
+    build_store_copy_command,
     describe_lost_snapshots,
-    format_store_copy_command,
     lost_snapshots_remedy,
 )
 from tasks.snapshots.catalog.inventory import find_snapshots_that_heads_need, list_stored_copies
@@ -111,7 +111,7 @@ def check_snapshots_exist(catalogs: Iterable[Catalog], named: Collection[str]) -
         if snapshot_id not in known_ids:
             raise InputError(
                 f"no store that answered has a snapshot {snapshot_id[:60]!r}",
-                remedy=f"give the complete id, as in `{format_command('snapshots list')}`",
+                remedy=Message("give the complete id, as in ", Command("snapshots list").in_backticks),
             )
 
 
@@ -260,12 +260,14 @@ def _candidate_for_ignored_manifest(catalog: Catalog, ignored: IgnoredManifest) 
 def _check_named_snapshots_removable(catalog: Catalog, decisions: RetentionDecisions, named: Collection[str]) -> None:
     for decision in decisions.with_verdict("keep"):
         if decision.id in named:
-            remedy = "unpin it first" if decision.candidate.pinned else "take or verify a newer one first"
+            remedy: str | Message = (
+                "unpin it first" if decision.candidate.pinned else "take or verify a newer one first"
+            )
             if decision.candidate.is_needed_by_heads:
-                confirmation = format_command("snapshot-backup", "--accept", Override.CURRENT_DATA)
-                remedy = f"if the cluster's data is right, confirm that first: {confirmation}"
+                confirmation = Command("snapshot-backup", "--accept", Override.CURRENT_DATA)
+                remedy = Message("if the cluster's data is right, confirm that first: ", confirmation)
             raise Refused(
-                f"snapshot {decision.id} in {catalog.store} can't be removed: it is {decision.reasons[0]}",
+                Message(f"snapshot {decision.id} in {catalog.store} can't be removed: it is ", decision.reasons[0]),
                 remedy=remedy,
             )
 
@@ -302,7 +304,7 @@ def _snapshot_removal_step(review: RetentionReview, decision: RetentionDecision)
     action = RemoveStoreObjects(snapshot_id, keys, review.snapshot_bytes(snapshot_id))
     taken_at = format_time(decision.candidate.taken_at)
     summary = f"remove snapshot {snapshot_id} ({format_size(action.bytes)}, taken {taken_at})"
-    return Step(review.store, snapshot_id, summary, action, why=", ".join(decision.reasons))
+    return Step(review.store, snapshot_id, summary, action, why=join_messages(", ", decision.reasons))
 
 
 def _orphan_removal_step(review: RetentionReview, snapshot_id: str) -> Step:
@@ -324,11 +326,14 @@ def _segment_removal_step(review: RetentionReview, segments: Sequence[ChangeSegm
     return Step(review.store, action.snapshot, summary, action, why="older than snapshots.continuous.keep")
 
 
-def _review_notes(review: RetentionReview) -> list[str]:
-    notes = []
+def _review_notes(review: RetentionReview) -> list[str | Message]:
+    notes: list[str | Message] = []
     if lost := describe_lost_snapshots(review.catalog):
         is_certain = review.catalog.state != "unknown"
-        notes.append(f"{review.store}: {lost}" + (f". {lost_snapshots_remedy(review.catalog)}" if is_certain else ""))
+        notes.append(
+            Message(f"{review.store}: ", lost)
+            + (Message(". ", lost_snapshots_remedy(review.catalog)) if is_certain else "")
+        )
     if review.catalog.trusted_keys is None and review.catalog.ignored:
         notes.append(
             f"{review.store}: the key that verifies snapshots is unknown, so none is trusted or removed; pin it: "
@@ -336,11 +341,15 @@ def _review_notes(review: RetentionReview) -> list[str]:
         )
     invalid = [decision for decision in review.decisions.with_verdict("keep") if decision.candidate.invalid_reason]
     if invalid and review.catalog.trusted_keys is not None:
-        copy_command = format_store_copy_command(review.store)
+        copy_command = build_store_copy_command(review.store)
         listed_ids = ", ".join(decision.id for decision in invalid[:3]) + (", ..." if len(invalid) > 3 else "")
         notes.append(
             f"{review.store}: {plural(len(invalid), 'snapshot')} invalid, neither counted nor removed: {listed_ids}"
-            + (f"; to replace damaged copies with those in another store: {copy_command}" if copy_command else "")
+            + (
+                Message("; to replace damaged copies with those in another store: ", copy_command)
+                if copy_command
+                else ""
+            )
         )
     regular = [decision.candidate for decision in review.decisions.all if decision.candidate.is_regular_backup]
     future_dated = next(
@@ -348,9 +357,12 @@ def _review_notes(review: RetentionReview) -> list[str]:
     )
     if future_dated is not None:
         notes.append(
-            f"{review.store}: {future_dated.id} is dated in the future, so a clock was or is wrong (this run is at "
-            f"{format_time(review.reviewed_at)}). Nothing is removed by age. Correct the clocks; if you still "
-            f"see this, remove that snapshot with {format_options('--remove')}"
+            Message(
+                f"{review.store}: {future_dated.id} is dated in the future, so a clock was or is wrong (this run is "
+                f"at {format_time(review.reviewed_at)}). Nothing is removed by age. Correct the clocks; if you still "
+                "see this, remove that snapshot with ",
+                Options("--remove"),
+            )
         )
     postponed = review.decisions.with_verdict("later")
     if postponed:
@@ -360,8 +372,8 @@ def _review_notes(review: RetentionReview) -> list[str]:
             f"{'it' if len(postponed) == 1 else 'them'}; the first until {_format_lock_end(first_expiry)}"
         )
     if review.decisions.all and not any(candidate.verified for candidate in regular):
-        verify = format_command("verify-snapshots")
-        notes.append(f"{review.store}: no snapshot has been opened and checked yet; to do that now: {verify}")
+        verify = Command("verify-snapshots")
+        notes.append(Message(f"{review.store}: no snapshot has been opened and checked yet; to do that now: ", verify))
     return notes
 
 

@@ -38,10 +38,10 @@ from urllib.parse import urlsplit
 from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, find_secret_references
-from tasks.config.commands import format_command, format_options
 from tasks.errors import InputError, ManifestError, Refused, SnapshotError, StoreMissing
 from tasks.hosts.control_plane_files import ControlPlaneFiles
 from tasks.local import state_dir
+from tasks.messages import Command, Message, Options
 from tasks.snapshots.catalog.find import find_newer_ignored_manifest, find_snapshot
 from tasks.snapshots.catalog.inventory import list_stored_copies
 from tasks.snapshots.catalog.model import CatalogEntry
@@ -209,30 +209,30 @@ def _recovery_steps(snapshot_id: str, has_ca_key: bool) -> str:
         "    machine that made this. If the key is lost, leave ca.crt out: a new CA is made, and all clients need new\n"
         "    certificates."
     )
-    restore = format_command("bootstrap-cluster", "--from-snapshot", snapshot_id, cluster="cluster.yaml")
+    restore = Command("bootstrap-cluster", "--from-snapshot", snapshot_id, cluster="cluster.yaml")
     return f"""\
  1. Install etcd-flows on a machine that can reach the new hosts and the store.
  2. Put cluster.yaml there; set the hosts' new addresses in it, if they changed.
  3. {ca_step}
- 4. Restore this snapshot, or `latest`: {restore}"""
+ 4. Restore this snapshot, or `latest`: {restore!s}"""
 
 
 def _recovery_steps_for_external_cluster(snapshot_id: str) -> str:
     """For a cluster that another tool manages."""
-    fetch = format_command("snapshots fetch", snapshot_id, "snapshot.db", cluster="cluster.yaml")
+    fetch = Command("snapshots fetch", snapshot_id, "snapshot.db", cluster="cluster.yaml")
     return f"""\
  1. Install etcd-flows on a machine that can reach the store, and put cluster.yaml there.
- 2. Download this snapshot, or `latest`: {fetch}
+ 2. Download this snapshot, or `latest`: {fetch!s}
  3. Restore that file with the tool that manages the cluster, or with `etcdutl snapshot restore` on each member."""
 
 
 def _recovery_steps_for_control_plane(snapshot_id: str) -> str:
-    restore = format_command("bootstrap-cluster", "--from-snapshot", snapshot_id, cluster="cluster.yaml")
+    restore = Command("bootstrap-cluster", "--from-snapshot", snapshot_id, cluster="cluster.yaml")
     return f"""\
  1. Install a container runtime, kubeadm, kubelet and kubectl on new machines. Do not run kubeadm.
  2. Install etcd-flows on a machine that can reach them and the store.
  3. Put cluster.yaml there; set the new hosts in it, and the paths of the client certificate in this bundle.
- 4. Restore the control plane with this snapshot, or `latest`: {restore}
+ 4. Restore the control plane with this snapshot, or `latest`: {restore!s}
 
 That command reads the CAs and keys of Kubernetes from the store. For a recovery by hand, they are in the directory
 kubernetes of the bundle: age -d -i KEY {recovery_bundle_key(snapshot_id)} | tar xv"""
@@ -301,10 +301,15 @@ def find_recovery_bundle(
     selected = find_snapshot(repository.catalogs, heads[0].name if is_ambiguous else selector)
     if selector == "latest" and (newer := find_newer_ignored_manifest(repository.catalogs, selected)):
         raise Refused(
-            f"{newer.id} in {newer.store} is newer than {selected.id}, but can't be used: {newer.reason}",
+            Message(f"{newer.id} in {newer.store} is newer than {selected.id}, but can't be used: ", newer.reason),
             state="nothing was written. The cluster file and the CA may have changed between these snapshots",
-            remedy=f"to recover the older files: {format_options('--snapshot', selected.id)}; {newer.remedy} "
-            "(with --from: --signer)",
+            remedy=Message(
+                "to recover the older files: ",
+                Options("--snapshot", selected.id),
+                "; ",
+                newer.remedy,
+                " (with --from: --signer)",
+            ),
         )
     entries = [entry for catalog in repository.catalogs for entry in catalog.entries if not entry.invalid_reason]
     older = sorted(

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
 
-from tasks.config.commands import format_command
 from tasks.config.values import InvalidConfigValue, parse_duration_setting
 from tasks.errors import InputError, Refused
+from tasks.messages import Command, Message
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget, SegmentChain, SegmentIndex
 from tasks.snapshots.catalog.segments import ChangeSegment
@@ -117,7 +117,7 @@ def find_snapshot_for_target(
     if newest is None:
         raise InputError(
             f"there is no snapshot with the state at {target}",
-            remedy=f"`{format_command('snapshots list')}` shows what there is",
+            remedy=Message(Command("snapshots list").in_backticks, " shows what there is"),
         )
     is_after_newest = (
         target.time > newest.as_of if target.time else target.revision > max(map(_highest_revision, states))
@@ -126,14 +126,19 @@ def find_snapshot_for_target(
         raise InputError(
             f"{target} is after the newest stored state (revision {newest.revision}, "
             f"{RecoveryTarget(time=newest.as_of)})",
-            remedy=f"to use that state, specify {newest.name}; if the cluster still works, run "
-            f"`{format_command('snapshot-backup')}`, then this again",
+            remedy=Message(
+                f"to use that state, specify {newest.name}; if the cluster still works, run ",
+                Command("snapshot-backup").in_backticks,
+                ", then this again",
+            ),
         )
     if target.time:
-        revisions = f"or specify a revision: `{format_command('history', '--prefix', '')}` lists those of all keys"
+        revisions = Message(
+            "or specify a revision: ", Command("history", "--prefix", "").in_backticks, " lists those of all keys"
+        )
         raise InputError(
             f"the changes up to {target} were not stored: continuous-backup was not running",
-            remedy=f"{_earlier_state_remedy(states, target)}; {revisions}",
+            remedy=Message(f"{_earlier_state_remedy(states, target)}; ", revisions),
         )
     raise InputError(
         f"no snapshot contains the state at {target}: the cluster had compacted it before the next backup",

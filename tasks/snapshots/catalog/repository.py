@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import InputError, Refused, StoreError, StoreMissing, raise_if_errors
+from tasks.errors import InputError, Refused, StoreError, StoreMissing, join_remedies, raise_if_errors
 from tasks.local.state_dir import cluster_state_dir
+from tasks.messages import Message, Options
 from tasks.parallel import start_in_daemon_thread
 from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import Catalog
@@ -109,27 +109,25 @@ class SnapshotRepository:
     @property
     def unavailable_store_error(self) -> Refused | None:
         """The error if a store with possibly newer data failed, or may be on another machine; else None."""
-        problems = {name: (error.message, error.remedy or "") for name, error in self.failed.items()}
+        problems = dict(self.failed)
         if any(catalog.entries for catalog in self.catalogs):
             for catalog in self.catalogs:
                 if directory := _find_empty_directory(self.cluster, catalog):
-                    problems[catalog.store] = (
+                    problems[catalog.store] = StoreError(
                         f"{directory} has no backups on this machine",
-                        f"run this on the machine that has them, or mount {directory} here",
+                        remedy=f"run this on the machine that has them, or mount {directory} here",
                     )
         available = [catalog for catalog in self.catalogs if catalog.store not in problems]
         if not problems or not available:
             return None
         names, best = ", ".join(problems), max(available, key=newest_stored_time).store
-        reasons = "; ".join(dict.fromkeys(reason for reason, _ in problems.values() if reason))
-        remedies = "; ".join(dict.fromkeys(remedy for _, remedy in problems.values() if remedy))
-        return Refused(
-            f"store {names} is unavailable, and may have newer data: {reasons}",
-            remedy=(
-                f"{remedies}; if {names} is permanently lost, or new and empty, use only {best}: add "
-                f"{format_options('--store', best)}"
-            ),
+        remedy = Message(
+            join_remedies(problems.values()),
+            f"; if {names} is permanently lost, or new and empty, use only {best}: add ",
+            Options("--store", best),
         )
+        title = f"store {names} is unavailable, and may have newer data"
+        return Refused(title, remedy=remedy).caused_by(*problems.values())
 
 
 def newest_stored_time(catalog: Catalog) -> float:
@@ -223,7 +221,7 @@ def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, S
     if only and only not in stores:
         raise InputError(
             f"the cluster file has no store {only[:60]!r}; it has {', '.join(stores)}",
-            remedy=f"use one of these with {format_options('--store')}",
+            remedy=Message("use one of these with ", Options("--store")),
         )
     return {name: store for name, store in stores.items() if only in ("", name)}
 
@@ -240,8 +238,12 @@ def ensure_backup_signing_key(cluster: Cluster, stores: Mapping[str, SnapshotSto
         ignored = [manifest for catalog in repository.catalogs for manifest in catalog.ignored]
         if ignored:
             raise InputError(
-                f"the key that signs this cluster's backups is not in {cluster.pki.state_dir}, but store "
-                f"{ignored[0].store} has backups ({ignored[0].key}: {ignored[0].reason})",
+                Message(
+                    f"the key that signs this cluster's backups is not in {cluster.pki.state_dir}, but store "
+                    f"{ignored[0].store} has backups ({ignored[0].key}: ",
+                    ignored[0].reason,
+                    ")",
+                ),
                 remedy=f"{_GET_KEYS_REMEDY}; only if the key is lost, add its public key to "
                 "snapshots.signing.previous_keys: a new one is then created",
             )

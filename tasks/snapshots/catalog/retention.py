@@ -40,9 +40,9 @@ from typing import Literal
 
 from cronsim import CronSim, CronSimError
 
-from tasks.config.commands import format_options
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import InputError
+from tasks.messages import Message, Options
 from tasks.output.units import format_duration, plural
 from tasks.snapshots.format.manifest import IMPORTED_KINDS, SnapshotKind
 
@@ -127,7 +127,7 @@ class RetentionDecision:
 
     candidate: RetentionCandidate
     verdict: RetentionVerdict  # `later`: to be removed, but the store has locked it
-    reasons: tuple[str, ...]
+    reasons: tuple[str | Message, ...]
     until: datetime | None = None  # for the verdict `later`: when it can be removed
 
     @property
@@ -306,10 +306,10 @@ def _decide_for_candidate(
     if candidate.id in protected:
         return RetentionDecision(candidate, "keep", (*protected[candidate.id], *kept_by_rules.get(candidate.id, ())))
     if candidate.id in named:
-        return RetentionDecision(candidate, "remove", (f"selected with {format_options('--remove')}",))
+        return RetentionDecision(candidate, "remove", (Message("selected with ", Options("--remove")),))
     if candidate.invalid_reason:
         return RetentionDecision(
-            candidate, "keep", (f"{candidate.invalid_reason}: only {format_options('--remove')} removes it",)
+            candidate, "keep", (Message(f"{candidate.invalid_reason}: only ", Options("--remove"), " removes it"),)
         )
     age = now - candidate.taken_at
     limit = settings.max_age
@@ -319,7 +319,7 @@ def _decide_for_candidate(
         )
     if candidate.kind in IMPORTED_KINDS:
         return RetentionDecision(
-            candidate, "keep", (f"{candidate.kind}: only max_age or {format_options('--remove')} removes it",)
+            candidate, "keep", (Message(f"{candidate.kind}: only max_age or ", Options("--remove"), " removes it"),)
         )
     if candidate.kind == "safety":
         if age > timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS):
@@ -342,9 +342,10 @@ def _keep_if_clock_wrong(
     """Keep snapshots that would be removed automatically while one is dated in the future."""
     if future_dated is None or decision.verdict != "remove" or decision.id in named:
         return decision
-    reason = (
-        f"{future_dated.id} is dated in the future: until that date, nothing is removed automatically, unless "
-        f"you remove that snapshot with {format_options('--remove')}"
+    reason = Message(
+        f"{future_dated.id} is dated in the future: until that date, nothing is removed automatically, unless you "
+        "remove that snapshot with ",
+        Options("--remove"),
     )
     return RetentionDecision(decision.candidate, "keep", (reason,))
 

@@ -29,10 +29,10 @@ from hashlib import sha256
 from pathlib import Path
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.errors import InputError, PkiError, SnapshotDamaged, StoreError, StoreUnavailable
 from tasks.local.durable import fsync_directory
 from tasks.local.state_dir import cluster_state_dir, make_private_dir, write_file_atomically
+from tasks.messages import Command, Message, Options
 from tasks.output.units import format_size
 from tasks.parallel import start_in_daemon_thread
 from tasks.snapshots.database.bolt_file import BoltItem
@@ -310,7 +310,7 @@ class SegmentWriter:
         self._backoff_by_store.pop(store, None)
         return None
 
-    def _add_to_backlog(self, store: str, name: str, data: bytes) -> str:
+    def _add_to_backlog(self, store: str, name: str, data: bytes) -> str | Message:
         """Keep a segment on this machine until a store accepts it; returns why that failed, or an empty text.
 
         The size is limited: a store that never recovers must not fill the disk and so block the others. With many
@@ -336,15 +336,16 @@ class SegmentWriter:
         return ""
 
 
-def _backlog_error(store: str, error: StoreError, problem: str) -> StoreError:
+def _backlog_error(store: str, error: StoreError, problem: str | Message) -> StoreError:
     if not problem:
-        return StoreError(f"{error.message}; changes wait on this machine", remedy=error.remedy)
+        return StoreError("changes wait on this machine").caused_by(error)
     return StoreError(
-        f"{error.message}; changes can't be kept on this machine: {problem}",
+        Message("changes can't be kept on this machine (", problem, ")"),
         state=f"store {store} lacks them until its next snapshot",
-        remedy="repair the store, and check the disk space here; then take a snapshot: "
-        f"{format_command('snapshot-backup')}",
-    )
+        remedy=Message(
+            "repair the store, and check the disk space here; then take a snapshot: ", Command("snapshot-backup")
+        ),
+    ).caused_by(error)
 
 
 def list_backlog_segments(backlog_dir: Path, stores: Iterable[str]) -> tuple[ChangeSegment, ...]:
@@ -468,7 +469,7 @@ def _segment_damaged_error(segment: ChangeSegment, problem: str) -> SnapshotDama
     return SnapshotDamaged(
         f"{segment.key} in {segment.store} {problem}",
         state="it was only read",
-        remedy=f"use another store ({format_options('--store')}), or an earlier point in time",
+        remedy=Message("use another store (", Options("--store"), "), or an earlier point in time"),
     )
 
 

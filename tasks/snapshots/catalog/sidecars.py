@@ -30,6 +30,7 @@ from pydantic import Field
 
 from tasks.errors import ManifestError
 from tasks.hosts.json_records import JsonRecordFormat
+from tasks.messages import Message
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.snapshots.format.signing import SigningKey, sign_json
 from tasks.snapshots.stores.base import SnapshotStore
@@ -85,7 +86,7 @@ class StoredSidecar:
 
     key: str
     record: Sidecar | None  # None if no trusted key signed it, or it is damaged
-    ignored: str = ""  # why it does not count; empty if it does
+    ignored: str | Message = ""  # why it does not count; empty if it does
 
 
 @dataclass(frozen=True)

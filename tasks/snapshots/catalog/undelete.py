@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from tasks.config.commands import format_command
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import InputError, StoreError
+from tasks.messages import Command, Message
 from tasks.output.units import format_size, plural
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
 from tasks.snapshots.catalog.listing import find_deleted_changes, find_recoverable_snapshots, read_original_catalog
@@ -91,7 +91,7 @@ def plan_undelete(cluster_name: str, deleted_by_store: Iterable[DeletedSnapshots
         if snapshot_id not in known_ids:
             raise InputError(
                 f"no store has a deleted version of snapshot {snapshot_id[:60]!r}",
-                remedy=f"`{format_command('snapshots undelete', '--plan')}` lists what can be recovered",
+                remedy=Message(Command("snapshots undelete", "--plan").in_backticks, " lists what can be recovered"),
             )
     notes = [
         f"{deleted.store}: not recovered: {plural(deleted.older, 'deleted snapshot')} that no rule keeps; to "

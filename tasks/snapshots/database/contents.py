@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
 
-from tasks.config.commands import format_options
 from tasks.errors import SnapshotError
 from tasks.hosts.json_records import parse_json_object
+from tasks.messages import Message, Options
 from tasks.output.progress import report_if_slow
 from tasks.output.units import format_size
 from tasks.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, BoltFile
@@ -311,8 +311,11 @@ def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
         raise SnapshotError(
             f"{directory} on this machine has {format_size(free)} free, {format_size(needed_bytes)} is needed",
             state="nothing was written there",
-            remedy="free up disk space there, or choose a directory on another disk (with "
-            f"{format_options('--scratch')}, if the command has that option)",
+            remedy=Message(
+                "free up disk space there, or choose a directory on another disk (with ",
+                Options("--scratch"),
+                ", if the command has that option)",
+            ),
         )
 
 

@@ -12,13 +12,12 @@ import hashlib
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from tasks.config.commands import format_options
 from tasks.config.ownership import is_trusted_user
 from tasks.errors import (
     ChangesUnreadable,
@@ -33,7 +32,9 @@ from tasks.errors import (
     StoreUnavailable,
 )
 from tasks.local.durable import rename_durably
+from tasks.messages import Message, Options
 from tasks.output.progress import ProgressMeter
+from tasks.parallel import ContextThreadPool
 from tasks.snapshots.catalog.listing import PARALLEL_STORE_READS
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RebuiltState
@@ -162,13 +163,15 @@ def _read_segments(
         except (SnapshotError, StoreError) as error:
             before = f"{entry.id}@{segment.after}" if segment.after > entry.manifest.revision_min else entry.id
             may_be_intact = type(error) is StoreError or isinstance(error, DecryptionError | ManifestError)
-            remedy = (error.remedy if may_be_intact else None) or f"use another store ({format_options('--store')})"
+            remedy = (error.remedy if may_be_intact else None) or Message(
+                "use another store (", Options("--store"), ")"
+            )
             raise ChangesUnreadable(
-                f"the changes after snapshot {before} can't be used: {error.message}",
+                f"the changes after snapshot {before} can't be used",
                 before,
                 remedy,
                 state="everything before them can be read; nothing was changed",
-            ) from error
+            ).caused_by(error) from error
         reached_revision = changes.until
         yield changes
 
@@ -181,7 +184,7 @@ def prefetch_segments(
     Yields each segment with a function that returns its changes, or raises what ``read`` has raised.
     """
     queue = deque[tuple[ChangeSegment, Future[SegmentContents]]]()
-    with ThreadPoolExecutor(PARALLEL_STORE_READS, thread_name_prefix="changes") as readers:
+    with ContextThreadPool(PARALLEL_STORE_READS, thread_name_prefix="changes") as readers:
         for segment in segments:
             while queue and (
                 len(queue) == PARALLEL_STORE_READS
@@ -277,7 +280,7 @@ def _decode_into_file(
         if written_bytes > manifest.db_bytes:
             raise SnapshotDamaged(
                 f"{manifest.id} decompresses to more than the {manifest.db_bytes} bytes captured",
-                remedy=f"use another copy ({format_options('--store')}) or another snapshot",
+                remedy=Message("use another copy (", Options("--store"), ") or another snapshot"),
             )
         if hashed:
             hasher.feed(chunk)
@@ -302,8 +305,8 @@ def _decoding_error(error: SnapshotError, manifest: Manifest, store: SnapshotSto
     """The error for stored bytes that are unchanged, but can't be decoded."""
     state = f"the bytes in {store.name} are unchanged; no file was written"
     if not isinstance(error, DecryptionError):
-        return SnapshotDamaged(error.message, state=state, remedy="use another snapshot")
-    return DecryptionError(error.message, state=state, remedy=missing_age_key_remedy(manifest.recipients))
+        return SnapshotDamaged.from_cause(error, state=state, remedy="use another snapshot")
+    return DecryptionError.from_cause(error, state=state, remedy=missing_age_key_remedy(manifest.recipients))
 
 
 def _check_database_digest(manifest: Manifest, digest: DatabaseDigest) -> None:

@@ -16,8 +16,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from tasks.config.commands import format_command
 from tasks.errors import ManifestError, StoreConflict, StoreMissing
+from tasks.messages import Command, Message
 from tasks.output.progress import ProgressMeter
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_bundle import MAX_BUNDLE_BYTES, check_bundle_checksum, recovery_bundle_key
@@ -156,6 +156,9 @@ def _find_existing_copy(entry: CatalogEntry, target_catalog: Catalog) -> Catalog
     raise StoreConflict(
         f"store {target_catalog.store} has another manifest of {entry.id}",
         state="nothing was copied",
-        remedy=f"one of the two is wrong: `{format_command('snapshots show', entry.id)}` shows both; "
-        "find out who wrote them",
+        remedy=Message(
+            "one of the two is wrong: ",
+            Command("snapshots show", entry.id).in_backticks,
+            " shows both; find out who wrote them",
+        ),
     )

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from tasks.config.commands import format_options
 from tasks.errors import DecryptionError
+from tasks.messages import Message, Options
 from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 
 ByteWriter = Callable[[bytes], object]
@@ -91,5 +91,5 @@ def age_decrypt(chunks: Iterable[bytes], keys: DecryptionKeys | None, write: Byt
         raise DecryptionError(
             f"the snapshot can't be decrypted: it is damaged, truncated or extended ({error})",
             state="none of it is used",
-            remedy=f"use another store ({format_options('--store')}), or another snapshot",
+            remedy=Message("use another store (", Options("--store"), "), or another snapshot"),
         ) from None

@@ -26,10 +26,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command, format_options
 from tasks.config.secrets import resolve_secret
 from tasks.errors import InputError, ManifestError
 from tasks.local import state_dir
+from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.pki.certificates import private_key_to_pem
 
@@ -126,8 +126,8 @@ def _signed_message(name: str, content: bytes) -> bytes:
     return f"etcd-flows {name}\n".encode() + content
 
 
-_TAMPERING_REMEDY = (
-    f"use another store ({format_options('--store')}) or another snapshot, and find out who changed this one"
+_TAMPERING_REMEDY = Message(
+    "use another store (", Options("--store"), ") or another snapshot, and find out who changed this one"
 )
 
 
@@ -229,8 +229,11 @@ def _read_or_create_key_file(path: Path, pinned_public_key: str | None, *, share
     sharing_hint = "" if shared else _SHARING_HINT
     emit(
         "warning",
-        f"created a key in {path.parent} to sign snapshots{sharing_hint}. After a total loss, you need its public key: "
-        f"print it with `{format_command('snapshots key')}`",
+        Message(
+            f"created a key in {path.parent} to sign snapshots{sharing_hint}. After a total loss, you need its public "
+            "key: print it with ",
+            Command("snapshots key").in_backticks,
+        ),
     )
     return key
 

@@ -13,7 +13,7 @@ import secrets
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,6 +23,7 @@ from tasks.config.secrets import resolve_secret
 from tasks.config.snapshots import AzureSettings
 from tasks.contact import Contact
 from tasks.errors import StoreError, StoreMissing, StoreUnavailable
+from tasks.parallel import ContextThreadPool
 from tasks.snapshots.stores.azure_errors import ResponseTooLarge, translate_azure_errors
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
@@ -237,7 +238,7 @@ class AzureUpload(ObjectUpload):
         self._hasher = hashlib.sha256()
         self._block_ids: list[str] = []
         self._blocks_in_transfer = deque[Future[int]]()
-        self._pool = ThreadPoolExecutor(_PARALLEL_BLOCKS, thread_name_prefix=f"azure-{store.name}")
+        self._pool = ContextThreadPool(_PARALLEL_BLOCKS, thread_name_prefix=f"azure-{store.name}")
         self._is_closed = False
 
     def write(self, data: bytes) -> None:

@@ -114,7 +114,7 @@ def translate_azure_errors(store_name: str, settings: AzureSettings, action: str
             reason = reason.format(endpoint=settings.account_url, container=settings.container)
             raise error_class(f"{subject}: {reason}", remedy=remedy or None) from None
     except InputError as error:
-        raise StoreError(f"{subject}: {error.message}", remedy=error.remedy) from error
+        raise StoreError(f"{subject}").caused_by(error) from error
     except ModuleNotFoundError as error:
         raise StoreError(
             f"{subject}: Azure's libraries are not installed",

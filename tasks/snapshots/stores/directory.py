@@ -26,10 +26,10 @@ from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import Concatenate, ParamSpec, TypeVar
 
-from tasks.config.commands import format_command
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 from tasks.local.durable import fsync_directory_fd
 from tasks.local.no_links import ForeignLinkError, NoSymlinkTree, inherit_owner
+from tasks.messages import Command, Message
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
     LastSeenRecord,
@@ -55,13 +55,15 @@ _TRANSIENT_ERRNOS = {
 }
 
 
-def _disk_full_remedy(error_number: int | None, root: Path) -> str:
+def _disk_full_remedy(error_number: int | None, root: Path) -> str | Message:
     if error_number == errno.EFBIG:
         return f"raise the limit of this process (ulimit -f), or use a file system for {root} that allows larger files"
     remedy = "free up space, or enlarge the file system"
     if error_number == errno.EDQUOT:
         remedy = "raise the disk quota of the user that runs etcd-flows"
-    return f"{remedy}; `{format_command('prune-snapshots')}` removes what the retention rules no longer keep"
+    return Message(
+        f"{remedy}; ", Command("prune-snapshots").in_backticks, " removes what the retention rules no longer keep"
+    )
 
 
 def _describe_free_space(root: Path) -> str:

@@ -14,9 +14,11 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any
 
-from tasks.config.commands import format_command
 from tasks.errors import InputError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
+from tasks.messages import Command, Message
 from tasks.snapshots.stores.connections import CONNECTION_EXPLANATIONS, ErrorExplanation, find_explanation
+
+_STORE_FULL_CODES = "QuotaExceeded XMinioStorageFull"
 
 
 @dataclass(frozen=True)
@@ -87,11 +89,10 @@ _RESPONSE_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
         "set this store's region to {other_region} in the cluster file",
     ),
     (
-        "QuotaExceeded XMinioStorageFull",
+        _STORE_FULL_CODES,
         StoreError,
         "the server's disks are full, or the quota of the bucket or the user is used up",
-        "enlarge it, or free up space: `{prune}` removes what the retention rules no longer keep; "
-        "in a bucket with versions, only a lifecycle rule with NoncurrentVersionExpiration frees space",
+        "enlarge it, or free up space",
     ),
     (
         "InvalidObjectState",
@@ -171,15 +172,27 @@ def translate_s3_errors(location: dict[str, str], action: str) -> Iterator[None]
     try:
         yield
     except InputError as error:
-        raise StoreError(f"store {location['store']}: can't {action}: {error.message}", remedy=error.remedy) from error
+        raise StoreError(f"store {location['store']}: can't {action}").caused_by(error) from error
     except (BotoCoreError, ClientError, ResponseParserError, HTTPError, OSError, ValueError) as error:
         response = parse_s3_error_response(error)
         error_class, reason, remedy = _explain_exception(error) if response is None else _explain_response(response)
         placeholders = location | (_response_placeholders(response) if response else {"error": error})
         raise error_class(
             f"store {location['store']}: can't {action}: {reason.format(**placeholders)}",
-            remedy=remedy.format(**placeholders) or None,
+            remedy=_add_pruning_advice(remedy.format(**placeholders), response) or None,
         ) from error
+
+
+def _add_pruning_advice(remedy: str, response: S3ErrorResponse | None) -> str | Message:
+    """Return the remedy; if the store is full, with how to free up space."""
+    if response is None or response.code not in _STORE_FULL_CODES.split():
+        return remedy
+    return Message(
+        f"{remedy}: ",
+        Command("prune-snapshots").in_backticks,
+        " removes what the retention rules no longer keep; in a bucket with versions, only a lifecycle rule with "
+        "NoncurrentVersionExpiration frees space",
+    )
 
 
 def parse_s3_error_response(error: BaseException | None) -> S3ErrorResponse | None:
@@ -236,7 +249,6 @@ def _response_placeholders(response: S3ErrorResponse) -> dict[str, str]:
     )
     return {
         "code": response.code,
-        "prune": format_command("prune-snapshots"),
         "permission": permission,
         "also": "" if permission_match else _ADDITIONAL_PERMISSIONS.get(permission, ""),
         "other_region": response.facts.get("Region") or response.headers.get("x-amz-bucket-region") or "another one",

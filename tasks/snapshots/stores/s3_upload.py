@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Any
 
 import tenacity
 
 from tasks.errors import StoreCorrupt, StoreError, StoreUnavailable
+from tasks.parallel import ContextThreadPool
 from tasks.snapshots.stores.base import ObjectUpload, check_sent_data
 from tasks.snapshots.stores.s3_bucket import S3Bucket, encode_checksum_header, md5_digest, read_s3_object
 from tasks.snapshots.stores.s3_errors import parse_s3_error_response
@@ -67,7 +68,7 @@ class S3Upload(ObjectUpload):
         self._buffer: list[memoryview] = []
         self._upload_id: str | None = None
         self._sent_lock = threading.Lock()
-        self._pool = ThreadPoolExecutor(PARALLEL_UPLOAD_PARTS, thread_name_prefix=f"s3-{bucket.store}")
+        self._pool = ContextThreadPool(PARALLEL_UPLOAD_PARTS, thread_name_prefix=f"s3-{bucket.store}")
         self._transfer_slots = threading.Semaphore(PARALLEL_UPLOAD_PARTS)
         self._part_futures: list[Future[tuple[str, bytes]]] = []
         self._error: BaseException | None = None

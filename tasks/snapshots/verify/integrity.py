@@ -17,6 +17,7 @@ from pathlib import Path
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
 from tasks.errors import InputError, SnapshotDamaged, StoreCorrupt
+from tasks.messages import Message
 from tasks.output.units import plural
 from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.run import task
@@ -110,7 +111,7 @@ class VerificationResult:
     store: str
     level: VerificationLevel  # how far the copy was verified; if that failed: the level that failed
     damage: str  # what is wrong; empty if the copy is valid
-    remedy: str
+    remedy: str | Message
     contents: VerifiedContents | None  # of the database; None if it was not opened
     seconds: float
 
@@ -136,7 +137,8 @@ def verify_snapshot_copy(
     """
     started = time.monotonic()
     level: VerificationLevel = "opened"
-    damage, remedy, contents = "", "", None
+    damage, contents = "", None  # the damage is recorded in the store
+    remedy: str | Message = ""
     try:
         with local_scratch_directory(
             scratch_parent, needed=2 * entry.manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
@@ -145,11 +147,11 @@ def verify_snapshot_copy(
             inspection = inspector(fetched.path, scratch_dir, entry.manifest)
         contents, damage = inspection.contents, describe_manifest_mismatch(entry.manifest, inspection)
     except StoreCorrupt as error:
-        level, damage, remedy = "stored", error.message, error.remedy or ""
+        level, damage, remedy = "stored", str(error.message), error.remedy or ""
     except SnapshotDamaged as error:
-        damage, remedy = error.message, error.remedy or ""
+        damage, remedy = str(error.message), error.remedy or ""
     if damage:
-        remedy = f"take and verify a new backup now; for a restore, {remedy or 'use another snapshot'}"
+        remedy = Message("take and verify a new backup now; for a restore, ", remedy or "use another snapshot")
     return VerificationResult(entry.id, entry.store, level, damage, remedy, contents, time.monotonic() - started)
 
 

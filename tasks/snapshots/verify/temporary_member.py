@@ -29,10 +29,10 @@ from typing import TYPE_CHECKING
 
 from pydantic_core import from_json
 
-from tasks.config.commands import format_options
 from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, last_error_line
 from tasks.hosts.service_logs import find_failure_in_log
+from tasks.messages import Message, Options
 from tasks.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
 from tasks.polling import NO_TIMEOUT, poll_for
 from tasks.releases.etcd_tools import LocalEtcdBinaries
@@ -65,7 +65,7 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
     except OSError as error:
         raise SnapshotError(
             f"no directory can be created in {parent_dir}: {error.strerror or error}",
-            remedy=f"use another one ({format_options('--scratch')} or TMPDIR)",
+            remedy=Message("use another one (", Options("--scratch"), " or TMPDIR)"),
         ) from error
     try:
         with (scratch_dir / ".lock").open("w") as lock:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.current_cluster import set_current_cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.config.hosts import ClientLogin
 from tasks.config.secrets import SecretRef
 from tasks.errors import AccessDenied, HostError
@@ -224,25 +224,25 @@ def test_a_password_is_used_once_etcd_needs_it_and_its_refusals_are_named(
     password, login = 'it\'s $a \\b "c"', ClientLogin(user="backup", password=SecretRef("env", "ETCD_PASSWORD"))
     monkeypatch.setenv("ETCD_PASSWORD", password)
     member.host = replace(member.host, login=login)
-    set_current_cluster(replace(member.cluster, client_login=login))
-    connection = connect(member)
-    assert (connection.view().auth_enabled, connection.count_keys()) == (False, 0)
+    with use_cluster(replace(member.cluster, client_login=login)):
+        connection = connect(member)
+        assert (connection.view().auth_enabled, connection.count_keys()) == (False, 0)
 
-    assert member.etcdctl("user", "add", f"backup:{password}").returncode == 0
-    for words in ("user add root:pw", "user grant-role root root", "auth enable"):
-        assert member.etcdctl(*words.split()).returncode == 0
-    with pytest.raises(AccessDenied, match="the etcd user backup lacks the role root") as excinfo:
-        connection.hash_kv()
-    grant_command = (excinfo.value.remedy or "").partition("run: etcdctl ")[2]
-    assert member.etcdctl("--user=root:pw", *grant_command.split()).returncode == 0
+        assert member.etcdctl("user", "add", f"backup:{password}").returncode == 0
+        for words in ("user add root:pw", "user grant-role root root", "auth enable"):
+            assert member.etcdctl(*words.split()).returncode == 0
+        with pytest.raises(AccessDenied, match="the etcd user backup lacks the role root") as excinfo:
+            connection.hash_kv()
+        grant_command = (str(excinfo.value.remedy or "")).partition("run: etcdctl ")[2]
+        assert member.etcdctl("--user=root:pw", *grant_command.split()).returncode == 0
 
-    view = connection.view()
-    assert (view.auth_revision > 0, view.refused, view.alarms) == (True, "", ())
-    assert connection.hash_kv().revision == connection.newest_revision()
-    connection.defragment(TIMEOUT_SECONDS)
-    content = b"".join(connection.start_snapshot(view.status.db_bytes).pieces)
-    assert hashlib.sha256(content[:-32]).digest() == content[-32:]
+        view = connection.view()
+        assert (view.auth_revision > 0, view.refused, view.alarms) == (True, "", ())
+        assert connection.hash_kv().revision == connection.newest_revision()
+        connection.defragment(TIMEOUT_SECONDS)
+        content = b"".join(connection.start_snapshot(view.status.db_bytes).pieces)
+        assert hashlib.sha256(content[:-32]).digest() == content[-32:]
 
-    monkeypatch.setenv("ETCD_PASSWORD", "wrong")
-    with pytest.raises(LoginFailed, match="the password in env:ETCD_PASSWORD is wrong"):
-        connect(member).view()
+        monkeypatch.setenv("ETCD_PASSWORD", "wrong")
+        with pytest.raises(LoginFailed, match="the password in env:ETCD_PASSWORD is wrong"):
+            connect(member).view()

@@ -375,7 +375,7 @@ def test_no_flow_executes_or_prints_hostile_text(
         published_plans.clear()
         connections.default_exit_code = 1
         try:
-            with subscribe_to_progress(lambda event: outputs.append(event.text)):  # noqa: B023 - it ends with the block
+            with subscribe_to_progress(lambda event: outputs.append(str(event.text))):  # noqa: B023 - it ends with the block
                 report = flow(str(file), options)
                 outputs += [str(report), format_plain(report.render_details())]
                 connections.default_exit_code = 0

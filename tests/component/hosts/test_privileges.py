@@ -220,7 +220,7 @@ def test_data_that_root_has_left_in_the_directory_of_etcd_is_read_and_can_be_rem
     assert b"".join(pull_file(Shell(machine.host), f"{machine.data / OLD}/member/snap/db")) == b"member/snap/db"
     with pytest.raises(CommandFailed, match="run on the host: chown") as failure:
         prune(machine)
-    subprocess.run(failure.value.message.rpartition("on the host: ")[2], shell=True, check=True)
+    subprocess.run(str(failure.value.message).rpartition("on the host: ")[2], shell=True, check=True)
     prune(machine)
     assert list(machine.data.iterdir()) == []
 

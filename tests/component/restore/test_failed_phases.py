@@ -17,8 +17,8 @@ from flows.disaster_restore import disaster_restore
 from flows.reports.restore import RestoreReport
 from flows.runtime.cluster_flow import get_direct_flow
 from tasks.cluster.inspect import inspect_cluster
-from tasks.config.commands import format_command
 from tasks.errors import CommandFailed, EtcdFlowsError, LockLost
+from tasks.messages import Command
 from tasks.output.report import FlowFailed
 from tasks.restore.hooks import pending_hook_names
 from tests.lab.releases import VERSIONS
@@ -118,7 +118,7 @@ def test_a_failed_preparation_stops_no_member_and_no_client(backed_up: Restorabl
     Path(backed_up.members.cluster.host(SECOND).paths.etcdctl_env).unlink(missing_ok=True)  # something to configure
     pids = backed_up.members.pids()
     error = backed_up.fail_restore(point)
-    assert (error.state, error.command) == ("no member was stopped", "")
+    assert (error.state, str(error.command)) == ("no member was stopped", "")
     assert backed_up.members.pids() == pids
     assert backed_up.hooks() == ([], ())
     backed_up.bootstrap()  # writes that file again, for etcdctl
@@ -133,7 +133,7 @@ def test_a_failure_before_the_commit_starts_members_and_clients_on_the_previous_
     backed_up: RestorableCluster, point: str, hook_log: list[str]
 ) -> None:
     error = backed_up.fail_restore(point)
-    assert (error.state, error.command) == ("the members run on their previous data", "")
+    assert (error.state, str(error.command)) == ("the members run on their previous data", "")
     backed_up.assert_serves("previous")
     assert backed_up.hooks() == (hook_log, ())
 
@@ -165,7 +165,7 @@ def test_a_failure_after_the_commit_rolls_nothing_back_and_bootstrap_finishes(
 ) -> None:
     error = backed_up.fail_restore(point)
     assert error.state == "the restored data may be in use; some members may not have been started"
-    assert error.command == format_command("bootstrap-cluster", cluster=backed_up.members.cluster)
+    assert error.command == Command("bootstrap-cluster", cluster=backed_up.members.cluster)
     assert backed_up.member_states() == member_states
     assert backed_up.hooks() == (["stop"], ("start-app",))
     backed_up.bootstrap()
@@ -191,7 +191,7 @@ def test_a_failed_hook_after_the_verification_is_reported_and_stays_pending(back
 def test_a_failed_final_backup_only_warns(backed_up: RestorableCluster, error_class: type[EtcdFlowsError]) -> None:
     with failing_step("back-up", error_class) as events:
         report = backed_up.restore()
-    command = format_command("snapshot-backup", cluster=backed_up.members.cluster)
+    command = Command("snapshot-backup", cluster=backed_up.members.cluster)
     warnings = [event.text for event in events if event.kind == "warning"]
     assert f"no backup was taken after the restore: injected failure; run: {command}" in warnings
     assert (report.exit_code, bool(report.safety_snapshot)) == (0, True)
@@ -207,7 +207,7 @@ def test_members_that_were_held_before_this_run_stay_held_until_a_restore_succee
     assert backed_up.member_states() == ["held"] * 3
     error = backed_up.fail_restore(f"{SECOND}/hold")
     assert error.state == f"the members stay stopped, since {', '.join(NAMES)} was already held by an earlier restore"
-    assert error.command == format_command("check-cluster", cluster=backed_up.members.cluster)
+    assert error.command == Command("check-cluster", cluster=backed_up.members.cluster)
     assert backed_up.member_states() == ["held"] * 3
     assert backed_up.hooks() == (["stop", "stop"], ("start-app",))
     backed_up.restore()

@@ -137,7 +137,7 @@ def test_the_next_member_is_read_if_one_dies_during_the_capture(make_members: Ma
         assert backup.source.name != first
         assert backup.manifest.source == backup.source.name
         (warning,) = (event.text for event in events if event.kind == "warning")
-        assert warning.startswith(f"{first}: the stream from the member ended after")
+        assert str(warning).startswith(f"{first}: the stream from the member ended after")
     (entry,) = list_entries(directory_store)
     assert {stored_object.key for stored_object in list_objects(directory_store)} == {
         f"manifests/{entry.id}.json",

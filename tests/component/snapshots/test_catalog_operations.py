@@ -176,7 +176,7 @@ def test_in_a_locked_bucket_a_prune_waits_and_then_only_hides(
     assert decision.id == manifests[0].id
     assert decision.until is not None
     assert decision.until <= end
-    assert f"the first until {decision.until:%Y-%m-%d %H:%M} UTC" in " ".join(plan.notes)
+    assert f"the first until {decision.until:%Y-%m-%d %H:%M} UTC" in " ".join(map(str, plan.notes))
     assert "1 locked, to be removed later" in str(
         PruneReport.from_review(PruneReview(plan, tuple(locked_reviews), {}, TODAY))
     )

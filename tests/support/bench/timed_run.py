@@ -44,7 +44,7 @@ def main() -> None:
         return flow
 
     def listen(event: ProgressEvent) -> None:
-        note(event.kind, event.text)
+        note(event.kind, str(event.text))
 
     from deployments.cli import flow_runner
     from deployments.cli import main as cli

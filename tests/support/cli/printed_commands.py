@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import shlex
-from collections.abc import Iterable
+import threading
 
 import click
 
-from tasks.config import commands
+from tasks.config.current_cluster import get_current_cluster
+from tasks.messages import Command, NamedCluster
 
 _PLACEHOLDER = re.compile(r"[A-Z][A-Z-]+")
 
@@ -17,18 +17,28 @@ class UnusableCommand(BaseException):
     """A printed command can't be pasted. Not an Exception, so that no handler of the product catches it."""
 
 
-def check_commands() -> None:
-    """From now on, check every command that this process builds."""
-    commands.join_command_words = _checked
+def check_commands(*, has_own_threads: bool = False) -> None:
+    """From now on, check every command that this process creates. One that lacks its cluster fails the check, too.
+
+    Args:
+        has_own_threads: Whether tests start threads here. These work on no cluster, so their commands are not checked.
+    """
+    initialize = Command.__init__
+
+    def initialize_and_check(self: Command, name: str, *words: str, cluster: NamedCluster | str | None = None) -> None:
+        initialize(self, name, *words, cluster=cluster)
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if name and (is_main_thread or get_current_cluster() or not has_own_threads):
+            _check(self)
+
+    Command.__init__ = initialize_and_check  # type: ignore[method-assign]
 
 
-def _checked(words: Iterable[str]) -> str:
-    line = shlex.join(argv := [*words])
+def _check(command: Command) -> None:
     try:
-        parse(argv[1:])
+        parse(command.argv[1:])
     except Exception as error:
-        raise UnusableCommand(f"{line}: {error}") from error
-    return line
+        raise UnusableCommand(f"{command}: {error}") from error
 
 
 def parse(words: list[str]) -> None:

@@ -15,7 +15,7 @@ def record_transfers() -> Iterator[dict[str, tuple[int, int | None]]]:
 
     def record(event: ProgressEvent) -> None:
         if event.transfer and event.transfer.finished:
-            transfers[event.text] = (event.transfer.done, event.transfer.total)
+            transfers[str(event.text)] = (event.transfer.done, event.transfer.total)
 
     with subscribe_to_progress(record):
         yield transfers

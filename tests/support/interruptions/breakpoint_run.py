@@ -38,7 +38,7 @@ class Breakpoints:
     def listen(self, event: ProgressEvent) -> None:
         """Track the run's steps by its events."""
         if event.kind == "phase":
-            self._phase = event.text
+            self._phase = str(event.text)
         if event.step is not None:
             step = f"{event.host}/{event.step}"
             self._thread_state.step = step if event.kind == "start" else None

@@ -22,7 +22,7 @@ def main() -> None:
     is_at_point = build_point_matcher(point)
 
     def pause(event: ProgressEvent) -> None:
-        has_text = not point.isdigit() and event.text.startswith(point)
+        has_text = not point.isdigit() and str(event.text).startswith(point)
         if not (is_at_point(event) or has_text) or paused_file.exists():
             return
         paused_file.touch()

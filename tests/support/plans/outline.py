@@ -19,3 +19,8 @@ def outline_plan(plan: Plan) -> list[str]:
         if stage.on_failure:
             lines.append(f"-- on failure: {stage.on_failure.summary}")
     return lines
+
+
+def list_task_names(plan: Plan) -> list[str]:
+    """The name of the task of each phase, in order."""
+    return [phase.task for phase in plan.phases]

@@ -21,4 +21,4 @@ def run_local_hook(command: str, timeout: float = 30.0, secrets: tuple[tuple[str
             run_hook(Shell(host), RestoreHook("a-hook", host, command, timeout, secrets))
     finally:
         close_all_connections()
-    return [event.text.strip() for event in events]
+    return [str(event.text).strip() for event in events]

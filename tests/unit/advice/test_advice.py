@@ -19,9 +19,11 @@ from tasks.bootstrap.checks import can_only_start_members
 from tasks.bootstrap.phases import plan_start_stopped_members
 from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.errors import InputError, StoreError
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
 from tasks.install.unmanaged import required_data_owner
+from tasks.messages import Command
 from tasks.next_steps import run_step
 from tasks.restore import checks
 from tasks.restore.model import RestoreRequest, SnapshotChoice
@@ -41,8 +43,8 @@ from tests.support.members.member_facts import (
 
 BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
 UNREAD, NONE = (
-    NewestBackup(problem="store s3 can't be reached"),
-    NewestBackup(problem="no snapshot yet", stores_empty=True),
+    NewestBackup(problems=(StoreError("store s3 can't be reached"),)),
+    NewestBackup(problems=(InputError("no snapshot yet"),), stores_empty=True),
 )
 BOOTSTRAP, RESTORE = "bootstrap-cluster prod-a", "disaster-restore prod-a --plan"
 RESTORE_AFTER_START = "disaster-restore prod-a --accept failed-start --plan"
@@ -94,7 +96,7 @@ def test_each_cluster_state_gets_the_expected_action_and_command(
     conditions: str, backup: NewestBackup | None, action: str, command: str
 ) -> None:
     next_step = advise_next_step(make_cluster_state(*conditions.split()), backup)  # type: ignore[arg-type]
-    assert (next_step.action, next_step.command) == (action, f"etcd-flows {command}" if command else ""), (
+    assert (next_step.action, str(next_step.command)) == (action, f"etcd-flows {command}" if command else ""), (
         next_step.headline
     )
 
@@ -114,7 +116,7 @@ def test_members_that_a_bootstrap_has_waited_for_in_vain_get_the_next_remedy(
     conditions: str, action: str, command: str
 ) -> None:
     next_step = advise_next_step(after_failed_bootstrap(make_cluster_state(*conditions.split())), BACKUP)  # type: ignore[arg-type]
-    assert (next_step.action, next_step.command) == (action, f"etcd-flows {command}" if command else "")
+    assert (next_step.action, str(next_step.command)) == (action, f"etcd-flows {command}" if command else "")
 
 
 def list_step_kinds(advice: Advice) -> list[str]:
@@ -122,7 +124,7 @@ def list_step_kinds(advice: Advice) -> list[str]:
 
 
 def list_alternatives(advice: Advice) -> list[str]:
-    return [step.command for step in advice.alternatives]
+    return [str(step.command) for step in advice.alternatives]
 
 
 def after_failed_bootstrap(state: ClusterState) -> ClusterState:
@@ -199,7 +201,7 @@ def test_the_disk_space_that_the_advised_command_lacks_is_named(
 
 
 def test_a_store_that_may_have_newer_data_is_named_before_the_restore() -> None:
-    backup = replace(UNREAD, unreadable_reason=UNREAD.problem)
+    backup = replace(UNREAD, unreadable=UNREAD.problems)
     next_step = advise_next_step(make_cluster_state("runs", "emptied", "emptied"), backup)
     assert list_step_kinds(next_step) == ["store", "run"]
     assert list_alternatives(next_step) == ["etcd-flows disaster-restore prod-a --accept older-data --plan"]
@@ -208,7 +210,7 @@ def test_a_store_that_may_have_newer_data_is_named_before_the_restore() -> None:
 def test_a_command_that_has_just_failed_is_advised_only_with_the_required_fix() -> None:
     failed_run = FailedRun("replace-member", time.time(), "etcd-03: its unit is masked", "unmask it")
     next_step = advise_next_step(replace(make_cluster_state("runs", "runs", "emptied"), failed_runs=(failed_run,)))
-    assert next_step.details[-1].endswith("UTC: etcd-03: its unit is masked")
+    assert str(next_step.details[-1]).endswith("UTC: etcd-03: its unit is masked")
     assert [step.text for step in next_step.steps] == [
         "Correct what made replace-member fail: unmask it",
         "Rebuild etcd-03",
@@ -216,7 +218,7 @@ def test_a_command_that_has_just_failed_is_advised_only_with_the_required_fix() 
 
 
 def test_a_restore_that_has_asked_for_a_choice_is_not_advised_again_without_one() -> None:
-    choices = (run_step("revision 5", "etcd-flows disaster-restore prod-a --snapshot a"),)
+    choices = (run_step("revision 5", Command("disaster-restore", "--snapshot", "a")),)
     failed_run = FailedRun("disaster-restore", time.time(), "it is not certain", choices=choices)
     state = replace(make_cluster_state("runs", "emptied", "emptied"), failed_runs=(failed_run,))
     advice = advise_next_step(state, BACKUP)
@@ -234,7 +236,7 @@ def test_a_restore_that_has_asked_for_a_choice_is_not_advised_again_without_one(
 )
 def test_a_missing_store_is_named_first_if_the_advised_command_stores_data(conditions: str, needs_store: bool) -> None:
     state = make_cluster_state(*conditions.split())  # type: ignore[arg-type]
-    advice = with_required_store(state, advise_next_step(state), "/backups does not exist")
+    advice = with_required_store(state, advise_next_step(state), [StoreError("/backups does not exist")])
     assert ("store" in list_step_kinds(advice)) == needs_store
 
 
@@ -296,7 +298,7 @@ def test_a_snapshot_that_was_found_damaged_is_not_offered_again(
     )
     state = replace(make_cluster_state(*cast(list[Condition], conditions.split())), failed_runs=runs)
     advice = advise_next_step(state, replace(BACKUP, head_name="c"))
-    offered = [advice.command] if advice.command else list_alternatives(advice)
+    offered = [str(advice.command)] if advice.command else list_alternatives(advice)
     assert [part in command for part, command in zip(commands, offered, strict=True)] == [True] * len(commands)
 
 
@@ -324,7 +326,7 @@ def test_a_salvage_is_offered_only_if_no_intact_copy_is_as_new_and_never_as_a_st
     runs = [FailedRun("disaster-restore", time.time(), "damaged", damaged_source=damaged_source)] * bool(damaged_source)
     advice = advise_next_step(replace(state, facts=facts, failed_runs=tuple(runs)), backup)
     assert ("salvage" in advice.flows) == is_offered
-    assert "salvage" not in [step.flow for step in advice.steps]
+    assert "salvage" not in [step.command.name for step in advice.steps]
 
 
 def test_hosts_with_data_from_before_a_restore_are_not_called_empty() -> None:
@@ -336,7 +338,7 @@ def test_data_that_a_second_restore_has_prepared_is_not_overlooked() -> None:
     state = make_cluster_state("emptied", "old", "old")
     hosts = tuple(host._replace(ready=(CURRENT_TIMELINE.number + 1, 5, 1)) for host in state.observed.hosts)
     advice = advise_next_step(replace(state, observed=state.observed._replace(hosts=hosts)), NONE)
-    assert (advice.headline.startswith("QUORUM LOST: A restore was interrupted"), advice.flow) == (
+    assert (str(advice.headline).startswith("QUORUM LOST: A restore was interrupted"), advice.flow) == (
         True,
         "disaster-restore",
     )
@@ -348,7 +350,7 @@ def test_a_database_of_root_is_given_back_before_anything_is_restored() -> None:
     facts = with_data_dirs(state, first=owners, second=owners, third=owners)
     assert required_data_owner(CLUSTER, HOSTS[0], facts["etcd-01"]) == "etcd:etcd"
     advice = advise_next_step(replace(state, facts=facts), BACKUP)
-    assert (list_step_kinds(advice), advice.command) == (["fix", "fix", "fix", "run"], f"etcd-flows {BOOTSTRAP}")
+    assert (list_step_kinds(advice), str(advice.command)) == (["fix", "fix", "fix", "run"], f"etcd-flows {BOOTSTRAP}")
     assert advice.details == ("etcd-01, etcd-02, etcd-03: a reason that nobody has seen before",)
 
 
@@ -368,7 +370,7 @@ def test_a_learner_is_finished_before_another_member_joins(last: Condition, comm
     views = {"etcd-01": replace(view, members=(*view.members, learner))}
     state = build_cluster_state(CLUSTER, state.facts, state.host_errors, views)
     advice = advise_next_step(state)
-    assert (advice.command, advice.members) == (command, ("etcd-03",))
+    assert (str(advice.command), advice.members) == (command, ("etcd-03",))
     check_advised_flow_accepts(state, advice)
 
 
@@ -386,8 +388,8 @@ def test_a_new_cluster_that_does_not_start_has_lost_no_quorum() -> None:
     state = make_cluster_state("never started", "never started", "never started")
     state_with_drift = replace(state, hosts_with_drift=frozenset(state.facts))
     for next_step, action in ((advise_next_step(state), "fix"), (advise_next_step(state_with_drift), "start")):
-        assert (next_step.action, next_step.command) == (action, f"etcd-flows {BOOTSTRAP}")
-        assert next_step.headline.startswith("The cluster was created, but etcd has never served")
+        assert (next_step.action, str(next_step.command)) == (action, f"etcd-flows {BOOTSTRAP}")
+        assert str(next_step.headline).startswith("The cluster was created, but etcd has never served")
 
 
 @pytest.mark.parametrize(("moved", "command"), [(3, RESTORE), (2, BOOTSTRAP)])
@@ -448,12 +450,12 @@ def check_advised_flow_accepts(state: ClusterState, next_step: Advice) -> None:
     elif next_step.action == "start":
         assert not plan_start_stopped_members(state).empty
     elif next_step.action == "replace":
-        flow, _, name, *_ = next_step.command.split()[1:]
+        flow, _, name, *_ = str(next_step.command).split()[1:]
         assert not plan_join_of(state, name, flow).empty
     elif "disaster-restore" in next_step.text:
-        dead = tuple(re.findall(r"--dead ([\w-]+)", next_step.text))
+        dead = tuple(re.findall(r"--dead ([\w-]+)", str(next_step.text)))
         accept: tuple[str, ...] = ("old-members-off", "blocked-peers")  # neither can be seen in the facts
-        accept += tuple(re.findall(r"--accept (\S+)", next_step.command))
+        accept += tuple(re.findall(r"--accept (\S+)", str(next_step.command)))
         source = "/data" if "--from-data-dir" in next_step.text else ""
         checks.check_restore_allowed(state, RestoreRequest(SnapshotChoice(data_dir=source), accept, dead))
 
@@ -490,7 +492,7 @@ def check_advice(state: ClusterState, conditions: Sequence[str]) -> None:
 def check_shape(advice: Advice) -> None:
     """Assert that the headline is short, that commands are only in steps, and that nothing follows the command."""
     texts = [advice.headline, *advice.details, *(step.text for step in advice.steps)]
-    assert len(advice.headline) <= 140, advice.headline
+    assert len(str(advice.headline)) <= 140, advice.headline
     assert not [text for text in texts if "etcd-flows " in text and "prod-a" in text]
     assert bool(advice.steps) == (advice.action != "none"), advice
     assert not [step for step in advice.steps[:-1] if step.command], advice

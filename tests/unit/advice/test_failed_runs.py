@@ -22,6 +22,7 @@ from tasks.errors import (
     Refused,
     SnapshotDamaged,
 )
+from tasks.messages import Command
 from tasks.next_steps import run_step
 from tests.support.members.member_facts import CLUSTER
 
@@ -79,7 +80,11 @@ def inspect_with_advice(cluster: Cluster, advice: Advice) -> HealthInspection:
         (Advice("none", "healthy"), []),
         (Advice("choose", "DATA MISSING"), ["bootstrap-cluster"]),
         (
-            Advice("replace", "DATA DIFFERS", (run_step("Rebuild it", "etcd-flows replace-member prod-a etcd-03"),)),
+            Advice(
+                "replace",
+                "DATA DIFFERS",
+                (run_step("Rebuild it", CLUSTER.member_change_command("replace-member", "etcd-03")),),
+            ),
             ["replace-member", "bootstrap-cluster"],
         ),
     ],
@@ -97,7 +102,7 @@ def test_the_final_advice_decides_which_failures_stay_noted_and_which_refusal_wi
 
 
 def test_nothing_is_noted_for_a_cluster_without_hosts(cluster: Cluster) -> None:
-    advice = Advice("respond", "QUORUM LOST", (run_step("Store it", "etcd-flows snapshot-backup prod-a"),))
+    advice = Advice("respond", "QUORUM LOST", (run_step("Store it", Command("snapshot-backup")),))
     note_final_advice(inspect_with_advice(replace(cluster, hosts=()), advice))
     assert not cluster.pki.state_dir.exists()
 

@@ -192,8 +192,10 @@ def test_changes_are_late_only_if_no_store_takes_them(
     report = report_of(recorder)
     assert (run.events, report.revision, report.exit_code) == (events, revision, 1)
     assert set(report.behind) == refusing_stores
-    assert "offsite is incomplete: store offsite: can't start writing changes/" in str(report)
-    assert f"; changes wait on this machine (what to do: create {tmp_path}/offsite, or mount" in str(report)
+    assert "offsite is incomplete: changes wait on this machine: store offsite: can't start writing changes/" in str(
+        report
+    )
+    assert f" (what to do: create {tmp_path}/offsite, or mount" in str(report)
 
 
 @pytest.mark.parametrize("stored_until", [0.0, 1.0])
@@ -356,7 +358,7 @@ def test_a_run_waits_for_the_previous_one(tmp_path: Path) -> None:
             is_waiting.wait(30)
 
     def notice_waiting(event: ProgressEvent) -> None:
-        if event.text.startswith("waiting for another continuous-backup"):
+        if str(event.text).startswith("waiting for another continuous-backup"):
             is_waiting.set()
 
     threading.Thread(target=previous_run, daemon=True).start()

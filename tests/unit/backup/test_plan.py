@@ -32,6 +32,7 @@ from tasks.snapshots.verify.temporary_member import SnapshotInspection
 from tests.lab.system import wait_until
 from tests.support.config import etcd_specs
 from tests.support.plans.examples import plan_example_backup
+from tests.support.plans.outline import list_task_names
 from tests.support.prefect.recording_run import RecordingRun
 from tests.support.snapshots.samples import DATABASE_CONTENTS, FACTS, make_reachable_members, member_status
 from tests.support.snapshots.store_builder import add_stored_snapshot, fake_database
@@ -195,7 +196,7 @@ def test_the_plan_names_the_source_and_changes_nothing(backup: BackupWithoutEtcd
 
 def test_copies_are_not_opened_unless_the_cluster_file_says_so(backup: BackupWithoutEtcd) -> None:
     backup.cluster = replace(backup.cluster, snapshots=backup.cluster.snapshots.replace(verify="stored"))
-    assert not plan_backup(backup).has_task("verify-copies")
+    assert "verify-copies" not in list_task_names(plan_backup(backup))
 
 
 def test_all_stores_get_a_verified_snapshot_and_lose_the_oldest(
@@ -310,6 +311,6 @@ def test_a_store_whose_retention_fails_keeps_all_snapshots_and_the_other_is_prun
     report = apply_backup(backup)
     assert (report.exit_code, report.partial) == (1, False)
     (failure,) = report.failed_afterwards
-    assert failure.startswith(f"offsite: old snapshots were not removed: store offsite: {operation}: Input/output")
+    assert str(failure).startswith(f"offsite: old snapshots were not removed: store offsite: {operation}: Input/output")
     assert (run.failed_labels, run.events) == ({"prune offsite"}, ["snapshot.failed"])
     assert stored_ages(backup) == {"local": [0, 1], "offsite": [0, 1, 2]}

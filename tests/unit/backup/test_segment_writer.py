@@ -94,7 +94,8 @@ def test_changes_reach_the_other_store_while_a_request_hangs(
     monkeypatch.setattr(first, "put", hang)
     segment_writer = writer(stores, tmp_path)
     errors = segment_writer.write(make_changes(10, 20, NOW))
-    assert "does not respond; changes wait on this machine" in errors[first.name].message
+    assert errors[first.name].title == "changes wait on this machine"
+    assert "does not respond" in errors[first.name].message
     wait_until("the other store has them", lambda: stored_revisions(second) == [20], 60)
     responds.set()
     wait_until("the first store has them, too", lambda: stored_revisions(first) == [20], 60)
@@ -117,7 +118,8 @@ def test_a_store_that_hangs_is_skipped_for_a_while(
     for after in range(10, 800, 10):
         clock[0] += 60
         (problem,) = segment_writer.write(make_changes(after, after + 10, NOW + after * MINUTE)).values()
-        assert "offsite does not respond; changes wait on this machine" in problem.message
+        assert problem.title == "changes wait on this machine"
+        assert "offsite does not respond" in problem.causes[0].message
     assert stored_revisions(first)[-1] == 800
     assert 3 < len(attempt_times) < 9, "it takes 6 minutes each time"
     before, first.is_down = len(attempt_times), True
@@ -202,7 +204,7 @@ def test_a_segment_that_can_be_neither_stored_nor_kept_raises_an_error(
     first, second = stores
     first.is_down = True
     (problem,) = writer(stores, tmp_path).write(make_changes(10, 20, NOW)).values()
-    assert f"can't be kept on this machine: {reason}" in problem.message
+    assert f"can't be kept on this machine ({reason}" in problem.message
     assert stored_revisions(second) == [20]
     second.is_down = True
     for selected_stores in (stores, [first]):

@@ -134,7 +134,9 @@ def test_an_expired_ca_is_replaced_although_no_member_responds(hosts: SimulatedH
 def test_clients_connect_again_before_the_old_ca_is_retired(hosts: SimulatedHosts) -> None:
     """Until then, an open connection hides that a client does not trust the new CA."""
     run_trust_stage(hosts, start_stage(hosts, "trust", LATER))
-    notes = "\n".join(plan_issue_stage(unresponsive_state(hosts), start_stage(hosts, "issue", LATER), LATER).notes)
+    notes = "\n".join(
+        map(str, plan_issue_stage(unresponsive_state(hosts), start_stage(hosts, "issue", LATER), LATER).notes)
+    )
     assert "A client that can't connect again does not trust the new CA" in notes
     assert "Only after all have connected again, run: etcd-flows rotate-ca prod-a --stage retire" in notes
 
@@ -262,7 +264,7 @@ def test_check_cluster_names_the_next_stage(hosts: SimulatedHosts) -> None:
 
     def check() -> None:
         finding = first_expiry_finding(hosts.cluster, "etcd-01", expiries, read_next_rotation_stage(hosts.cluster))
-        advised_stages.append(finding.remedy.partition("--stage ")[2])
+        advised_stages.append(str(finding.remedy).partition("--stage ")[2])
 
     check()
     progress = start_stage(hosts, "trust")  # and is interrupted

@@ -18,7 +18,7 @@ from tasks.checks.data import DATA_NOT_COMPARED, check_data
 from tasks.checks.inspection import HealthInspection, advise_on_refused_status
 from tasks.checks.member_health import member_health_findings
 from tasks.cluster.state import build_cluster_state
-from tasks.errors import AccessDenied, CommandFailed
+from tasks.errors import AccessDenied, CommandFailed, Refused, StoreError
 from tasks.etcd.errors import auth_remedy
 from tasks.etcd.etcdctl import EtcdctlConnection
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
@@ -72,7 +72,7 @@ def test_the_oldest_version_counts_and_an_unknown_one_does_not_end_the_check(
     findings = member_health_findings(
         CLUSTER, {name: ClusterView(status, (), ()) for name, status in statuses.items()}, {}, {}
     )
-    assert next(finding.text for finding in findings if finding.check == "version").startswith(message)
+    assert str(next(finding.text for finding in findings if finding.check == "version")).startswith(message)
 
 
 def test_certificates_that_expire_with_their_ca_are_advised_a_ca_rotation() -> None:
@@ -132,7 +132,7 @@ def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
     assert "create users with the role root" in (excinfo.value.remedy or "")
     advice = advise_on_refused_status(CLUSTER, {"etcd-01": excinfo.value})
     assert advice
-    assert advice.headline.startswith("etcd's authentication refuses etcd-flows")
+    assert str(advice.headline).startswith("etcd's authentication refuses etcd-flows")
     assert advise_on_refused_status(CLUSTER, {"etcd-01": CommandFailed("no response")}) is None
 
 
@@ -161,12 +161,15 @@ A_MINUTE_AGO = time.time() - 60
         (NewestBackup("2026", 0.0, data_position=(CURRENT_TIMELINE.number, 4000)), "warning", "is overdue"),
         (
             NewestBackup(
-                "2026", A_MINUTE_AGO, data_position=(CURRENT_TIMELINE.number, 4000), unreadable_reason="s3 is down"
+                "2026",
+                A_MINUTE_AGO,
+                data_position=(CURRENT_TIMELINE.number, 4000),
+                unreadable=(StoreError("s3 is down"),),
             ),
             "warning",
             "there may be a newer one: s3",
         ),
-        (NewestBackup(problem="a newer snapshot was deleted"), "warning", "a newer snapshot was deleted"),
+        (NewestBackup(problems=(Refused("a newer snapshot was deleted"),)), "warning", "a newer snapshot was deleted"),
         (None, "warning", "no store is configured"),
     ],
     # Not the messages: one has the time, and the workers of a parallel run must agree on the names of the tests.

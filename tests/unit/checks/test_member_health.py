@@ -150,7 +150,7 @@ def test_each_problem_has_a_remedy_that_the_cluster_supports(cluster: Cluster) -
 def test_each_step_for_a_member_that_refuses_our_user_has_one_command() -> None:
     findings = Observation(first_view={"refused": "etcdserver: permission denied"}).judge(MANAGED)
     advice = advise_on_health_errors(Advice("none", "healthy"), findings)
-    assert [step.text.count("`") for step in (*advice.steps, *advice.alternatives)] == [2, 2]
+    assert [str(step.text).count("`") for step in (*advice.steps, *advice.alternatives)] == [2, 2]
 
 
 @pytest.mark.parametrize(("observation", "expected"), CASES.values(), ids=list(CASES))

@@ -49,7 +49,7 @@ def make_inspection(cluster: Cluster, version: str = "3.6.17", advice: Advice = 
 def test_only_a_lasting_difference_is_an_error(first: str, last: str, level: str, text: str) -> None:
     finding = voters_finding(make_membership(first), make_membership(last))
     assert finding.level == level
-    assert finding.text.endswith(text)
+    assert str(finding.text).endswith(text)
 
 
 def test_a_member_list_that_has_changed_between_the_readings_is_no_error() -> None:
@@ -71,8 +71,8 @@ def test_a_removed_voter_is_advised_a_start_with_etcd_3_7(
 ) -> None:
     advice = advise_on_wrong_voters(make_inspection(cluster, version), make_membership("a0 a1 a2 f"))
     assert advice
-    assert advice.steps[0].text.startswith(first_step)
-    assert advice.command.split()[:2] == command.split()
+    assert str(advice.steps[0].text).startswith(first_step)
+    assert str(advice.command).split()[:2] == command.split()
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_a_member_that_raft_lacks_is_rebuilt_unless_there_is_another_problem(
     cluster: Cluster, other_advice: Advice, first_step: str | None
 ) -> None:
     advice = advise_on_wrong_voters(make_inspection(cluster, advice=other_advice), make_membership("a0 a1 f"))
-    assert (advice and " ".join(advice.steps[0].text.split()[:2]).rstrip(",")) == first_step
+    assert (advice and " ".join(str(advice.steps[0].text).split()[:2]).rstrip(",")) == first_step
 
 
 def test_voters_that_cannot_be_read_are_reported_as_not_compared() -> None:

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from tasks.config.current_cluster import set_current_cluster
+from tasks.config.current_cluster import use_cluster
 from tasks.config.retries import RetrySettings
 from tasks.contact import Contact
 from tasks.errors import HostUnreachable, MultipleErrors
@@ -54,11 +54,11 @@ def fail_request(contact: Contact) -> HostUnreachable:
 
 
 def test_only_a_host_that_has_responded_is_waited_for_and_all_tasks_share_the_deadline() -> None:
-    set_current_cluster(load_cluster_text(f"{MINIMAL}retries: {{timeout: 0, outage_timeout: 3600}}"))
-    contact = Contact("etcd-01")
-    assert DEFAULTS.next_delay(fail_request(contact), 1) is None
-    with contact.watch(is_transient_host_error):
-        pass
-    first_error, second_error = fail_request(contact), fail_request(contact)
-    assert DEFAULTS.next_delay(first_error, 1) == 1
-    assert first_error.retry_deadline == second_error.retry_deadline
+    with use_cluster(load_cluster_text(f"{MINIMAL}retries: {{timeout: 0, outage_timeout: 3600}}")):
+        contact = Contact("etcd-01")
+        assert DEFAULTS.next_delay(fail_request(contact), 1) is None
+        with contact.watch(is_transient_host_error):
+            pass
+        first_error, second_error = fail_request(contact), fail_request(contact)
+        assert DEFAULTS.next_delay(first_error, 1) == 1
+        assert first_error.retry_deadline == second_error.retry_deadline

@@ -43,5 +43,5 @@ def test_the_advice_depends_on_which_members_respond_and_have_a_leader(
     unreachable_errors = {name: HostUnreachable("no response", host=name) for name in NAMES if name not in views}
     advice = advise_from_endpoints(CLUSTER, views, unreachable_errors)
     assert advice.action == action
-    assert advice.headline.startswith(headline)
+    assert str(advice.headline).startswith(headline)
     assert bool(advice.command) is (leaders == "0"), "the newest data may be lost with that member"

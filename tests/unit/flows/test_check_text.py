@@ -12,6 +12,7 @@ from tasks.checks.member_health import member_health_findings
 from tasks.errors import CommandFailed, HostUnreachable
 from tasks.etcd.errors import QuorumMissing
 from tasks.findings import Finding
+from tasks.messages import Command
 from tasks.next_steps import NextStep, run_step
 from tasks.output.errors import render_error
 from tasks.output.plain import format_plain
@@ -20,7 +21,7 @@ from tests.support.config import etcd_specs as specs
 STOPPED = Finding("error", "service", "etcd is inactive", "etcd-02", "read the log")
 OVERDUE = Finding("warning", "backups", "the backup is overdue", None, "take one")
 FULL = Finding("error", "disk", "1 MiB free", "etcd-02", "free up disk space")
-START = Advice("start", "etcd-02 stopped.", (run_step("Start etcd", "this"),))
+START = Advice("start", "etcd-02 stopped.", (run_step("Start etcd", Command("bootstrap-cluster", cluster="prod-a")),))
 BRING_BACK = Advice("respond", "etcd-02 unreachable.", (NextStep("bring-back", "Bring it back"),))
 CLOCKS = Finding("ok", "clock", "clocks agree")
 
@@ -37,8 +38,8 @@ def test_no_remedy_contradicts_the_advised_command(advice: Advice, first: str, r
     report = CheckReport.from_findings("prod-a", (STOPPED, OVERDUE, FULL, CLOCKS), advice)
     text = str(report)
     assert text.splitlines()[0] == first
-    assert [finding for finding in (STOPPED, OVERDUE, FULL) if finding.remedy in text] == remedies
-    assert (CLOCKS.text in text, CLOCKS.text in format_plain(report.render_details())) == (False, True)
+    assert [finding for finding in (STOPPED, OVERDUE, FULL) if str(finding.remedy) in text] == remedies
+    assert (str(CLOCKS.text) in text, str(CLOCKS.text) in format_plain(report.render_details())) == (False, True)
 
 
 def test_the_log_of_a_member_that_only_lacks_a_quorum_is_not_recommended() -> None:
@@ -60,8 +61,15 @@ def test_a_finding_on_some_hosts_is_not_reported_for_all() -> None:
 
 def test_causes_come_first_and_then_one_numbered_line_for_each_step() -> None:
     advice = START.with_steps(NextStep("space", "Free up disk space")).with_steps(*BRING_BACK.steps)
-    advice = advice.with_details("etcd-02: no space\n1. left").with_alternatives(run_step("If it is lost", "that"))
-    steps = ["  1. Bring it back", "  2. Free up disk space", "  3. Start etcd: this", "  Or: If it is lost: that"]
+    advice = advice.with_details("etcd-02: no space\n1. left").with_alternatives(
+        run_step("If it is lost", Command("locks"))
+    )
+    steps = [
+        "  1. Bring it back",
+        "  2. Free up disk space",
+        "  3. Start etcd: etcd-flows bootstrap-cluster prod-a",
+        "  Or: If it is lost: etcd-flows locks prod-a",
+    ]
     report = CheckReport.from_findings("prod-a", (), advice)
     assert str(report).splitlines()[:6] == ["prod-a: etcd-02 stopped.", "  - etcd-02: no space | 1. left", *steps]
     refusal = format_plain(render_error(advice.to_error()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,14 @@ from flows.declarations import FLOWS
 from flows.declarations.deployments import deployment_name
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.suspend import _described
-from tasks.config.commands import format_command, format_options
+from tasks.cluster.failed_runs import note_damage, read_failed_runs
+from tasks.errors import SnapshotDamaged
+from tasks.findings import Finding
+from tasks.messages import Command, Message, Options
+from tasks.output.artifacts import publish_blocks
+from tasks.output.errors import render_error
+from tasks.output.events import publish_event
+from tasks.output.findings import findings_table
 from tasks.plans.model import make_plan
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.prefect.recording_run import RecordingRun
@@ -32,26 +40,24 @@ PROD = DeployedCluster("prod-a", "etcd-flows")
 )
 def test_a_flow_becomes_its_deployment_with_parameters(flow: str, words: tuple[str, ...], parameters: str) -> None:
     prod = load_cluster_text(MINIMAL)
-    format_command("disaster-restore", "--dead", "a", cluster=prod)  # the beginning of a longer command
     advice = f"deployment {deployment_name(flow, 'prod-a')} with cluster=prod-a{parameters}"
     assert (
-        PROD.reword_commands(f"run: {format_command(flow, *words, cluster=prod)}; then wait")
+        PROD.format_message(Message("run: ", Command(flow, *words, cluster=prod), "; then wait"))
         == f"run: {advice}; then wait"
     )
 
 
 def test_a_command_that_is_no_flow_names_the_cluster_instead_of_a_path() -> None:
     assert (
-        PROD.reword_commands(format_command("snapshots list", cluster=load_cluster_text(MINIMAL)))
+        PROD.format_message(Command("snapshots list", cluster=load_cluster_text(MINIMAL)))
         == "etcd-flows snapshots list prod-a"
     )
 
 
 @pytest.mark.parametrize("other", ["/srv/clusters/prod-b.yaml", "prod-a-2"])
 def test_a_command_for_another_cluster_is_unchanged(other: str) -> None:
-    format_command("check-cluster", cluster="prod-a")
-    command = format_command("check-cluster", cluster=other)
-    assert PROD.reword_commands(command) == command
+    command = Command("check-cluster", cluster=other)
+    assert PROD.format_message(command) == command
 
 
 @pytest.mark.parametrize(
@@ -68,13 +74,15 @@ def test_a_command_for_another_cluster_is_unchanged(other: str) -> None:
     ],
 )
 def test_options_become_parameters_of_the_running_flow(flow: str, words: tuple[str, ...], parameters: str) -> None:
-    advice = DeployedCluster("prod-a", "etcd-flows", flow).reword_commands(f"add {format_options(*words)}; then wait")
+    advice = DeployedCluster("prod-a", "etcd-flows", flow).format_message(
+        Message("add ", Options(*words), "; then wait")
+    )
     assert advice == f"add {parameters}; then wait"
 
 
 def test_a_command_that_stays_a_command_keeps_its_flags() -> None:
-    command = format_command("snapshots undelete", "--plan", cluster="prod-a")
-    advice = PROD.reword_commands(f"run {command}, or add {format_options('--plan')}")
+    command = Command("snapshots undelete", "--plan", cluster="prod-a")
+    advice = PROD.format_message(Message("run ", command, ", or add ", Options("--plan")))
     assert advice == f"run {command}, or add plan_only=true"
 
 
@@ -94,7 +102,7 @@ def list_texts(module: Path) -> list[str]:
 
 
 def test_no_message_or_help_text_has_a_flag_that_the_ui_would_show() -> None:
-    """Use ``format_options`` for them."""
+    """Use ``Options`` for them."""
     flags = {flag for flow in FLOWS for option in flow.options() for flag in option.cli_flags if flag.startswith("--")}
     sentences_with_flags = [
         text
@@ -108,11 +116,37 @@ def test_no_message_or_help_text_has_a_flag_that_the_ui_would_show() -> None:
 
 
 def test_the_approval_form_names_parameters_and_shows_keys_as_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    note = f"1 key below /[approve](//example.org)<img src=x>\n# safe/; add {format_options('--leases', 'drop')}"
+    note = Message("1 key below /[approve](//example.org)<img src=x>\n# safe/; add ", Options("--leases", "drop"))
     with RecordingRun() as run:
-        monkeypatch.setattr(run, "format_advice", PROD.reword_commands)
+        monkeypatch.setattr(run, "format_message", PROD.format_message)
         form = _described(make_plan("disaster-restore", "prod-a", (), (note,)), "")
     (line,) = [line for line in form.splitlines() if line.startswith("* 1 key below /[approve]")]
     assert line.endswith("# safe/; add leases=drop")
     assert "](" not in line
     assert "<img" not in line
+
+
+def test_artifacts_and_events_name_deployments(monkeypatch: pytest.MonkeyPatch) -> None:
+    remedy = Message("run: ", Command("snapshot-backup", cluster="prod-a"))
+    blocks = [*render_error(SnapshotDamaged("damaged", remedy=remedy)), findings_table([Finding("error", "a", remedy)])]
+    with RecordingRun() as run:
+        monkeypatch.setattr(run, "format_message", PROD.format_message)
+        publish_blocks("report", "prod-a", blocks, "")
+        publish_event("cluster.unhealthy", "prod-a", {"advice": remedy, "errors": [remedy]})
+    advice = f"run: deployment {deployment_name('snapshot-backup', 'prod-a')} with cluster=prod-a"
+    assert str(run.artifacts["prod-a-report"]).count(advice) == len(("error", "table"))
+    assert run.payloads["cluster.unhealthy"] == {"advice": advice, "errors": [advice]}
+
+
+def test_the_remedy_of_an_earlier_run_names_parameters(tmp_path: Path) -> None:
+    cluster = load_cluster_text(MINIMAL)
+    cluster = replace(cluster, pki=cluster.pki.replace(state_dir=tmp_path / "state"))
+    note_damage(cluster, "a", SnapshotDamaged("damaged", remedy=Message("add ", Options("--store", "nas"))))
+    (failed_run,) = read_failed_runs(cluster)
+    assert PROD.format_message(failed_run.remedy) == "add store=nas"
+
+
+def test_text_that_only_looks_like_a_command_is_unchanged() -> None:
+    """A key, or a line from a log, may contain anything."""
+    command = Command("check-cluster", cluster="prod-a")
+    assert PROD.format_message(Message(f"the value is {command}")) == f"the value is {command}"

@@ -2,28 +2,71 @@
 
 from __future__ import annotations
 
-import re
+from collections.abc import Callable
 from pathlib import Path
 from pkgutil import resolve_name
+from typing import get_args
 
 import pytest
 
 from deployments.server.automations import EVENT_NOTIFICATIONS
-from flows.declarations.backups import ContinuousBackup, SnapshotBackup
+from flows.declarations.backups import ContinuousBackup, SnapshotBackup, VerifySnapshots
 from flows.declarations.options import FlowOptions
+from flows.disaster_restore import plan_restore
 from flows.runtime.cluster_flow import get_direct_flow
+from flows.verify_snapshots import verify_snapshots
+from tasks.advice.model import Advice
+from tasks.checks.inspection import HealthInspection
+from tasks.checks.publishing import publish_health
 from tasks.errors import InputError
-from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
+from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, EventName
+from tasks.plans.model import NoLock, Outcome, RunContext
+from tasks.restore.events import publish_completion, publish_start_and_failure
+from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.prefect.recording_run import RecordingRun
+from tests.support.restore.restores import make_restore, make_state
 
-ROOT = Path(__file__).parents[3]
+
+def test_each_event_that_can_be_sent_is_described() -> None:
+    """mypy accepts only these names for ``publish_event``."""
+    assert set(get_args(EventName)) == set(EVENT_DESCRIPTIONS)
 
 
-def test_each_event_is_declared_and_sent() -> None:
-    calls = "".join(path.read_text() for top in ("flows", "tasks") for path in (ROOT / top).rglob("*.py"))
-    events = re.findall(r"\bpublish_event\(\s*(.*?),", calls)
-    sent_names = {name for event in events for name in re.findall(r'"([a-z.-]+)"', event)}
-    assert sent_names == set(EVENT_DESCRIPTIONS)
+def verify_empty_store(directory: Path) -> None:
+    file = directory / "prod-a.yaml"
+    settings = (
+        f"pki: {{state_dir: {directory}/state}}\nsnapshots: {{stores: [{{name: local, directory: {directory}}}]}}"
+    )
+    file.write_text(MINIMAL + settings)
+    get_direct_flow(verify_snapshots).run(str(file), VerifySnapshots.from_parameters({}))
+
+
+def complete_restore(_directory: Path) -> None:
+    restore = make_restore(make_state("runs", "runs", "runs"))
+    plan = plan_restore(restore)
+    context = RunContext(restore.cluster, NoLock(plan), Outcome(plan))
+    with publish_start_and_failure(restore, context):
+        publish_completion(restore, context)
+
+
+def check_healthy_cluster(_directory: Path) -> None:
+    inspection = HealthInspection(load_cluster_text(MINIMAL), None, {}, {}, {}, Advice("none", "healthy"))
+    publish_health(inspection.cluster, inspection, [])
+
+
+@pytest.mark.parametrize(
+    ("work", "events"),
+    [
+        (verify_empty_store, ["verification.completed"]),
+        (complete_restore, ["restore.started", "restore.completed"]),
+        (check_healthy_cluster, ["cluster.healthy"]),
+    ],
+)
+def test_work_that_succeeds_sends_its_events(work: Callable[[Path], None], events: list[str], tmp_path: Path) -> None:
+    """test_notifications.py has each event about a failure sent; the tests of backups and drills have theirs."""
+    with RecordingRun() as run:
+        work(tmp_path)
+    assert run.events == events
 
 
 def test_each_event_about_a_failure_has_an_automation() -> None:

@@ -53,7 +53,7 @@ def test_a_snapshot_is_attempted_only_if_the_plan_needs_old_values(cluster: Clus
     old_data = make_etcd({b"/a": b"1"})
     assert preserve_revision(cluster, compare(cluster, make_keyspaces(old_data, old_data))).plan.warnings == ()
     (warning,) = preserve_revision(cluster, compare(cluster, make_keyspaces(old_data, make_etcd({})))).plan.warnings
-    assert warning.startswith("apply this plan before the cluster compacts revision 2")
+    assert str(warning).startswith("apply this plan before the cluster compacts revision 2")
 
 
 def test_one_later_snapshot_of_the_same_cluster_preserves_a_revision(cluster: Cluster, store: DirectoryStore) -> None:

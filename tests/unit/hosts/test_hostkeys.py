@@ -158,7 +158,7 @@ def test_the_command_that_stores_a_key_works_without_an_ssh_directory(tmp_path: 
     file = tmp_path / "home/.ssh/known_hosts"
     with pytest.raises(AccessDenied) as excinfo:
         verify_host_key(make_host_trust(file), KEY_A)
-    command = (excinfo.value.remedy or "").split("`")[3]
+    command = (str(excinfo.value.remedy or "")).split("`")[3]
     subprocess.run(["sh", "-euc", command], check=True)
     verify_host_key(make_host_trust(file), KEY_A)
     file.write_text("")

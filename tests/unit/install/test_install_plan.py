@@ -113,7 +113,7 @@ def test_another_version_is_refused_on_a_host_with_data(installed: str) -> None:
 def test_the_version_is_taken_from_the_receipt_if_the_program_is_missing() -> None:
     result = plan(make_facts(None, data="etcd", receipt={"version": "3.5.35"}, missing=("/opt/bin/etcd",)))
     assert isinstance(result, Refused)
-    assert result.message.startswith("etcd 3.5.35 is installed")
+    assert str(result.message).startswith("etcd 3.5.35 is installed")
 
 
 def test_a_changed_program_causes_a_reinstallation() -> None:

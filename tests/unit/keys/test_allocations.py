@@ -142,7 +142,7 @@ def test_on_request_a_crd_is_left_out_with_its_custom_resources(tmp_path: Path) 
 
 def test_the_plan_says_that_encrypted_services_are_not_checked(tmp_path: Path) -> None:
     plan = create_plan(make_etcd({WEB_KEY: b"k8s:enc:aescbc:v1:key1:x"}), make_etcd({}), tmp_path, OVERWRITE)
-    assert any(warning.startswith("not checked, because of encryption") for warning in plan.warnings)
+    assert any(str(warning).startswith("not checked, because of encryption") for warning in plan.warnings)
 
 
 class RacingEtcd(InMemoryEtcd):

@@ -277,7 +277,9 @@ UID = "8d0f6f6e-0000-4000-8000-00000000000"
 def test_the_plan_warns_about_owners_that_it_could_not_check(
     old: dict[bytes, bytes], expected_text: str, tmp_path: Path
 ) -> None:
-    assert expected_text in "\n".join(compare_and_plan(make_etcd(old), InMemoryEtcd(), tmp_path).plan.warnings)
+    assert expected_text in "\n".join(
+        map(str, compare_and_plan(make_etcd(old), InMemoryEtcd(), tmp_path).plan.warnings)
+    )
 
 
 def test_owners_are_written_before_their_dependents(tmp_path: Path) -> None:
@@ -344,7 +346,7 @@ def test_objects_that_were_being_deleted_are_not_restored(make: Any, present: st
     way_out = "shop. To restore them, use the state before that: --from 'at 2026-12-20 13:59:59 UTC'"
     assert any(way_out in text for text in plan.warnings) == (present != "u1")
     old.put(b"/registry/persistentvolumeclaims/lab/old", make("old", "u3", deleted=1_797_000_000))
-    warnings = "\n".join(compare_and_plan(old, now, tmp_path, overwrite_policy).plan.warnings)
+    warnings = "\n".join(map(str, compare_and_plan(old, now, tmp_path, overwrite_policy).plan.warnings))
     assert ("--from" in warnings) == (present == "u1"), "the state before both may be far too old for one"
 
 

@@ -160,7 +160,7 @@ def test_a_volume_whose_disk_was_being_deleted_is_not_restored(
     old = make_etcd({PV: protobuf_volume("pv-1", "shop/data-0", "u1", phase=phase), **RECREATED})
     plan = compare_and_plan(old, make_etcd(now | RECREATED), tmp_path, VOLUMES, KeyRestorePolicy("overwrite")).plan
     assert (plan.write_count, plan.counts["terminating"][0]) == (0, 1)
-    assert note in "".join(plan.warnings)
+    assert note in "".join(map(str, plan.warnings))
 
 
 def test_a_claim_that_is_being_deleted_keeps_no_disk(tmp_path: Path) -> None:

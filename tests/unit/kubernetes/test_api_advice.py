@@ -23,4 +23,4 @@ from tests.support.members.member_facts import CLUSTER
 def test_a_restart_is_advised_only_where_it_can_help(states: tuple[Any, ...], expected: object) -> None:
     statuses = {host.name: ApiServerStatus(state) for host, state in zip(CLUSTER.hosts, states, strict=True)}
     advice = advise_on_api_servers(CLUSTER, statuses)
-    assert (advice and (advice.headline.startswith("KUBERNETES IS DOWN"), advice.flow, advice.members)) == expected
+    assert (advice and (str(advice.headline).startswith("KUBERNETES IS DOWN"), advice.flow, advice.members)) == expected

@@ -38,6 +38,7 @@ from tests.support.members.member_facts import (
     make_member_facts,
 )
 from tests.support.plans.examples import plan_example_maintenance
+from tests.support.plans.outline import list_task_names
 
 DOWN: dict[str, EtcdFlowsError] = {HOSTS[2].name: HostUnreachable("no route to host", host=HOSTS[2].name)}
 FACTS = {host.name: make_member_facts(host) for host in HOSTS[:2]}
@@ -90,7 +91,7 @@ def test_a_full_database_is_stored_compacted_and_defragmented_without_a_restart(
         ("clear-alarm", ("etcd-02",)),
     ]
     assert [step.name for step in plan.steps] == ["store-history", "compact", "defragment", "defragment", "disarm"]
-    assert plan.notes[0].startswith("etcd-03: not changed")
+    assert str(plan.notes[0]).startswith("etcd-03: not changed")
 
 
 def test_unreadable_prefixes_are_only_a_warning_after_a_maintenance(tmp_path: Path) -> None:
@@ -111,7 +112,7 @@ def test_the_largest_prefixes_can_be_listed_while_a_host_is_down() -> None:
     plan = plan_maintenance(make_cluster_state("runs", "runs", "off"), make_options(largest=True))
     assert plan.empty
     (note,) = plan.notes
-    assert note.startswith("no member is defragmented: no route to host; if the host is permanently lost")
+    assert str(note).startswith("no member is defragmented: no route to host; if the host is permanently lost")
 
 
 @pytest.mark.parametrize(
@@ -152,8 +153,8 @@ def test_the_alarm_is_cleared_without_a_restart_if_the_cluster_file_lacks_a_memb
     """It is down, and was deleted from the file: a larger quota would need restarts, which would cost the quorum."""
     state = build_cluster_state(replace(CLUSTER, hosts=HOSTS[:2]), FACTS, {}, make_views(*NOSPACE))
     plan = plan_maintenance(state, make_options())
-    assert plan.has_task("clear-alarm")
-    assert not plan.has_task("restart-member")
+    assert "clear-alarm" in list_task_names(plan)
+    assert "restart-member" not in list_task_names(plan)
 
 
 def test_a_larger_quota_is_not_suggested_while_a_host_is_down() -> None:
@@ -165,7 +166,7 @@ def test_a_larger_quota_is_not_suggested_while_a_host_is_down() -> None:
 def test_the_quota_that_a_remedy_names_can_be_set() -> None:
     survey = survey_from_state(full_state())
     error = still_full_error(CLUSTER, survey, replace(survey.statuses["etcd-01"], db_bytes=8 << 30))
-    (suggested_quota,) = re.findall(r"set etcd.quota to (.+) or more", error.remedy or "")
+    (suggested_quota,) = re.findall(r"set etcd.quota to (.+) or more", str(error.remedy or ""))
     assert parse_size_setting(suggested_quota) == 16 << 30
     assert "replace-member prod-a etcd-03 --confirm prod-a" in (error.remedy or ""), "a larger quota needs all members"
 

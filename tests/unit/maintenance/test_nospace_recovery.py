@@ -11,7 +11,7 @@ import pytest
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import CommandFailed, SnapshotError
 from tasks.hosts.lock import ClusterLock
-from tasks.maintenance.nospace import NOSPACE_STATE, STORE_HISTORY_TASK, plan_nospace_recovery
+from tasks.maintenance.nospace import NOSPACE_STATE, plan_nospace_recovery
 from tasks.maintenance.online import DatabaseSurvey
 from tasks.plans.executor import run_stages
 from tasks.plans.model import Outcome, Phase, RunContext, Stage, make_plan
@@ -44,7 +44,7 @@ def recover(db_bytes: int, accept: list[str], started_tasks: list[str], *, snaps
             if snapshot_works and phase.task == "compact-history":
                 raise CommandFailed("the compaction failed")
 
-        if phase.task == STORE_HISTORY_TASK and not snapshot_works:
+        if phase.task == "store-history" and not snapshot_works:
             return phase
         return ClusterPhase(phase.task, phase.name, phase.steps, record)
 
@@ -79,4 +79,4 @@ def test_the_alarm_stays_if_the_compaction_fails() -> None:
     with pytest.raises(CommandFailed) as caught:
         recover(NEARLY_FULL, [], started_tasks, snapshot_works=True)
     assert (caught.value.state, caught.value.remedy) == (NOSPACE_STATE, "run the same command again to resume")
-    assert started_tasks == [STORE_HISTORY_TASK, "compact-history"]
+    assert started_tasks == ["store-history", "compact-history"]

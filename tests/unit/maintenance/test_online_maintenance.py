@@ -86,7 +86,7 @@ def test_the_leadership_is_offered_to_members_that_respond_but_need_not_move(con
 def test_no_other_member_is_defragmented_once_one_stays_full(connection: MagicMock) -> None:
     with pytest.raises(HealthCheckFailed, match="still full") as excinfo:
         maintain(replace(SURVEY, is_full=True, quota_bytes=900 * MIB))
-    assert (excinfo.value.remedy or "").startswith("delete keys")
+    assert (str(excinfo.value.remedy or "")).startswith("delete keys")
     connection.defragment.assert_called_once()
 
 

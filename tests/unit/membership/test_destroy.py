@@ -44,7 +44,7 @@ def test_without_a_store_the_plan_warns_that_no_snapshot_is_stored(hosts: Simula
     hosts.cluster = replace(hosts.cluster, snapshots=hosts.cluster.snapshots.replace(stores=()))
     plan = plan_destroy(hosts.inspect(), delete_data=True)
     assert [phase.task for phase in plan.phases] == ["stop-member", "uninstall-etcd"]
-    assert plan.notes[-1].endswith("(no new one is stored first)")
+    assert str(plan.notes[-1]).endswith("(no new one is stored first)")
 
 
 def test_no_snapshot_is_planned_once_an_earlier_run_has_stopped_the_members(hosts: SimulatedHosts) -> None:

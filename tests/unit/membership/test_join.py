@@ -124,7 +124,7 @@ def test_a_corrupt_member_is_stored_and_removed_and_the_alarm_is_cleared_before_
     plan = plan_join_of(with_store(make_cluster_state("runs", "runs", "corrupt"), tmp_path), "etcd-03")
     expected_order = ["compare-members", "stop-member", "store-data", "remove-member", "clear-alarm", "add-learner"]
     assert [phase.task for phase in plan.phases if phase.task in expected_order][:6] == expected_order
-    assert plan.notes[0].startswith("the cluster refuses writes until")
+    assert str(plan.notes[0]).startswith("the cluster refuses writes until")
 
 
 def test_add_member_refuses_a_listed_member_that_is_unhealthy() -> None:

@@ -65,7 +65,7 @@ def plan_last_member_removal(host_facts: HostFacts | None, condition: Condition 
         facts[HOSTS[2].name] = host_facts
     facts, foreign_reason = split_off_foreign_host(CLUSTER, HOSTS[2], facts)
     state = build_cluster_state(CLUSTER, facts, views=make_cluster_views(("runs", "runs", condition)))
-    return plan_removal(prepare_removal(state, HOSTS[2], foreign_reason))
+    return plan_removal(prepare_removal(state, HOSTS[2], str(foreign_reason)))
 
 
 def test_the_data_is_compared_and_the_leadership_moved_before_the_member_is_removed_and_stopped() -> None:

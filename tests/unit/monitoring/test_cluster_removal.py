@@ -78,7 +78,7 @@ def test_an_unreachable_monitoring_host_is_noted_in_an_empty_plan() -> None:
     plan = inspect_and_plan_monitoring_removal(make_cluster_with_unreachable_monitor(), "destroy-cluster")
     (note,) = plan.notes
     assert plan.empty
-    assert note.startswith("prod-a may still be monitored on 10.0.0.21")
+    assert str(note).startswith("prod-a may still be monitored on 10.0.0.21")
     assert "run destroy-cluster again once it responds" in note
 
 

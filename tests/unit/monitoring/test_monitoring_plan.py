@@ -30,6 +30,7 @@ from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.monitoring.plans import apply_monitoring_plan, make_monitored_cluster
 from tests.support.monitoring.simulated_host import SimulatedMonitoringHost
 from tests.support.plans.examples import plan_example_monitoring
+from tests.support.plans.outline import list_task_names
 
 HOOK = "receivers: [{name: ops, webhook: {url: 'http://h/', token: env:TOKEN}}]"
 TOKEN = "/etc/alertmanager/clusters/etcd-prod-a.ops.token"
@@ -138,7 +139,7 @@ def test_a_changed_interval_reloads_and_a_changed_argument_restarts() -> None:
         "restart Grafana",  # whose data source has the interval
         "reload Alertmanager",  # whose record for the cluster contains the interval
     }
-    assert plan.has_task("verify-targets")
+    assert "verify-targets" in list_task_names(plan)
     plan = host.plan(make_monitored_cluster("prometheus: {retention_time: 90d}"))
     assert "restart Prometheus" in [step.summary for step in plan.steps]
 
@@ -152,7 +153,7 @@ def test_a_member_added_to_the_file_becomes_a_target() -> None:
     (config,) = [step.action for step in plan.steps if isinstance(step.action, ConfigureMonitoringProgram)]
     (targets,) = [file for file in config.files if file.path.endswith("targets.yml")]
     assert b"10.0.0.14:2381" in (targets.content or b"")
-    assert plan.has_task("verify-targets")
+    assert "verify-targets" in list_task_names(plan)
 
 
 def test_another_version_is_installed_next_to_the_old_one_and_started() -> None:

@@ -16,7 +16,7 @@ from tasks.output.progress import (
 def wait_for_info_lines(events: list[ProgressEvent], count: int) -> list[str]:
     limit = time.monotonic() + 60
     while (
-        len(lines := [format_progress_event(event) for event in events if event.kind == "info"]) < count
+        len(lines := [str(format_progress_event(event)) for event in events if event.kind == "info"]) < count
         and time.monotonic() < limit
     ):
         time.sleep(0.01)

@@ -11,7 +11,8 @@ from markdown_it import MarkdownIt
 from flows.declarations.clusters import CheckCluster
 from flows.runtime.cluster_flow import DirectFlow
 from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
-from tasks.output.blocks import Block, Command, Headline, Notes, Table, Text, Verbatim
+from tasks.messages import NO_CLUSTER, Command
+from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
 from tasks.output.errors import render_error
 from tasks.output.markdown import format_markdown
 from tasks.output.plain import format_plain
@@ -31,8 +32,8 @@ class SampleReport(Report):
         yield Notes([], title="nothing")
         yield Table.of(("store", "size", "where"), [("a|b", "1 MiB", "/srv")], narrow_columns=("store", "size"))
         yield Notes(["one", "  detail"], title="steps:")
-        yield Command("", "not shown")
-        yield Command("etcd-flows status", "next")
+        yield CommandLine("", "not shown")
+        yield CommandLine("etcd-flows status", "next")
 
 
 REPORT = SampleReport(seconds=1.23456, secret=object())
@@ -71,13 +72,13 @@ def test_no_block_lets_a_key_name_become_a_link_or_a_tag() -> None:
     key = "<img src=x> [a](http://b) ![c](http://d)"
     fenced = f"```\n{key}"
     blocks: list[Block] = [Headline(key), Text(key), Notes([key], key), Table.of([key], [[key]], title=key)]
-    html = MarkdownIt().enable("table").render(format_markdown([*blocks, Command(fenced, key), Verbatim(fenced)]))
+    html = MarkdownIt().enable("table").render(format_markdown([*blocks, CommandLine(fenced, key), Verbatim(fenced)]))
     assert "<img" not in html
     assert "<a " not in html
 
 
 BUSY = Refused("it is busy", host="etcd-01", remedy="wait")
-BUSY.command = "etcd-flows status"
+BUSY.command = Command("status", cluster=NO_CLUSTER)
 
 
 @pytest.mark.parametrize("error", [EtcdFlowsError("it failed"), BUSY, MultipleErrors("2 failed", [BUSY, BUSY])])

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 
 from deployments.cli.main import main
 from deployments.cli.output import print_blocks, show_progress
-from tasks.output.blocks import Block, Command, Headline, Table, Text, Verbatim
+from tasks.output.blocks import Block, CommandLine, Headline, Table, Text, Verbatim
 from tasks.output.progress import ProgressMeter, emit
 from tests.support.cli.outputs import invoke
 
@@ -73,7 +73,7 @@ def split_into_rows(output: str, width: int) -> list[str]:
 @pytest.mark.parametrize(
     "block",
     [
-        Command(shlex.join(RESTORE), "to undo this"),
+        CommandLine(shlex.join(RESTORE), "to undo this"),
         Text(f"what to do: stop the cluster's clients, then run: {shlex.join(RESTORE)}", indent=2),
     ],
     ids=["command", "sentence"],
@@ -110,13 +110,13 @@ def test_a_table_fits_and_cuts_neither_ids_nor_commands(width: int, parts: int) 
     ("environ", "is_coloured"), [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)]
 )
 def test_colours_can_be_turned_off(environ: dict[str, str], is_coloured: bool) -> None:
-    blocks: list[Block] = [Headline("done", "ok"), Table.of("ab", [("1", "2")]), Command("ls")]
+    blocks: list[Block] = [Headline("done", "ok"), Table.of("ab", [("1", "2")]), CommandLine("ls")]
     assert ("\x1b[" in run_on_terminal(lambda: print_blocks(blocks), 80, **environ)) is is_coloured
 
 
 def test_a_pipe_gets_each_sentence_and_each_row_as_one_plain_line(capsys: pytest.CaptureFixture[str]) -> None:
     sentence = "word " * 60 + "end"
-    print_blocks([Headline(sentence, "error"), Table.of(("id", "result"), [(7, sentence)]), Command("ls", "next")])
+    print_blocks([Headline(sentence, "error"), Table.of(("id", "result"), [(7, sentence)]), CommandLine("ls", "next")])
     rule = f"--  {'-' * len(sentence)}"
     assert capsys.readouterr().out == f"{sentence}\n\nid  result\n{rule}\n7   {sentence}\n\nnext: ls\n"
 

@@ -46,7 +46,7 @@ def test_a_harmless_change_is_printed_and_applied_instead_of_the_plan_that_was_s
     with subscribe_to_progress(events.append):
         apply_plan(hosts.cluster, shown_plan, hosts.lock(), lambda _: current_plan)
     assert hosts.log == ["current"]
-    before_first_phase = "\n".join(event.text for event in takewhile(lambda event: event.kind != "phase", events))
+    before_first_phase = "\n".join(str(event.text) for event in takewhile(lambda event: event.kind != "phase", events))
     before_change, _, after_change = before_first_phase.partition("the plan was recomputed")
     assert "1. shown" in before_change
     assert "1. current" in after_change

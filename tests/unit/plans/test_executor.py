@@ -115,8 +115,8 @@ def test_an_optional_last_stage_only_warns_even_if_the_lock_is_lost(hosts: Local
     with subscribe_to_progress(events.append):
         run_stages([optional], context)
     (warning,) = [event.text for event in events if event.kind == "warning"]
-    assert warning.startswith("no backup: this run has lost the cluster's lock")
-    assert warning.endswith("run: etcd-flows snapshot-backup prod-a")
+    assert str(warning).startswith("no backup: this run has lost the cluster's lock")
+    assert str(warning).endswith("run: etcd-flows snapshot-backup prod-a")
     with pytest.raises(LockLost):
         run_stages([optional, Stage(hosts.phase("never"))], context)
     assert hosts.log == []

@@ -44,4 +44,4 @@ def test_two_plans_that_are_shown_as_one_keep_all_steps_and_notes() -> None:
     other_step = replace(STEP, host="b")
     plan = concatenate_plans(plan_of(STEP, "first"), plan_of(other_step, "second"))
     assert (plan.steps, plan.notes) == ((STEP, other_step), ("first", "second"))
-    assert (plan.has_task("clean-host"), plan.has_task("stop-member")) == (True, False)
+    assert [phase.task for phase in plan.phases] == ["clean-host", "clean-host"]

@@ -38,7 +38,7 @@ def problems() -> Iterator[list[tuple[str, str]]]:
 
     def record(event: ProgressEvent) -> None:
         if event.kind in ("warning", "failed"):
-            lines.append((event.kind, format_progress_event(event)))
+            lines.append((event.kind, str(format_progress_event(event))))
 
     with subscribe_to_progress(record):
         yield lines

@@ -173,7 +173,7 @@ def test_a_file_where_a_directory_belongs_is_to_be_moved_away() -> None:
     scenario = PreflightScenario(cluster_by_address())
     set_path_facts(scenario, "/opt/bin", existing_path="/opt", directory=False)
     (finding,) = scenario.problems()
-    assert finding.remedy.startswith("move it away")
+    assert str(finding.remedy).startswith("move it away")
 
 
 NAMED: list[tuple[FindingLevel, str, Callable[[PreflightScenario], None]]] = [
@@ -382,7 +382,7 @@ def test_blocked_peer_ports_are_refused(outcome: str) -> None:
             error.message
             for error in run.blocked_connection_errors(scenario.cluster, scenario.connection_results(), member)
         ]
-        assert [text.partition(" at ")[0] for text in messages] == ["does not reach etcd-03"]
+        assert [str(text).partition(" at ")[0] for text in messages] == ["does not reach etcd-03"]
     assert run.blocked_connection_errors(scenario.cluster, scenario.connection_results(), "etcd-01") == []
 
 

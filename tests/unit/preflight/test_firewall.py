@@ -46,7 +46,7 @@ def test_each_port_is_opened_in_the_zone_of_its_address() -> None:
     public, internal = firewall_findings(host, firewalls, is_peer_port_blocked=True)
     assert (public.level, internal.level) == ("warning", "error")
     assert "`sudo firewall-cmd --zone=public --add-port=2381/tcp && " in public.remedy
-    assert internal.remedy.endswith(" && sudo firewall-cmd --zone=internal --add-port=2380/tcp --permanent`")
+    assert str(internal.remedy).endswith(" && sudo firewall-cmd --zone=internal --add-port=2380/tcp --permanent`")
 
 
 def test_no_metrics_port_is_opened_for_an_etcd_that_has_none() -> None:

@@ -15,6 +15,7 @@ from tasks.config.secrets import SecretRef
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.install.host_steps import pending_hooks_path, unstored_data_path
+from tasks.messages import Command
 from tasks.restore import checks, repetition
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION
 from tasks.restore.fetch_source import FetchedSource
@@ -138,7 +139,7 @@ def make_restored_state(conditions: str, source: TimelineSource, *, clone: bool 
 FROM_SNAPSHOT = TimelineSource("snapshot", SNAPSHOT)
 AT_REVISION_7 = TimelineSource("snapshot", f"{SNAPSHOT}@7", revision=7)
 OTHER_SNAPSHOT = "20261223T143000Z-00000000"
-AGAIN = "etcd-flows disaster-restore prod-a --again"
+AGAIN = Command("disaster-restore", "--again", cluster="prod-a")
 
 
 def make_fetched_source(name: str = SNAPSHOT, revision: int = 0) -> RestoreSource:
@@ -199,8 +200,8 @@ def test_a_repeated_restore_offers_both_ways_while_work_remains(state: ClusterSt
         repetition.find_completed_restore(state, NAMED, make_fetched_source(), AGAIN)
     assert "interrupted" not in str(refusal.value)
     remedy = refusal.value.remedy or ""
-    assert f"`etcd-flows {repair} " in remedy.partition("Or: ")[0]
-    assert remedy.endswith(AGAIN)
+    assert f"`etcd-flows {repair} " in str(remedy).partition("Or: ")[0]
+    assert str(remedy).endswith(str(AGAIN))
 
 
 @pytest.mark.parametrize(

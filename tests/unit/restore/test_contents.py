@@ -51,7 +51,7 @@ def source(contents: DatabaseContents) -> RestoreSource:
 def test_the_notes_escape_what_clients_have_put_into_keys() -> None:
     lease = DatabaseLease("a1", 30, (b"/a\n\xff/leader", b"/a\n\xff/members/pg1"))
     notes = snapshot_contents_notes(make_cluster(), make_restored_data(make_cluster()), replace(FULL, leases=(lease,)))
-    assert all(note.isprintable() for note in notes), notes
+    assert all(str(note).isprintable() for note in notes), notes
     assert sum("\\xff/" in note for note in notes) == 2, "among the leases, and as Patroni's scope"
 
 
@@ -77,7 +77,7 @@ def test_the_notes_name_the_leases_that_are_restored_and_those_that_are_not(
 ) -> None:
     restore = make_restored_data(make_cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
     assert plan_database_changes(FULL, REVOKED_TTL_BY_LEASE_OPTION[choice], ()).revoke == revoked
-    notes = "\n".join(snapshot_contents_notes(make_cluster(), restore, FULL))
+    notes = "\n".join(map(str, snapshot_contents_notes(make_cluster(), restore, FULL)))
     assert ("not restored: keys with a lease: " in notes) == bool(revoked)
     assert ("restored with their full TTL" in notes) == (choice != "drop")
     assert "40 keys below /registry/events/ (TTL 1 h" in notes
@@ -102,7 +102,7 @@ def test_the_command_for_leased_keys_is_shown_only_if_it_can_work(name: str, *, 
         make_restored_data(restored_cluster, name, clone=clone, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
         FULL,
     )
-    assert any(note.endswith(command) for note in notes) == possible
+    assert any(str(note).endswith(command) for note in notes) == possible
 
 
 def test_the_ttl_of_a_lease_that_ended_later_is_unknown() -> None:
@@ -117,7 +117,9 @@ def test_the_ttl_of_a_lease_that_ended_later_is_unknown() -> None:
 def test_the_plan_names_dropped_leases_before_the_data_is_stored() -> None:
     """A survivor's data is stored after the plan was shown; with --confirm, the restore then continues immediately."""
     notes, kept_notes = (
-        " ".join(snapshot_contents_notes(make_cluster(), make_restored_data(make_cluster(), revoked_ttl=ttl), None))
+        " ".join(
+            map(str, snapshot_contents_notes(make_cluster(), make_restored_data(make_cluster(), revoked_ttl=ttl), None))
+        )
         for ttl in (REVOKED_TTL_BY_LEASE_OPTION[""], 0)
     )
     assert "keys with a lease of up to 2 h will not be restored" in notes
@@ -127,8 +129,11 @@ def test_the_plan_names_dropped_leases_before_the_data_is_stored() -> None:
 @pytest.mark.parametrize("contents", [{"leases": (EVENTS,)}, {"leases": (MASTER,)}, {"encrypted": ("aescbc key1",)}])
 def test_the_notes_say_what_kubernetes_needs_before_the_restore(contents: dict[str, Any]) -> None:
     notes = "\n".join(
-        snapshot_contents_notes(
-            make_cluster(), make_restored_data(make_cluster()), replace(FULL, **{"leases": ()} | contents)
+        map(
+            str,
+            snapshot_contents_notes(
+                make_cluster(), make_restored_data(make_cluster()), replace(FULL, **{"leases": ()} | contents)
+            ),
         )
     )
     assert "stop kube-controller-manager (otherwise CronJobs that have run since the snapshot will run again)" in notes
@@ -141,7 +146,7 @@ def test_the_notes_say_what_kubernetes_needs_before_the_restore(contents: dict[s
 @pytest.mark.parametrize("contents", [FULL, None], ids=["fetched", "not fetched"])
 def test_nobody_is_told_to_restart_controllers_that_the_restore_restarts(contents: DatabaseContents | None) -> None:
     data = make_restored_data(make_cluster())
-    notes = "\n".join(snapshot_contents_notes(make_cluster(), data, contents, starts_kubernetes=True))
+    notes = "\n".join(map(str, snapshot_contents_notes(make_cluster(), data, contents, starts_kubernetes=True)))
     assert "CronJobs that have run since the snapshot will run again" in notes
     assert "kube-controller-manager" not in notes
 

@@ -20,6 +20,7 @@ def make_report(**changes: object) -> RestoreReport:
     state = make_state("runs", "runs", "runs")
     timeline = replace(make_restore(state).data.timeline, requested_by="J. Doe", reason="a bad write")
     report = RestoreReport(
+        cluster_argument="prod-a",
         plan=PlanModel.from_plan(plan_example_restore()),
         applied=True,
         restored=RestoredTimeline.from_timeline(timeline),

@@ -120,7 +120,7 @@ def test_valid_changes_that_cannot_be_read_now_are_not_discarded(
         with pytest.raises(ChangesUnreadable) as excinfo:
             fetch_choice(cluster, SnapshotChoice(), tmp_path / "one")
     remedy = excinfo.value.remedy or ""
-    assert remedy.startswith(
+    assert str(remedy).startswith(
         "check snapshots.encryption.identity" if reason == "old key" else "get a new session token"
     )
     assert "another store" not in remedy

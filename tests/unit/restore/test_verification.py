@@ -87,5 +87,5 @@ def test_a_trial_start_without_enough_disk_space_is_skipped_with_a_warning(clust
     with subscribe_to_progress(events.append):
         run_trial_start(cluster, tmp_path / "large.db", bytes=1 << 60)
     (warning,) = (event.text for event in events if event.kind == "warning")
-    assert warning.startswith("etcd could not be started on the data here")
+    assert str(warning).startswith("etcd could not be started on the data here")
     assert "free" in warning

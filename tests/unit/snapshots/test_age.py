@@ -53,7 +53,7 @@ def decryption_error_message(data: bytes, keys: DecryptionKeys | None = KEYS) ->
     with pytest.raises(DecryptionError) as excinfo:
         decrypt_bytes(data, keys)
     assert excinfo.value.remedy
-    return excinfo.value.message
+    return str(excinfo.value.message)
 
 
 def test_a_wrong_or_missing_key_is_named_in_the_error() -> None:

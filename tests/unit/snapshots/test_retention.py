@@ -466,7 +466,7 @@ def test_a_future_dated_snapshot_stops_all_automatic_removals() -> None:
     (reasons,) = (
         decision.reasons for decision in decide_retention(store, minimal_settings(), NOW).all if decision.id == first.id
     )
-    assert reasons[0].startswith(f"{ahead.id} is dated in the future")
+    assert str(reasons[0]).startswith(f"{ahead.id} is dated in the future")
 
 
 def test_the_highest_revision_is_kept_if_the_local_clock_is_behind() -> None:

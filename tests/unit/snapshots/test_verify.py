@@ -317,6 +317,6 @@ def test_a_drill_of_a_point_in_time_that_needs_an_old_key_uses_the_newest_state(
     cluster = replace(sample_cluster(tmp_path / "state", encryption=encryption), release=release)
     with subscribe_to_progress(events.append), pytest.raises(DecryptionError):
         drill_selected_state(read_repository(cluster, {"local": store}, TRUSTED), "random")
-    first, second = (event.text for event in events if event.text.startswith("restore "))
-    assert first.startswith(f"restore {old}, the state at ")
-    assert second.startswith(f"restore {new} from local")
+    first, second = (event.text for event in events if str(event.text).startswith("restore "))
+    assert str(first).startswith(f"restore {old}, the state at ")
+    assert str(second).startswith(f"restore {new} from local")
