@@ -9,7 +9,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.etcd.health import DISK_FREE_ERROR_BYTES, DISK_FREE_WARNING_BYTES
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
-from tasks.hosts.services import see_log_remedy
+from tasks.hosts.kinds import get_host_kind, see_log_remedy
 from tasks.install.host_steps import has_force_new_cluster
 from tasks.messages import Command, Message
 
@@ -48,7 +48,7 @@ def _service_finding(host: Host, facts: HostFacts) -> Finding:
     if not service.enabled:
         remedy = Message("to enable it: ", Command("bootstrap-cluster"))
         return Finding("warning", "service", "etcd is running, but will not start at boot", host.name, remedy)
-    boot = " and starts at boot" if host.service == "systemd" else ""
+    boot = get_host_kind(host).enabled_note
     return Finding("ok", "service", f"etcd is running (pid {service.main_pid}){boot}", host.name)
 
 

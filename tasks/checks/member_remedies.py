@@ -9,7 +9,7 @@ from tasks.cluster.hashes import build_deep_check_command
 from tasks.config.cluster import Cluster
 from tasks.etcd.errors import auth_remedy_or
 from tasks.etcd.members import MemberListEntry
-from tasks.hosts.services import see_log_remedy
+from tasks.hosts.kinds import see_log_remedy
 from tasks.messages import Command, Message
 
 

@@ -6,38 +6,29 @@ from collections.abc import Callable, Collection
 
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, InputError, Refused
+from tasks.errors import EtcdFlowsError, Refused
 from tasks.install.identity import timeline_to_sign
 from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.executor import warn_and_continue
-from tasks.plans.model import RunContext, Stage, Step
+from tasks.plans.model import PhaseNeed, RunContext, Stage, Step
 from tasks.plans.phases import ClusterPhase
 from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.format.manifest import Manifest
 
-_DEFAULT_REMEDY = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
 
-
-def _not_stored_error(cause: EtcdFlowsError) -> Refused:
+def not_stored_error(cause: EtcdFlowsError) -> Refused:
+    """Return the refusal to go on without a snapshot of the data that is about to be replaced or deleted."""
+    default_remedy = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
     return Refused(
         "the members' current data could not be stored",
         remedy=Message(
-            cause.remedy or _DEFAULT_REMEDY,
+            cause.remedy or default_remedy,
             "; only if the current data is not needed: ",
             Options("--accept", Override.NO_SAFETY_SNAPSHOT),
         ),
     ).caused_by(cause)
-
-
-def check_safety_snapshot_store(cluster: Cluster, accept: Collection[str]) -> None:
-    """Refuse if there is no store for the members' current data, unless this was accepted (``no-safety-snapshot``)."""
-    if not cluster.snapshots.stores and Override.NO_SAFETY_SNAPSHOT not in accept:
-        raise _not_stored_error(
-            InputError("no store for snapshots is configured in the cluster file", remedy=_DEFAULT_REMEDY)
-        )
 
 
 def plan_safety_snapshot(
@@ -61,8 +52,9 @@ def plan_safety_snapshot(
                 on_stored(manifest, context)
 
     step = Step("", "safety-snapshot", "take a snapshot, and write it to all stores")
+    needs: PhaseNeed | None = None if Override.NO_SAFETY_SNAPSHOT in accept else "store"
     return ClusterPhase(
-        "safety-snapshot", "store the members' current data", (step,), store, role="store-safety-snapshot"
+        "safety-snapshot", "store the members' current data", (step,), store, role="store-safety-snapshot", needs=needs
     )
 
 
@@ -95,7 +87,7 @@ def take_safety_snapshot(
                 ),
             )
             return None
-        raise _not_stored_error(error) from error
+        raise not_stored_error(error) from error
 
 
 def plan_final_backup(state: ClusterState, operation: str) -> Stage:

@@ -12,7 +12,7 @@ store works, the compaction is also skipped if a little space is left; otherwise
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from tasks.cluster.facts import read_current_timeline
@@ -106,6 +106,8 @@ def _plan_freeing_space(
     store_phase = ClusterPhase(
         "store-history", "store a snapshot", (store,), partial(snapshot.store, accept=accept), role="store-history"
     )
+    if is_needed and Override.NO_SAFETY_SNAPSHOT not in accept:
+        store_phase = replace(store_phase, needs="store")
     summary = stop_summary if is_needed else "without the snapshot, nothing is compacted; otherwise the run stops"
     return Stage(store_phase, *phases, on_failure=Recovery(summary, partial(_stop_or_skip_compaction, is_needed)))
 

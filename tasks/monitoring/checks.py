@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import EtcdFlowsError, Refused, raise_if_errors
-from tasks.hosts.services import format_disable_command, is_service_name
+from tasks.hosts.systemd_units import format_disable_command, is_service_name
 from tasks.messages import Command, Message
 from tasks.monitoring.alertmanager import alertmanager_fragment_path
 from tasks.monitoring.facts import MonitoringFacts, program_unit_fact

@@ -13,7 +13,7 @@ from cryptography import x509
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import HealthCheckFailed, PkiError, Refused, raise_if_errors
 from tasks.hosts.facts import FileFact, HostFacts
-from tasks.hosts.services import describe_log_location
+from tasks.hosts.kinds import describe_log_location
 from tasks.messages import Command, Message
 from tasks.output.units import format_age, plural
 from tasks.pki.authority import CertificateAuthority, IssuedCertificate, load_ca
@@ -150,12 +150,13 @@ def _skipped_certificate_notes(
         Message(
             f"not issued on {', '.join(host_names)}: {names}, because the CA's private key is not here; no member "
             "needs this. To have it issued, ",
-            _missing_ca_key_remedy(cluster, facts),
+            missing_ca_key_remedy(cluster, facts),
         )
     ]
 
 
-def _missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str | Message:
+def missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str | Message:
+    """Say where the CA's key may be, and what to do if it is lost."""
     directory = cluster.pki.state_dir
     holders = [host for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).kind == "file"]
     if not holders:
@@ -180,7 +181,7 @@ def _check_ca_key_not_needed(cluster: Cluster, facts: Mapping[str, HostFacts], s
         what = "; ".join(f"{step.host}: {step.summary}" for step in signing_steps)
         raise Refused(
             f"the private key of the CA is required, but not in {cluster.pki.state_dir} ({what})",
-            remedy=_missing_ca_key_remedy(cluster, facts),
+            remedy=missing_ca_key_remedy(cluster, facts),
         )
 
 

@@ -38,6 +38,9 @@ PhaseRole = Literal[
     "remove-old-data",
 ]
 
+#: ``keys``: those that encrypt and sign a snapshot. ``store``: these, and a store for it. ``age-key``: to decrypt it.
+PhaseNeed = Literal["keys", "store", "age-key"]
+
 
 class Action(Protocol):
     """What a step does. Actions are frozen dataclasses and contain no secrets, so that a plan can be shown."""
@@ -112,6 +115,7 @@ class Phase(ABC):
         meanwhile: Another phase that this one runs at the same time. The next phase starts when both have ended.
         milestone: A name under which reports find the times of this phase in the :class:`Outcome`.
         role: What it does, if recoveries, checks or reports have to find it; else None.
+        needs: What this machine has to have, or the run would fail here; see :mod:`tasks.cluster.needs`.
     """
 
     task: str
@@ -122,6 +126,7 @@ class Phase(ABC):
     meanwhile: Phase | None = None
     milestone: str = ""
     role: PhaseRole | None = None
+    needs: PhaseNeed | None = None
 
     @abstractmethod
     def run(self, context: RunContext) -> None:
@@ -325,6 +330,7 @@ class Outcome:
         records: Of all phases that have run, those of recoveries included, in order.
         safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
         stored_data_dirs: What has become of single members' data directories, by the member's name.
+        data_dir_snapshots: Ids of the snapshots of all data directories that were stored; a host may have several.
         comparison: Of a restore's data with the previous data, once some of that is stored; None before.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
@@ -336,6 +342,7 @@ class Outcome:
     records: list[PhaseRecord] = field(default_factory=list)
     safety_snapshot: str = ""
     stored_data_dirs: dict[str, StoredDataDir] = field(default_factory=dict)
+    data_dir_snapshots: list[str] = field(default_factory=list)
     comparison: DataComparison | None = None
     failed_hooks: dict[str, str | Message] = field(default_factory=dict)
     failed_api_servers: dict[str, str | Message] = field(default_factory=dict)

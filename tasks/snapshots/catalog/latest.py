@@ -74,7 +74,7 @@ def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry, option
                 "signed by a key that is not trusted here",
                 remedy=Message(
                     "add the key of the machine that stored them (`snapshots key` prints it there) to "
-                    "snapshots.signing.previous_keys in the cluster file; ",
+                    "snapshots.signing.trusted_keys in the cluster file; ",
                     use_older_remedy,
                 ),
             )

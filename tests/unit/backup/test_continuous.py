@@ -148,7 +148,7 @@ def make_cluster(tmp_path: Path, store_names: tuple[str, ...] = ("local",), **se
     for name in ("state", *store_names):
         (tmp_path / name).mkdir(mode=0o700)
     stores = tuple(StoreSettings(name=name, directory=tmp_path / name) for name in store_names)
-    return sample_cluster(tmp_path / "state", stores=stores, signing={"previous_keys": (TRUSTED,)}, **settings)
+    return sample_cluster(tmp_path / "state", stores=stores, signing={"trusted_keys": (TRUSTED,)}, **settings)
 
 
 def store_of(cluster: Cluster, index: int = 0) -> DirectoryStore:
@@ -192,9 +192,8 @@ def test_changes_are_late_only_if_no_store_takes_them(
     report = report_of(recorder)
     assert (run.events, report.revision, report.exit_code) == (events, revision, 1)
     assert set(report.behind) == refusing_stores
-    assert "offsite is incomplete: changes wait on this machine: store offsite: can't start writing changes/" in str(
-        report
-    )
+    reason = "offsite is incomplete: changes wait on this machine: store offsite: can't start writing changes/"
+    assert reason in str(report)
     assert f" (what to do: create {tmp_path}/offsite, or mount" in str(report)
 
 
