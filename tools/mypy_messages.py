@@ -8,6 +8,7 @@ Where text is intended, write ``str(message)`` or ``{message!s}``.
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from string import Formatter
 
 from mypy.errorcodes import ErrorCode
@@ -17,6 +18,8 @@ from mypy.types import Instance, Type, UnionType, get_proper_type
 
 FLATTENED_MESSAGE = ErrorCode("flattened-message", "Check that commands stay data until they are shown", "General")
 
+#: Not checked: tests send nothing to Prefect's UI, and compare with text.
+_TESTS = Path(__file__).resolve().parents[1] / "tests"
 _CLASSES_WITH_COMMANDS = ("tasks.messages.Message", "tasks.errors.EtcdFlowsError")
 
 
@@ -29,12 +32,11 @@ class MessagePlugin(Plugin):
 
 
 def _check_format_call(call: MethodContext) -> Type:
-    if not _converts_explicitly(call):
-        for arguments, types in zip(call.args, call.arg_types, strict=True):
-            for argument, argument_type in zip(arguments, types, strict=True):
-                if _may_have_commands(argument_type):
-                    text = "This may contain commands: make it a part of a Message, instead of formatting it"
-                    call.api.fail(text, argument, code=FLATTENED_MESSAGE)
+    if _converts_explicitly(call) or Path(call.api.path).resolve().is_relative_to(_TESTS):
+        return call.default_return_type
+    if any(_may_have_commands(argument_type) for types in call.arg_types for argument_type in types):
+        text = "This may contain commands: make it a part of a Message, instead of formatting it"
+        call.api.fail(text, call.context, code=FLATTENED_MESSAGE)
     return call.default_return_type
 
 
