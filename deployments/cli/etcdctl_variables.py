@@ -19,6 +19,7 @@ from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_endpoint, list_member_endpoints
 from tasks.etcd.errors import BehindProxy
 from tasks.etcd.members import MemberListEntry
+from tasks.messages import Message
 from tasks.output.progress import emit
 
 _DEFAULT_ENDPOINT = "127.0.0.1:2379"
@@ -102,7 +103,7 @@ def verify_endpoints(cluster: Cluster) -> VerifiedEndpoints:
     try:
         return _find_members(endpoints)
     except BehindProxy as error:
-        emit("warning", f"{error.summary}: {error.remedy}")
+        emit("warning", Message(error.summary, ": ", error.remedy or ""))
         return VerifiedEndpoints([endpoint.client_url for endpoint in endpoints], [])
 
 

@@ -28,6 +28,7 @@ from tasks.errors import (
     StoreError,
 )
 from tasks.etcd.client import EtcdClient
+from tasks.messages import Message
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
@@ -176,9 +177,10 @@ class Drill:
 
     def outcome(self, damage: StoreCorrupt | SnapshotDamaged | None = None) -> DrillOutcome:
         """The result of the drill; ``damage`` is the error that has ended it, if any."""
-        problem, remedy = "", ""
+        problem = ""
+        remedy: str | Message = ""
         if damage:
-            problem = damage.message
+            problem = str(damage.message)
             remedy = "take a new backup now and run a drill with it; for a restore, "
             remedy += damage.remedy or "use another snapshot"
         return DrillOutcome(
@@ -245,7 +247,7 @@ def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: D
     try:
         _write_drill_records(repository, entry, outcome)
     except (InputError, PkiError, StoreError) as error:
-        emit("warning", f"not recorded: {error.message}")
+        emit("warning", Message("not recorded: ", error.message))
         return False
     return True
 
@@ -274,7 +276,7 @@ def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> 
         raise
     except EtcdFlowsError as error:
         with suppress(EtcdFlowsError):  # the first error matters more
-            sidecar = make_failed_drill_sidecar(entry.manifest, datetime.now(UTC), error.message)
+            sidecar = make_failed_drill_sidecar(entry.manifest, datetime.now(UTC), str(error.message))
             write_sidecar(repository.stores[entry.store], sidecar, ensure_signing_key(repository.cluster))
         raise
 
@@ -287,7 +289,7 @@ def build_drills_table(records: Iterable[DrillRecord], title: str = "") -> Table
             record.snapshot_id,
             format_size(record.db_bytes),
             format_duration(record.seconds),
-            f"FAILED: {record.problem}" if record.problem else "passed",
+            Message("FAILED: ", record.problem) if record.problem else "passed",
         )
         for record in records
     ]
@@ -312,7 +314,7 @@ def publish_drill_errors(cluster: Cluster) -> Iterator[None]:
 @task("publish-result")
 def publish_drill_result(
     cluster: Cluster, entry: CatalogEntry, outcome: DrillOutcome, earlier_drills: Sequence[DrillRecord]
-) -> str:
+) -> str | Message:
     """Publish a drill that has a result. Returns why its metrics could not be written; empty if they were."""
     now = datetime.now(UTC)
     metrics_error = publish_metrics(

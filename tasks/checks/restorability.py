@@ -8,10 +8,10 @@ from tasks.checks.inspection import HealthInspection
 from tasks.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
 from tasks.cluster.needs import check_any_store_writable, check_snapshot_keys, collect_error, missing_program_errors
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_command
 from tasks.errors import EtcdFlowsError
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
+from tasks.messages import Command, Message
 from tasks.pki.authority import load_ca
 from tasks.pki.plan import missing_ca_key_remedy
 from tasks.releases.etcd_tools import locate_etcd_release
@@ -52,7 +52,9 @@ def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Cata
 
 
 def _to_finding(level: FindingLevel, error: EtcdFlowsError) -> Finding:
-    return Finding(level, RESTORE_CHECK, f"a restore could not start: {error.message}", error.host, error.remedy or "")
+    return Finding(
+        level, RESTORE_CHECK, Message("a restore could not start: ", error.message), error.host, error.remedy or ""
+    )
 
 
 def _list_missing_needs(cluster: Cluster) -> list[EtcdFlowsError]:
@@ -89,15 +91,19 @@ def _ca_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Seq
         yield Finding("ok", RESTORE_CHECK, "the CA is in the recovery bundle of the newest backup")
     elif is_here and cluster.snapshots.encryption.enabled:
         text = f"the CA is only in {directory}, until the next backup from this machine"
-        yield Finding("skipped", RESTORE_CHECK, text, None, format_command("snapshot-backup", cluster=cluster))
+        yield Finding("skipped", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=cluster))
     elif is_here:
         text = "whether the CA would survive this machine is unknown: only encrypted backups contain it"
-        remedy = f"keep a copy of {directory} outside your data centre, or set snapshots.encryption"
+        remedy: str | Message = f"keep a copy of {directory} outside your data centre, or set snapshots.encryption"
         yield Finding("skipped", RESTORE_CHECK, text, None, remedy)
     elif snapshots:
         text = f"the CA's key is not in {directory}, and only in backups up to {snapshots[0].id}, which will expire"
-        bundle = format_command("snapshots bundle", "found", "--snapshot", snapshots[0].id, cluster=cluster)
-        remedy = f"run `{bundle}`, and copy ca.crt and ca.key from found/state to the machine that takes the backups"
+        bundle = Command("snapshots bundle", "found", "--snapshot", snapshots[0].id, cluster=cluster)
+        remedy = Message(
+            "run ",
+            bundle.in_backticks,
+            ", and copy ca.crt and ca.key from found/state to the machine that takes the backups",
+        )
         yield Finding("warning", RESTORE_CHECK, text, None, remedy)
     else:
         text = (

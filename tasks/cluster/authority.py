@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.facts import HostFacts
+from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.pki.authority import (
     CertificateAuthority,
@@ -48,7 +49,7 @@ def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = ""
     try:
         _import_ca_from_bundle(cluster, facts, store, owner)
     except EtcdFlowsError as error:
-        emit("warning", f"the CA could not be recovered from a backup: {error.message}")
+        emit("warning", Message("the CA could not be recovered from a backup: ", error.message))
 
 
 def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], store: str, owner: Cluster) -> None:
@@ -125,6 +126,6 @@ def ensure_operator_certificate(cluster: Cluster, authority: object | None) -> N
     try:
         files = ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
     except EtcdFlowsError as error:
-        emit("warning", f"the operator's client certificate was not issued: {error.message}")
+        emit("warning", Message("the operator's client certificate was not issued: ", error.message))
         return
     emit("info", f"the operator's client certificate: {files.cert} (with {files.key.name} and {files.ca.name})")

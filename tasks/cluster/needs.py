@@ -56,7 +56,7 @@ def check_needs(
         snapshot_errors = collect_error(lambda: check_snapshot_keys(cluster))
         if "store" in needs:
             snapshot_errors += collect_error(lambda: check_any_store_writable(cluster))
-        errors += [not_stored_error(error.message, error.remedy) for error in snapshot_errors]
+        errors += [not_stored_error(error) for error in snapshot_errors]
     if "age-key" in needs:
         errors += map(unopened_snapshot_error, collect_error(lambda: check_can_decrypt_new_snapshots(cluster)))
     raise_if_errors(errors)

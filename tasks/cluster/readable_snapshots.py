@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
+from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import RunContext, Step
@@ -53,12 +53,12 @@ def check_can_decrypt_new_snapshots(cluster: Cluster) -> None:
 
 def unopened_snapshot_error(cause: EtcdFlowsError) -> Refused:
     """Return the refusal to delete data whose snapshot can't be opened."""
-    waiver = format_options("--accept", Override.NO_SAFETY_SNAPSHOT)
+    waiver = Options("--accept", Override.NO_SAFETY_SNAPSHOT)
     return Refused(
-        f"no data is deleted before its snapshot was opened: {cause.message}",
+        "no data is deleted before its snapshot was opened",
         state="no data was deleted",
-        remedy=f"{cause.remedy or 'run it again'}; only if the data is not needed: {waiver}",
-    )
+        remedy=Message(cause.remedy or "run it again", "; only if the data is not needed: ", waiver),
+    ).caused_by(cause)
 
 
 def _open_snapshot(cluster: Cluster, snapshot_id: str) -> None:

@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection
 
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.state import ClusterState
-from tasks.config.commands import format_options
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.install.identity import timeline_to_sign
+from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.executor import warn_and_continue
@@ -17,20 +17,18 @@ from tasks.plans.phases import ClusterPhase
 from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.format.manifest import Manifest
 
-#: Name of the task that stores it.
-SAFETY_SNAPSHOT_TASK = "safety-snapshot"
 
-
-def not_stored_error(reason: str, remedy: str | None = None) -> Refused:
+def not_stored_error(cause: EtcdFlowsError) -> Refused:
     """Return the refusal to go on without a snapshot of the data that is about to be replaced or deleted."""
     default_remedy = "make sure that a member responds (check-cluster) and a store in the cluster file is writable"
     return Refused(
-        f"the members' current data could not be stored: {reason}",
-        remedy=(
-            f"{remedy or default_remedy}; only if the current data is not needed: "
-            f"{format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}"
+        "the members' current data could not be stored",
+        remedy=Message(
+            cause.remedy or default_remedy,
+            "; only if the current data is not needed: ",
+            Options("--accept", Override.NO_SAFETY_SNAPSHOT),
         ),
-    )
+    ).caused_by(cause)
 
 
 def plan_safety_snapshot(
@@ -55,7 +53,9 @@ def plan_safety_snapshot(
 
     step = Step("", "safety-snapshot", "take a snapshot, and write it to all stores")
     needs: PhaseNeed | None = None if Override.NO_SAFETY_SNAPSHOT in accept else "store"
-    return ClusterPhase(SAFETY_SNAPSHOT_TASK, "store the members' current data", (step,), store, needs=needs)
+    return ClusterPhase(
+        "safety-snapshot", "store the members' current data", (step,), store, role="store-safety-snapshot", needs=needs
+    )
 
 
 def take_safety_snapshot(
@@ -79,13 +79,15 @@ def take_safety_snapshot(
         if Override.NO_SAFETY_SNAPSHOT in accept:
             emit(
                 "warning",
-                (
-                    "the members' current data is not stored "
-                    f"({format_options('--accept', Override.NO_SAFETY_SNAPSHOT)}): {error.message}"
+                Message(
+                    "the members' current data is not stored (",
+                    Options("--accept", Override.NO_SAFETY_SNAPSHOT),
+                    "): ",
+                    error.message,
                 ),
             )
             return None
-        raise not_stored_error(error.message, error.remedy) from error
+        raise not_stored_error(error) from error
 
 
 def plan_final_backup(state: ClusterState, operation: str) -> Stage:

@@ -26,10 +26,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from tasks.config.cluster import Cluster
-from tasks.config.commands import format_options
 from tasks.config.secrets import resolve_secret
 from tasks.errors import InputError, ManifestError
 from tasks.local import state_dir
+from tasks.messages import Message, Options
 from tasks.pki.certificates import private_key_to_pem
 from tasks.run import warn_once
 
@@ -126,8 +126,8 @@ def _signed_message(name: str, content: bytes) -> bytes:
     return f"etcd-flows {name}\n".encode() + content
 
 
-_TAMPERING_REMEDY = (
-    f"use another store ({format_options('--store')}) or another snapshot, and find out who changed this one"
+_TAMPERING_REMEDY = Message(
+    "use another store (", Options("--store"), ") or another snapshot, and find out who changed this one"
 )
 
 

@@ -24,7 +24,7 @@ EARLIER = NOW - timedelta(days=1)
 def judge(tmp_path: Path, *stores: DirectoryStore, **settings: Any) -> list[tuple[str, str]]:
     cluster = sample_cluster(tmp_path / "state", **settings)
     findings = stored_backup_findings(cluster, [read_store_catalog(store) for store in stores])
-    return [(finding.level, finding.text) for finding in findings]
+    return [(finding.level, str(finding.text)) for finding in findings]
 
 
 @pytest.mark.parametrize(

@@ -165,7 +165,7 @@ def test_an_unlisted_machine_prints_once_the_line_that_lists_it(tmp_path: Path, 
         with Run(), subscribe_to_progress(events.append):
             ensure_signing_key(cluster)
             ensure_signing_key(cluster)
-        return [event.text for event in events]
+        return [str(event.text) for event in events]
 
     text = f"name: prod-a\nendpoints: ['http://10.0.0.1:2379']\n{section}"
     (warning,) = sign_twice(text)
