@@ -108,7 +108,7 @@ class ClusterOverview:
         now = time.time()
         with open_repository(cluster) as repository:
             for error in repository.failed.values():
-                self._add_backup_problem(error.message)
+                self._add_backup_problem(_describe_with_remedy(error.message, error.remedy))
             if current_run().has_ui and repository.catalogs:  # without any, the previous list is the best there is
                 current_run().publish_snapshots(build_snapshot_list(repository, datetime.fromtimestamp(now, UTC)))
             self.attention += [lost_keys.text for lost_keys in list_reported_lost_keys(repository.catalogs)]
@@ -116,7 +116,7 @@ class ClusterOverview:
                 if finding.level == "skipped":
                     self.attention.append(finding.text)
                 elif finding.level != "ok":
-                    self._add_backup_problem(Message(finding.text, "; what to do: ", finding.remedy))
+                    self._add_backup_problem(_describe_with_remedy(finding.text, finding.remedy))
             latest = find_latest_stored_state(repository.catalogs)
             drill = last_drill_metrics(repository.catalogs)
         self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
@@ -175,6 +175,10 @@ def publish_member_overview(overview: ClusterOverview, observed: datetime) -> No
     cells = {heading: overview.cells[heading] for heading in ("etcd", "data, quota")}
     cells["certificate until"] = overview.certificate_end
     _publish_part(overview, "members", observed, overview.cells["state"], cells)
+
+
+def _describe_with_remedy(problem: str | Message, remedy: str | Message | None) -> str | Message:
+    return Message(problem, "; what to do: ", remedy) if remedy else problem
 
 
 def publish_backup_overview(cluster: Cluster) -> None:

@@ -28,7 +28,7 @@ from tasks.etcd.failover import MemberClients
 from tasks.etcd.members import MemberStatus
 from tasks.etcd.not_installed import check_etcd_installed
 from tasks.etcd.ranking import RankedMember, rank_cluster, rank_members_to_read
-from tasks.messages import Command, Message, join_messages
+from tasks.messages import Command, Message
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.pki.client import get_operator_client_files
 from tasks.ssh.shell import ScriptGuard, Shell
@@ -203,19 +203,18 @@ def _explain_ssh(direct: ReachableMembers) -> str | Message:
 
 
 def _no_member_error(cluster: Cluster, direct: ReachableMembers, over_ssh: ReachableMembers) -> SnapshotError:
-    problems: list[str | Message] = []
+    causes = []
     for name in over_ssh.member_errors if cluster.hosts else direct.member_errors:
-        errors = (direct.member_errors.get(name), over_ssh.member_errors.get(name))
-        problems.append(
-            Message(f"{name}: ", join_messages(" / over SSH: ", (error.message for error in errors if error)))
-        )
+        if error := direct.member_errors.get(name):
+            causes.append(SnapshotError(name).caused_by(error))
+        if error := over_ssh.member_errors.get(name):
+            causes.append(SnapshotError(f"{name} over SSH").caused_by(error))
     for status in direct.statuses or over_ssh.statuses:
-        problems.append(f"{status.name}: a learner, or corrupt according to etcd")
-    return SnapshotError(
-        Message(f"no member of {cluster.name} can be read: ", join_messages("; ", problems)),
-        state="nothing was changed",
-        remedy=Message(Command("check-cluster").in_backticks, " shows the next command"),
-    )
+        causes.append(SnapshotError(f"{status.name}: a learner, or corrupt according to etcd"))
+    # Each way has remedies of its own, most of which would mislead: check-cluster looks at all of them.
+    remedy = Message(Command("check-cluster").in_backticks, " shows the next command")
+    title = f"no member of {cluster.name} can be read"
+    return SnapshotError(title, state="nothing was changed", remedy=remedy).caused_by(*causes)
 
 
 @contextmanager

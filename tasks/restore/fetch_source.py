@@ -243,8 +243,10 @@ def _select_snapshot(
         find_stored_state(repository.catalogs, selector) if selector != "latest" else _find_latest(repository, choice)
     )
     if selector == "latest":
-        stale_error = stale_backup_error(repository.catalogs, entry, choice.option)
+        stale_error = stale_backup_error(repository.catalogs, entry)
         if stale_error and Override.OLDER_DATA not in accept:
+            use_older = Message("to restore the older state: ", Options(choice.option, entry.name))
+            stale_error.remedy = Message(stale_error.remedy, "; ", use_older) if stale_error.remedy else use_older
             raise stale_error
         for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
             emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")

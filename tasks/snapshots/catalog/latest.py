@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from tasks.errors import Refused
-from tasks.messages import Message, Options, join_messages
+from tasks.messages import Message
 from tasks.snapshots.catalog.find import (
     find_latest_snapshot,
     find_newer_ignored_manifest,
@@ -47,17 +47,12 @@ def find_stored_state(catalogs: Sequence[Catalog], selector: str, now: datetime 
     )
 
 
-def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry, option: str = "--snapshot") -> Refused | None:
-    """Return an error if there is, or was, data newer than ``latest`` that can't be used here; else None.
-
-    Args:
-        option: The command-line option that selects a snapshot, for the remedy.
-    """
-    use_older_remedy = Message("to restore the older state: ", Options(option, latest.name))
+def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry) -> Refused | None:
+    """Return an error if there is, or was, data newer than ``latest`` that can't be used here; else None."""
     if newer := find_newer_ignored_manifest(catalogs, latest):
         return Refused(
             Message(f"{newer.id} in {newer.store} is newer than {latest.name}, but can't be used: ", newer.reason),
-            remedy=join_messages("; ", filter(None, (newer.remedy, use_older_remedy))),
+            remedy=newer.remedy,
         )
     readable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}
     for catalog in catalogs:
@@ -65,17 +60,14 @@ def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry, option
         if lost and lost.id not in readable_ids and parse_snapshot_id_time(lost.id).timestamp() > latest.as_of:
             return Refused(
                 f"{lost.id} is newer than {latest.name}, but is missing; it was in {lost.where}",
-                remedy=Message(lost_snapshots_remedy(catalog), "; ", use_older_remedy),
+                remedy=lost_snapshots_remedy(catalog),
             )
         if catalog.untrusted_changes_until > latest.as_of + UNTRUSTED_CHANGE_SLACK_SECONDS:
             return Refused(
                 f"changes after {latest.name} in {catalog.store}, until "
                 f"{RecoveryTarget(time=catalog.untrusted_changes_until)}, are "
                 "signed by a key that is not trusted here",
-                remedy=Message(
-                    "add the key of the machine that stored them (`snapshots key` prints it there) to "
-                    "snapshots.signing.trusted_keys in the cluster file; ",
-                    use_older_remedy,
-                ),
+                remedy="add the key of the machine that stored them (`snapshots key` prints it there) to "
+                "snapshots.signing.trusted_keys in the cluster file",
             )
     return None

@@ -39,6 +39,7 @@ from tasks.hosts.facts import HostFacts, record_copy_name
 from tasks.hosts.gather import read_host_facts
 from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
 from tasks.install.download import fetch_etcd_releases
+from tasks.messages import Message
 from tasks.output.blocks import Block
 from tasks.output.plain import format_plain
 from tasks.output.progress import subscribe_to_progress
@@ -264,8 +265,8 @@ FILE_CONTENTS = ("state", "record", "unconfirmed_record")
 
 def collect_strings(value: Any) -> Iterator[str]:
     """Yield all strings in a value that may be printed."""
-    if isinstance(value, str):
-        yield value
+    if isinstance(value, str | Message):
+        yield str(value)
     elif isinstance(value, dict):
         yield from (text for pair in value.items() for element in pair for text in collect_strings(element))
     elif isinstance(value, tuple | list | frozenset):

@@ -127,7 +127,7 @@ def test_a_follower_is_read_first_and_the_next_member_from_the_start(make_member
 def test_finding_sources_fails_if_no_member_responds(make_members: Make) -> None:
     (member,) = make_members()
     with pytest.raises(
-        SnapshotError, match=r"no member of prod-a can be read: m1: status on .* / over SSH: "
+        SnapshotError, match=r"no member of prod-a can be read: m1: status on .*; m1 over SSH: "
     ) as excinfo:
         find_reachable_members(member.cluster_with_certificate)
     assert "check-cluster" in str(excinfo.value.remedy)
