@@ -203,6 +203,8 @@ def _explain_ssh(direct: ReachableMembers) -> str | Message:
 
 
 def _no_member_error(cluster: Cluster, direct: ReachableMembers, over_ssh: ReachableMembers) -> SnapshotError:
+    # Each way has remedies of its own, most of which would mislead: check-cluster looks at all of them.
+    remedy = Message(Command("check-cluster").in_backticks, " shows the next command")
     causes = []
     for name in over_ssh.member_errors if cluster.hosts else direct.member_errors:
         if error := direct.member_errors.get(name):
@@ -210,9 +212,7 @@ def _no_member_error(cluster: Cluster, direct: ReachableMembers, over_ssh: Reach
         if error := over_ssh.member_errors.get(name):
             causes.append(SnapshotError(f"{name} over SSH").caused_by(error))
     for status in direct.statuses or over_ssh.statuses:
-        causes.append(SnapshotError(f"{status.name}: a learner, or corrupt according to etcd"))
-    # Each way has remedies of its own, most of which would mislead: check-cluster looks at all of them.
-    remedy = Message(Command("check-cluster").in_backticks, " shows the next command")
+        causes.append(SnapshotError(f"{status.name}: a learner, or corrupt according to etcd", remedy=remedy))
     title = f"no member of {cluster.name} can be read"
     return SnapshotError(title, state="nothing was changed", remedy=remedy).caused_by(*causes)
 
