@@ -140,7 +140,7 @@ def test_the_doctor_reports_an_open_api_and_a_missing_block(environment: dict[st
 
 
 def test_all_workers_share_the_keys_of_a_cluster(environment: dict[str, str], tmp_path: Path) -> None:
-    """The third worker had its own keys before, and follows the advice."""
+    """The third worker had a CA of its own before, and follows the advice."""
     (tmp_path / "backups").mkdir()
     (tmp_path / "prod-a.yaml").write_text(SHARED)
 
@@ -154,6 +154,7 @@ def test_all_workers_share_the_keys_of_a_cluster(environment: dict[str, str], tm
 
     (tmp_path / "alone.yaml").write_text(SHARED.replace("pki: {shared: true}", ""))
     other = key_of("third", shared=False)
+    (tmp_path / "third/etcd-flows/prod-a/ca.key").touch(mode=0o600)
     first = key_of("first")
     assert key_of("second") == first != other
     advice = key_of("third", code=3)

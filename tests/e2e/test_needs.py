@@ -196,7 +196,7 @@ def test_old_data_is_deleted_only_after_its_snapshot_was_opened(cluster: Running
         assert "nobody has opened a backup since" in product.run_ok(*BACKUP).stdout
         assert product.run(*pruning).code == 3
     assert len(cluster.hosts[0].exec("find /var/lib/etcd -name member").split()) == 2
-    assert "was opened, and is valid" in product.run_ok(*pruning).output
+    assert "was opened, and is valid" in product.run_ok(*pruning, as_json=False).output
     assert len(cluster.hosts[0].exec("find /var/lib/etcd -name member").split()) == 1
 
 
