@@ -184,9 +184,11 @@ def desired_config_files(cluster: Cluster, host: Host, facts: HostFacts) -> tupl
     return render_config_files(with_member_version(cluster, host, facts), host)
 
 
-def _is_dir_usable(spec: DirectorySpec, directory: FileFact) -> bool:
+def _is_dir_usable(desired_directory: DirectorySpec, observed_directory: FileFact) -> bool:
     """Whether it exists, and etcd's user can reach the certificates in it, even if it has another owner."""
-    return directory.present and (not spec.owner or directory.kind != "dir" or bool(directory.mode & 0o001))
+    if not observed_directory.present:
+        return False
+    return not desired_directory.owner or observed_directory.kind != "dir" or bool(observed_directory.mode & 0o001)
 
 
 def _reason_to_write(file: FileWrite, facts: HostFacts) -> str:
