@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 import subprocess
@@ -107,8 +108,10 @@ def test_behind_a_forwarded_port_the_certificate_is_verified_for_the_given_name(
         operator.run(*init, "--server-name", "another.example.com", code=1)
         operator.run(*init, "--server-name", "127.0.0.1")
         operator.run("snapshot-backup", "prod-a")
-        check = operator.run("check-cluster", "prod-a", code=1)
-    assert "prod-a: 1 error;" in check, "only that the certificates are valid for a day"
+        output = operator.run("check-cluster", "prod-a", "--json", code=1)
+    report, _ = json.JSONDecoder().raw_decode(output)
+    errors = [finding["check"] for finding in report["findings"] if finding["level"] == "error"]
+    assert errors == ["certificates"], output  # they are valid for a day
 
 
 def test_the_location_of_a_bucket_is_taken_from_the_environment(operator: Operator) -> None:

@@ -76,15 +76,16 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     assert list(result.json["access"]["urls"]) == ["Grafana", "Prometheus", "Alertmanager"]
     assert hook.alerts("EtcdFlowsTest", "firing"), "the test alert"
     assert hook.tokens == {f"Bearer {TOKEN}"}
-    (message,) = [post for post in hook.slack if "EtcdFlowsTest" in json.dumps(post)]
+    # The first of each: the test alert is resolved later.
+    message = next(post for post in hook.slack if "EtcdFlowsTest" in json.dumps(post))
     assert message["channel"] == "#etcd"
-    (event,) = hook.pages["/pagerduty"]
+    event = next(event for event in hook.pages["/pagerduty"] if "EtcdFlowsTest" in json.dumps(event))
     assert (event["routing_key"], event["payload"]["severity"]) == (PAGING_KEY, "info")
-    assert hook.pages["/opsgenie/v2/alerts"][0]["priority"] == "P3"
+    page = next(page for page in hook.pages["/opsgenie/v2/alerts"] if "EtcdFlowsTest" in json.dumps(page))
+    assert page["priority"] == "P3"
     wait_for_monitoring(lambda: hook.alerts("EtcdWatchdog", "firing"), "the heartbeat")
-    (mail,) = site.mail.received
+    mail = next(mail for mail in site.mail.received if "EtcdFlowsTest" in mail.subject)  # a busy machine raises others
     assert (mail.to, mail.sender, mail.encrypted) == (["oncall@example.com"], "etcd@example.com", True)
-    assert "EtcdFlowsTest" in mail.subject
     assert "test alert from etcd-flows to mail; nothing is wrong with prod-a" in mail.text
     assert site.mail.refused == 0
     users = site.monitoring_host.exec("ps -o user:20= -o comm= -e")
