@@ -16,13 +16,14 @@ from flows.bootstrap_cluster import plan_bootstrap
 from flows.declarations.clusters import CheckCluster
 from flows.reports.checks import CheckReport
 from flows.runtime.cluster_flow import cluster_flow
+from tasks.advice.live import add_lock_owner
 from tasks.checks.backups import check_backups
 from tasks.checks.certificates import certificate_findings
 from tasks.checks.data import check_data
 from tasks.checks.drift import configuration_findings
-from tasks.checks.inspection import inspect_health, note_final_advice
+from tasks.checks.inspection import inspect_health
 from tasks.checks.kubernetes import check_api_servers
-from tasks.checks.member_health import advise_on_health_errors
+from tasks.checks.member_health import select_health_errors
 from tasks.checks.members import member_findings
 from tasks.checks.monitoring import monitoring_findings
 from tasks.checks.publishing import publish_check_failure, publish_health, publish_member_metrics
@@ -34,16 +35,21 @@ from tasks.config.cluster import Cluster
 def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     with publish_check_failure(cluster):
         inspection = inspect_health(cluster)
-        is_deep = options.deep and inspection.advice.action != "wait"  # no member is stalled during another run
+        is_deep = options.deep and not inspection.evidence.lock_owner  # no member is stalled during another run
         data = check_data(inspection, deep=is_deep)  # all members have the same data
-        inspection = replace(inspection, advice=data.advice)
         # Not overdue; this machine could restore it; no copy has writes that the cluster lacks.
         backups = check_backups(inspection, deep=is_deep and data.do_members_agree)
-        inspection = replace(inspection, advice=backups.advice)
         voters = check_voters(inspection)  # raft has the members of the member list
-        inspection = replace(inspection, advice=voters.advice)
         kubernetes = check_api_servers(inspection)  # with kubeadm: /readyz, and one Secret
-        inspection = replace(inspection, advice=kubernetes.advice)
+        evidence = replace(
+            inspection.evidence,
+            data_difference=data.difference,
+            backup=backups.newest,
+            missing_data=backups.missing,
+            wrong_voters=voters.wrong_voters,
+            api_servers=kubernetes.statuses,
+        )
+        inspection = inspection.with_evidence(evidence)
         findings = [
             *member_findings(inspection),  # services, disks, clocks, quorum, alarms, latency, hooks
             *voters.findings,
@@ -54,8 +60,8 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
             *monitoring_findings(inspection),  # Prometheus scrapes all members
             *configuration_findings(inspection, plan_bootstrap),  # a bootstrap would change nothing
         ]
-        inspection = replace(inspection, advice=advise_on_health_errors(inspection.advice, findings))
-    note_final_advice(inspection)
+        evidence = replace(evidence, health_errors=select_health_errors(findings))
+        inspection = inspection.with_evidence(add_lock_owner(evidence))
     findings += publish_member_metrics(cluster, inspection)
     publish_health(cluster, inspection, findings)
     return CheckReport.from_findings(cluster.name, findings, inspection.advice)

@@ -16,7 +16,7 @@ from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.advice.live import advise_from_live_state
+from tasks.advice.live import diagnose_cluster
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.needs import check_needs
@@ -48,7 +48,7 @@ def enable_monitoring(cluster: Cluster, options: EnableMonitoring) -> Monitoring
     state = inspect_cluster(cluster)
     facts = inspect_monitoring_host(cluster)
     if state.quorum is None and not is_monitored(cluster, facts):
-        raise advise_from_live_state(state).to_error("nothing was changed; monitoring would send alerts at once")
+        raise diagnose_cluster(state).to_error("nothing was changed; monitoring would send alerts at once")
     monitored_cluster = cluster
 
     def plan_host(facts: MonitoringFacts) -> Plan:

@@ -19,13 +19,6 @@ from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.certificates import rotation as ca_rotation
 from tasks.certificates.renewal import publish_certificate_metrics
-from tasks.certificates.rotation_files import (
-    CaRotation,
-    prepare_rotation_stage,
-    read_ca_rotation,
-    save_rotation_stage,
-    write_local_ca_bundle,
-)
 from tasks.cluster.facts import raise_host_errors
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
@@ -35,6 +28,13 @@ from tasks.config.cluster import Cluster
 from tasks.errors import raise_if_errors
 from tasks.messages import Message, Options
 from tasks.pki.plan import plan_certificates
+from tasks.pki.rotation_files import (
+    CaRotation,
+    prepare_rotation_stage,
+    read_ca_rotation,
+    save_rotation_stage,
+    write_local_ca_bundle,
+)
 from tasks.plans.model import Plan, make_plan
 from tasks.plans.render import publish_plan
 from tasks.shared_steps.rolling import plan_certificate_rollout

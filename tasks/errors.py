@@ -57,6 +57,7 @@ class EtcdFlowsError(Exception):
         causes: The errors that this one passes on, each with its class, its host and its remedy.
         command: The command that continues the work once that is corrected, if the flow knows it.
         steps, alternatives: The remedy as data; empty unless :meth:`with_steps` has set it.
+        diagnosis: Name of the diagnosis that it was made from; empty if it is about something else.
         retry_deadline: If a host or a store did not respond: until when (``time.monotonic``) it is worth waiting for.
     """
 
@@ -66,6 +67,7 @@ class EtcdFlowsError(Exception):
     command: Message = NO_COMMAND
     steps: tuple[NextStep, ...] = ()
     alternatives: tuple[NextStep, ...] = ()
+    diagnosis = ""
     has_multiline_message = False  # only for lines that we have put together ourselves
     retry_deadline: float | None = None
 

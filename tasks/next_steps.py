@@ -12,14 +12,14 @@ from tasks.messages import NO_COMMAND, Command, Message, join_messages
 NextStepKind = Literal[
     "wait",  # until another run has ended
     "bring-back",  # hosts that do not respond
-    "stop",  # one of two clusters
+    "stop",  # a process, or one of two clusters
     "connect",  # the members with each other
     "mount",
     "disk",  # make a data disk writable
     "space",  # free up disk space
     "store",  # bring a store back
     "fix",  # any other manual correction
-    "review",  # correct the reported cause, if that is possible
+    "review",  # find a cause that is unknown
     "new-machine",  # in the place of a lost host
     "choose",  # one of the alternatives
     "run",
@@ -31,8 +31,8 @@ class NextStep:
     """One thing that the operator has to do."""
 
     kind: NextStepKind
-    """`run` needs only its command. With `choose`, a person has to pick one of the alternatives; with `review`, correct
-    the reported cause if it is on the host. All other kinds are manual work that the text describes."""
+    """`run` needs only its command. With `choose`, a person has to pick one of the alternatives; with `review`, find
+    a cause that is unknown. All other kinds are manual work that the text describes."""
     text: str | Message
     """What to do, without the command."""
     command: Command = NO_COMMAND

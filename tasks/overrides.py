@@ -19,7 +19,7 @@ class Override(StrEnum):
     NO_BUMP = "no-bump"
     #: A store can't be read, and may have newer data.
     OLDER_DATA = "older-data"
-    #: Members have their data, but bootstrap-cluster has waited in vain for them to serve.
+    #: Members that exit or do not answer can't serve their data, although no damage of it was seen.
     FAILED_START = "failed-start"
     #: The cluster's data is right, although it lacks writes that earlier snapshots have.
     CURRENT_DATA = "current-data"

@@ -73,6 +73,7 @@ nav:
           - docs/flows/restore-keys.md
           - docs/flows/prune-data-dirs.md
       - Cluster file: docs/cluster-file.md
+      - Diagnoses: docs/diagnoses.md
       - Alerts: docs/alerts.md
       - Events: docs/events.md
       - JSON output: docs/json.md

@@ -25,6 +25,7 @@ from deployments.server.automations import AUTOMATION_PREFIX as OURS
 from flows.declarations import FLOWS
 from flows.declarations.deployments import deployment_name
 from flows.declarations.options import FlowOption, FlowOptions
+from tasks.advice.diagnoses import DIAGNOSES_BY_SUBJECT
 from tasks.config.cluster import Cluster
 from tasks.config.load import parse_cluster
 from tasks.monitoring.rules import ALERT_RUNBOOK_FILE
@@ -44,6 +45,7 @@ def pages() -> dict[Path, str]:
     """Return the full text of all generated pages, by path."""
     flows = {DOCS / "flows" / f"{declaration.flow.name}.md": _flow_page(declaration) for declaration in FLOWS}
     generated = {DOCS / "cluster-file.md": cluster_file_page(), DOCS / "events.md": _events_page()}
+    generated[DOCS / "diagnoses.md"] = _diagnoses_page()
     generated[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
     return {**generated, DOCS / "flows" / "README.md": _index(), **flows}
 
@@ -161,6 +163,15 @@ def _events_page() -> str:
             [*told_of, ("backup missed", "no `etcd-flows.snapshot.completed` in time", "No etcd backup of ...")],
         ),
     ]
+    return "\n\n".join(parts) + "\n"
+
+
+def _diagnoses_page() -> str:
+    parts = [(DOCS / "diagnoses.md").read_text().partition(MARK)[0].rstrip(), MARK]
+    for subject, diagnoses in DIAGNOSES_BY_SUBJECT.items():
+        parts.append(f"## {subject}")
+        for diagnosis in diagnoses:
+            parts += [f"### {diagnosis.name}", diagnosis.condition, f"**What to do:** {diagnosis.remedy}"]
     return "\n\n".join(parts) + "\n"
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from pydantic import computed_field
 
-from tasks.advice.model import Advice, AdvisedAction
+from tasks.advice.model import Advice
 from tasks.checks.data import DATA_NOT_COMPARED, has_uncompared_data
 from tasks.checks.restorability import BACKUPS_NEED_ATTENTION, need_backups_attention
 from tasks.errors import to_single_line
@@ -22,6 +22,7 @@ from tasks.output.units import plural
 
 #: Checks whose errors end when the right members are rebuilt or restored.
 _MEMBER_CHECKS = ("member", "membership", "leader", "data")
+_REBUILDING_FLOWS = ("add-member", "replace-member", "disaster-restore")
 
 
 class FindingsReport(Report):
@@ -100,15 +101,15 @@ class CheckReport(FindingsReport):
     headline: str | Message
     """State of the cluster in one sentence."""
     details: tuple[str | Message, ...]
-    """What logs, hosts, stores and failed runs have reported about it, one line each."""
+    """What logs, hosts and stores show about it, one line each."""
     steps: tuple[NextStep, ...]
     """What to do, in this order."""
     alternatives: tuple[NextStep, ...]
     """What a person may do instead; the text of each says when."""
     command: str | Message
     """Command of the last step; empty if it has none. It can succeed only after the steps before it."""
-    action: AdvisedAction
-    """Kind of the problem; `none` for a healthy cluster."""
+    diagnosis: str
+    """Stable name of the diagnosis; `healthy` if the members and their data need nothing."""
     members: tuple[str, ...]
     """Names of the members that the steps are about."""
     advice: RenderOnly[Advice]
@@ -117,7 +118,7 @@ class CheckReport(FindingsReport):
     def from_findings(cls, cluster_name: str, findings: Iterable[Finding], advice: Advice) -> CheckReport:
         """Create the report from the findings, and from the advice on what to do next."""
         findings = tuple(findings)
-        reservation = _find_reservation(findings) if advice.action == "none" else ""
+        reservation = _find_reservation(findings) if advice.is_healthy else ""
         return cls(
             cluster=cluster_name,
             findings=findings,
@@ -125,7 +126,7 @@ class CheckReport(FindingsReport):
             details=advice.details,
             steps=advice.steps,
             command=advice.command,
-            action=advice.action,
+            diagnosis=advice.diagnosis,
             members=advice.members,
             alternatives=advice.alternatives,
             advice=advice,
@@ -134,7 +135,7 @@ class CheckReport(FindingsReport):
     @property
     def exit_code(self) -> int:
         """1 if there is an error, or if something has to be done about the cluster; 0 if there are only warnings."""
-        return 1 if self.verdict == "error" or self.advice.action != "none" else 0
+        return 1 if self.verdict == "error" or not self.advice.is_healthy else 0
 
     @property
     def artifact_name(self) -> str:
@@ -143,12 +144,13 @@ class CheckReport(FindingsReport):
 
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""
-        if self.advice.action == "none":
+        if self.advice.is_healthy:
             yield from self.render_first_error()
         else:
             yield Headline(Message(f"{self.cluster}: ", self.headline), "error")
             yield Notes([Message("  - ", to_single_line(line)) for line in self.details])
             yield from render_steps(self.steps, self.alternatives, indent=2)
+            yield Text(f"diagnosis: {self.diagnosis}", indent=2)
             yield Text("")
         reservation = "" if self.exit_code else _find_reservation(self.findings)
         yield from self.render_problems(reservation or "healthy")
@@ -160,9 +162,11 @@ class CheckReport(FindingsReport):
         That command deals with the members, and warnings can wait for the next check. While members are down, that is
         why the others have no leader.
         """
-        if finding.check == "leader" and finding.host and self.members and self.action in ("start", "respond"):
+        if self.advice.is_healthy:
+            return finding
+        if finding.check == "leader" and finding.host and self.members:
             return replace(finding, remedy="")
-        is_covered = finding.level != "error" or finding.remedy == self.command
-        if finding.check == "service" or (finding.check in _MEMBER_CHECKS and self.action in ("replace", "restore")):
+        is_covered = finding.level != "error" or finding.remedy == self.command or finding.check == "service"
+        if finding.check in _MEMBER_CHECKS and self.advice.flow in _REBUILDING_FLOWS:
             is_covered = True
         return replace(finding, remedy="") if self.command and is_covered else finding

@@ -13,7 +13,6 @@ from flows.runtime.approval import approval_needed_error, require_approval
 from flows.runtime.approval_model import ApprovalRequest
 from tasks.checks.summary import announce_change
 from tasks.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
-from tasks.cluster.failed_runs import noting_outcome
 from tasks.cluster.locking import Locked
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused
@@ -79,7 +78,7 @@ def apply_plan(
         context = RunContext(cluster, locked.lock, Outcome(current_plan), releases, authority)
         current_run().repeats_planning = False
         announce_change(cluster, current_plan.flow)
-        with noting_outcome(cluster, plan.flow), while_applying(context):
+        with while_applying(context):
             run_stages(current_plan.stages, context)
         return context.outcome
 

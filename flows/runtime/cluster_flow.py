@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from flows.declarations.options import FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
-from tasks.cluster.failed_runs import noting_refusal
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
 from tasks.errors import EtcdFlowsError, InputError
@@ -74,12 +73,7 @@ class DirectFlow(Generic[OptionsT, ReportT]):
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)
-                with (
-                    use_cluster(loaded_cluster),
-                    keep_connections_open(),
-                    _keep_overview_current(loaded_cluster),
-                    noting_refusal(loaded_cluster, self.options_class.flow.name),
-                ):
+                with use_cluster(loaded_cluster), keep_connections_open(), _keep_overview_current(loaded_cluster):
                     report = self.function(loaded_cluster, options)
                 self._publish_report(loaded_cluster, report)
                 if report.exit_code:

@@ -1,1 +1,1 @@
-"""What to do next with a cluster: the one piece of advice that check-cluster and all refusals give."""
+"""What is wrong with a cluster, and what to do about it. Start with the table in :mod:`tasks.advice.diagnoses`."""

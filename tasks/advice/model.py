@@ -1,30 +1,16 @@
-"""A piece of advice, as data: a headline, what was reported, and the steps to take."""
+"""A piece of advice, as data: a diagnosis, a headline, what was observed, and the steps to take."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Literal, get_args
+from typing import get_args
 
 from tasks.errors import Refused
 from tasks.messages import NO_COMMAND, Command, Message, join_messages
 from tasks.next_steps import NextStep, NextStepKind, format_steps
 
-AdvisedAction = Literal[
-    "none",  # the cluster is healthy
-    "wait",  # until another run has ended
-    "fix",  # needs a manual correction
-    "mount",
-    "disk",  # a data disk is read-only or full
-    "connect",  # connections between members are blocked
-    "start",
-    "finish",  # a restore, whose members already serve
-    "repair",  # etcd runs, but does not serve
-    "respond",  # hosts have to be brought back
-    "replace",
-    "restore",
-    "choose",  # between the cluster's data and data that it lacks
-    "bootstrap",
-]
+#: Name of the diagnosis of a cluster that needs nothing.
+HEALTHY = "healthy"
 
 
 @dataclass(frozen=True)
@@ -36,15 +22,21 @@ class Advice:
         steps: In the order in which they are done. Only the last one runs a flow.
         members: Names of the members that it is about.
         alternatives: What a person may do instead; the text of each says when.
-        details: What logs, hosts, stores and failed runs have reported, one line each. They are shown before the steps.
+        details: What logs, hosts and stores show, one line each. They are shown before the steps.
+        diagnosis: Name of the row of :data:`tasks.advice.diagnoses.DIAGNOSES` that it comes from.
     """
 
-    action: AdvisedAction
     headline: str | Message
     steps: tuple[NextStep, ...] = ()
     members: tuple[str, ...] = ()
     alternatives: tuple[NextStep, ...] = ()
     details: tuple[str | Message, ...] = ()
+    diagnosis: str = ""
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether nothing has to be done about the members and their data."""
+        return self.diagnosis == HEALTHY
 
     @property
     def command(self) -> Command:
@@ -60,6 +52,11 @@ class Advice:
     def flows(self) -> set[str]:
         """Names of the flows that the steps and the alternatives run."""
         return {step.command.name for step in (*self.steps, *self.alternatives) if step.command}
+
+    @property
+    def step_kinds(self) -> set[NextStepKind]:
+        """The kinds of its steps."""
+        return {step.kind for step in self.steps}
 
     @property
     def summary(self) -> Message:
@@ -79,16 +76,6 @@ class Advice:
         all_steps = sorted(dict.fromkeys((*steps, *self.steps)), key=lambda step: order.index(step.kind))
         return replace(self, steps=tuple(all_steps))
 
-    def with_remedy(self, remedy: str | Message | None, members: tuple[str, ...] = (), task: str = "") -> Advice:
-        """Return the advice with a manual step for the remedy of an error or a finding.
-
-        Args:
-            members: Names of the members that the remedy is for.
-            task: What the remedy achieves, as an instruction; without either of the two, there is no step.
-        """
-        text = join_messages(": ", (part for part in (task, remedy) if part))
-        return self.with_steps(NextStep("fix", text, members=members)) if text else self
-
     def with_alternatives(self, *alternatives: NextStep) -> Advice:
         """Return the advice with further alternatives, except those whose command it already has."""
         commands = {step.command for step in (*self.steps, *self.alternatives) if step.command}
@@ -101,4 +88,6 @@ class Advice:
 
     def to_error(self, state: str = "nothing was changed") -> Refused:
         """Return the advice as a refusal, for a command that must not continue."""
-        return Refused(self.summary, state=state).with_steps(self.steps, self.alternatives)
+        refusal = Refused(self.summary, state=state).with_steps(self.steps, self.alternatives)
+        refusal.diagnosis = self.diagnosis
+        return refusal

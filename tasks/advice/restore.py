@@ -1,133 +1,172 @@
-"""The advice for a cluster that has no quorum, and no host to wait for: a restore, or a bootstrap. Pure."""
+"""The advice for a cluster that only a restore, or a bootstrap, gives a quorum. Pure.
+
+:mod:`tasks.advice.diagnoses` has the conditions.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-
-from tasks.advice.faults import (
-    CHOOSE_DATA_STEP,
-    member_restore_step,
-    review_step,
-    with_quorum_prefix,
-    with_store_to_bring_back,
-)
+from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
+from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, member_restore_step, require_store
+from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
-from tasks.errors import EtcdFlowsError
 from tasks.messages import NO_CLUSTER, Command, Message, Options
 from tasks.next_steps import NextStep, run_step
-from tasks.output.units import format_time, plural
+from tasks.output.units import plural
 from tasks.overrides import Override
-from tasks.timelines import rules
+
+_FILE_OPTION = Options("--file", "PATH")
 
 
-@dataclass(frozen=True)
-class NewestBackup:
-    """The newest backup.
-
-    Args:
-        name: Its name, as a value for ``--snapshot``; empty if there is none.
-        as_of: Unix time of its data.
-        verified: Whether it was opened or restored, and found valid.
-        data_position: Timeline and revision of its data.
-        problems: Why no backup is known: the stores do not respond, or have none.
-        stores_empty: Whether all stores were read, and never had a snapshot.
-        unreadable: Why stores, which may have newer data, can't be read; empty if all were.
-        db_bytes: Size of its database.
-        head_name: Name of the newest stored data, which a restore reads; that may be a safety snapshot.
-    """
-
-    name: str = ""
-    as_of: float = 0.0
-    verified: bool = False
-    data_position: rules.DataVersion = (0, 0)
-    problems: tuple[EtcdFlowsError, ...] = ()
-    stores_empty: bool = False
-    unreadable: tuple[EtcdFlowsError, ...] = ()
-    db_bytes: int = 0
-    head_name: str = ""
-
-    @property
-    def text(self) -> str:
-        """Its time, whether it is verified, and whether there may be a newer one."""
-        verification = "verified" if self.verified else "not verified yet"
-        text = f"from {format_time(self.as_of)}, {verification}"
-        return f"{text}; there may be a newer one" if self.unreadable else text
+def advise_on_changed_addresses(evidence: Evidence) -> Advice | None:
+    """Advise to restore the members' own data at the addresses in the cluster file."""
+    if not faults.have_all_addresses_changed(evidence.state):
+        return None
+    headline = "All members have other addresses in the cluster file than they know of each other."
+    advice = Advice(headline, members=tuple(evidence.state.facts), details=("only a quorum could update those",))
+    text = "If the cluster file is right, restore the members' own newest data at the new addresses"
+    return _add_restore(evidence, advice, text)
 
 
-def advise_restore(state: ClusterState, backup: NewestBackup | None) -> Advice:
-    """Advise a restore or a bootstrap.
+def advise_on_blocking_voters(evidence: Evidence) -> Advice | None:
+    """Advise on voters that were added and have never started, without which there is no quorum."""
+    state = evidence.state
+    voters = faults.find_blocking_voters(state)
+    if not voters or state.unreachable_hosts or len(_list_members_with_data(evidence)) < state.cluster.quorum:
+        return None
+    names = "; ".join(f"{voter.member_id} at {', '.join(voter.peer_urls)}" for voter in voters)
+    headline = f"The member {names} was added, but has never started, and its vote is missing."
+    start = NextStep("fix", "If that address is right, start that member there, and add it to the cluster file")
+    advice = Advice(headline, alternatives=(start,), details=("only a quorum could remove it",))
+    return _add_restore(evidence, advice, "Restore the members' own newest data, which lists only them")
 
-    Args:
-        state: In which the members that do not start on their data are ``damaged``.
-        backup: None if no store is configured, or if it was not read.
-    """
-    hosts = state.observed.hosts
-    with_data = tuple(host.name for host in hosts if _has_usable_data(state, host))
-    without_data = tuple(host.name for host in hosts if host.name not in with_data)
-    if not without_data:
-        headline = f"A restore was interrupted while it held {', '.join(with_data)}; their data is still there."
-        steps = _list_restore_steps(state, "the newest data")
-        return Advice("restore", with_quorum_prefix(state, headline), steps, with_data)
-    if with_data:
-        count = f"{len(without_data)} of {plural(len(hosts), 'member')}"
-        headline = f"No usable data on {count} ({', '.join(without_data)})."
-        steps = _list_restore_steps(state, f"the newest data, from {', '.join(with_data)} or a backup")
-        return Advice("restore", with_quorum_prefix(state, headline), steps, without_data)
-    if state.damaged:
-        steps = _list_restore_steps(state, "the newest data that can be read")
-        headline = "QUORUM LOST: No member serves its data."
-        return Advice("restore", headline, steps, without_data, details=_describe_newest_backup(backup))
-    if state.has_used_data and any(host.ready for host in hosts):
-        headline = "QUORUM LOST: A restore was interrupted before any member had started on its data."
-        steps = _list_restore_steps(state, "the newest data, from the hosts or a backup")
-        return Advice("restore", headline, steps, without_data)
+
+def _needs_restore(evidence: Evidence) -> bool:
+    return evidence.recovery in ("restore", "bring the store back")
+
+
+def _list_members_with_data(evidence: Evidence) -> tuple[str, ...]:
+    """Those with undamaged data of the current timeline, on their disk or in their running process."""
+    current = evidence.state.current_timeline_number
+    return tuple(
+        host.name
+        for host in evidence.state.observed.hosts
+        if host.name not in evidence.damaged_members and (dict(host.data).get(current) or host.unsaved)
+    )
+
+
+def advise_on_unfinished_control_plane(evidence: Evidence) -> Advice | None:
+    """Advise to resume the restore of a control plane, unless its members need something else first."""
+    names, cluster = evidence.unfinished_nodes, evidence.cluster
+    if not names:
+        return None
+    headline = f"The restore of the control plane is unfinished on {join_names(names)}."
+    if evidence.recovery == "healthy":
+        return Advice(headline, (bootstrap_step(cluster, "Finish it"),), names)
+    if evidence.state.has_used_data:
+        return None
+    command = Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster)
+    return Advice(headline, (run_step("No member was started: run it again, with the same options", command),), names)
+
+
+def advise_on_held_members(evidence: Evidence) -> Advice | None:
+    """Advise to repeat a restore that has stopped the members, and has started none."""
+    state, hosts = evidence.state, evidence.timelines.hosts
+    if not _needs_restore(evidence):
+        return None
+    names, with_data = tuple(host.name for host in hosts), _list_members_with_data(evidence)
+    if with_data == names:
+        held_names = join_names(host.name for host in hosts if host.held)
+        headline = f"A restore was interrupted while it held {held_names}; their data is still there."
+        return _add_restore(evidence, Advice(headline, members=names), "Restore the newest data")
+    has_only_prepared_data = any(host.ready for host in hosts) and not with_data and not evidence.damaged_members
+    if not has_only_prepared_data or not state.has_used_data:
+        return None
+    advice = Advice("A restore was interrupted before any member had started on its data.", members=names)
+    return _add_restore(evidence, advice, "Restore the newest data, from the hosts or a backup")
+
+
+def advise_on_lost_majority(evidence: Evidence) -> Advice | None:
+    """Advise to restore if some members have their data, but too few for a quorum."""
+    hosts, with_data = evidence.timelines.hosts, _list_members_with_data(evidence)
+    if not _needs_restore(evidence) or not with_data:
+        return None
+    names = tuple(host.name for host in hosts if host.name not in with_data)
+    headline = f"No usable data on {len(names)} of {plural(len(hosts), 'member')} ({join_names(names)})."
+    text = f"Restore the newest data, from {join_names(with_data)} or a backup"
+    return _add_restore(evidence, Advice(headline, members=names), text)
+
+
+def advise_on_unusable_data(evidence: Evidence) -> Advice | None:
+    """Advise to restore if hosts have data, but none that a member can serve."""
+    if not _needs_restore(evidence):
+        return None
+    hosts, details = evidence.timelines.hosts, _describe_newest_backup(evidence.backup)
+    names = tuple(host.name for host in hosts)
+    if evidence.damaged_members:
+        details = (*describe_reasons(evidence.failures), *details)
+        advice = Advice("No member can serve its data.", members=names, details=details)
+        advice = _add_restore(evidence, advice, "Restore the newest data that can be read")
+        return advice.with_alternatives(*_list_salvage_steps(evidence))
     if with_older_data := [host.name for host in hosts if host.data]:
-        details = (
-            f"{', '.join(with_older_data)}: has data from before the last restore",
-            *_describe_newest_backup(backup),
-        )
-        steps = _list_restore_steps(state, "the newest data, from the hosts or a backup")
-        return Advice("restore", "QUORUM LOST: No member has current data.", steps, without_data, details=details)
-    return _advise_on_empty_hosts(state, backup)
+        details = (f"{join_names(with_older_data)}: has data from before the last restore", *details)
+        advice = Advice("No member has current data.", members=names, details=details)
+        return _add_restore(evidence, advice, "Restore the newest data, from the hosts or a backup")
+    return None
 
 
-def _list_restore_steps(state: ClusterState, data: str | Message) -> tuple[NextStep, ...]:
-    command = Command("disaster-restore", "--plan", cluster=state.cluster)
-    if state.damaged:
-        return review_step(state.damaged), run_step(Message("Otherwise restore ", data), command)
-    return (run_step(Message("Restore ", data), command),)
+def _is_new(evidence: Evidence) -> bool:
+    """Whether no host has ever been a member."""
+    return not (evidence.cluster.is_externally_managed or any(host.runs for host in evidence.timelines.hosts))
 
 
-def _advise_on_empty_hosts(state: ClusterState, backup: NewestBackup | None) -> Advice:
-    cluster, names = state.cluster, tuple(host.name for host in state.cluster.hosts)
-    is_new = not (cluster.is_externally_managed or any(host.runs for host in state.observed.hosts))
+def advise_on_new_hosts(evidence: Evidence) -> Advice | None:
+    """Advise to create a cluster of which there is no trace."""
+    if not _needs_restore(evidence) or not _is_new(evidence) or (evidence.backup and not evidence.backup.stores_empty):
+        return None
+    creation = run_step("Create it", Command("bootstrap-cluster", "--plan", cluster=evidence.cluster))
+    return Advice("There is no cluster yet.", (creation,))
+
+
+def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
+    """Advise on a cluster whose data is only in its backups, if anywhere."""
+    if not _needs_restore(evidence):
+        return None
+    cluster, backup = evidence.cluster, evidence.backup
+    names = tuple(host.name for host in cluster.hosts)
     if backup is None or backup.stores_empty:
-        if is_new:
-            creation = run_step("Create it", Command("bootstrap-cluster", "--plan", cluster=cluster))
-            return Advice("bootstrap", "There is no cluster yet.", (creation,))
-        steps = _list_restore_steps(state, Message("a snapshot from elsewhere, with ", Options("--file", "PATH")))
-        return Advice("restore", "QUORUM LOST: No member has data, and there are no backups.", steps, names)
+        advice = Advice("No member has data, and there are no backups.", members=names)
+        return _add_restore(evidence, advice, Message("Restore a snapshot from elsewhere, with ", _FILE_OPTION))
     if backup.problems:
         listing = run_step("List its backups", Command("snapshots list", cluster=cluster))
-        advice = Advice("restore", "No member has data, and the backups can't be used now.", (listing,), names)
-        return with_store_to_bring_back(advice, backup.problems)
-    details = _describe_newest_backup(backup)
-    if is_new:
-        restore = run_step(
-            "Create the cluster from the newest backup",
-            Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster),
-        )
-        creation = run_step(
-            "To create an empty cluster instead",
-            Command("bootstrap-cluster", "--accept", Override.EMPTY_CLUSTER, "--plan", cluster=cluster),
-        )
-        advice = Advice("restore", "No member has data.", (restore,), names, (creation,), details)
-        if backup.unreadable:
-            return with_store_to_bring_back(advice, backup.unreadable, "it may have newer data")
+        advice = Advice("No member has data, and the backups can't be used now.", (listing,), names)
+        return require_store(advice, backup.problems)
+    advice = Advice("No member has data.", members=names, details=_describe_newest_backup(backup))
+    if not _is_new(evidence):
+        return _add_restore(evidence, advice, "Restore the newest backup")
+    restore = run_step(
+        "Create the cluster from the newest backup",
+        Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster),
+    )
+    creation = run_step(
+        "To create an empty cluster instead",
+        Command("bootstrap-cluster", "--accept", Override.EMPTY_CLUSTER, "--plan", cluster=cluster),
+    )
+    advice = advice.with_steps(restore).with_alternatives(creation)
+    return require_store(advice, backup.unreadable, "it may have newer data") if backup.unreadable else advice
+
+
+def _add_restore(evidence: Evidence, advice: Advice, text: str | Message) -> Advice:
+    """Add the step that restores the newest data. It is refused while a store that may have that can't be read."""
+    cluster = evidence.cluster
+    advice = advice.with_steps(run_step(text, Command("disaster-restore", "--plan", cluster=cluster)))
+    if evidence.backup is None or not evidence.backup.unreadable:
         return advice
-    steps = _list_restore_steps(state, "the newest backup")
-    return Advice("restore", "QUORUM LOST: No member has data.", steps, names, details=details)
+    without_store = run_step(
+        "Only if the store can't be brought back, restore without it",
+        Command("disaster-restore", "--accept", Override.OLDER_DATA, "--plan", cluster=cluster),
+    )
+    return require_store(advice, evidence.backup.unreadable, "it may have newer data").with_alternatives(without_store)
 
 
 def _describe_newest_backup(backup: NewestBackup | None) -> tuple[str | Message, ...]:
@@ -136,54 +175,21 @@ def _describe_newest_backup(backup: NewestBackup | None) -> tuple[str | Message,
     return (f"newest backup: {backup.text}", *(error.message for error in backup.unreadable))
 
 
-def avoid_damaged_backup(state: ClusterState, advice: Advice, head_name: str) -> Advice:
-    """Return the advice to restore the newest data; if its backup was just found damaged, with other data named.
-
-    Args:
-        head_name: Name of the newest stored data; empty if there is none.
-    """
-    failed_runs = {run.damaged_source: run for run in state.failed_runs if run.damaged_source}
-    if head_name not in failed_runs or advice.flow not in ("disaster-restore", "bootstrap-cluster"):
-        return advice
-    name, damage = head_name, list[str | Message]()
-    while run := failed_runs.pop(name, None):
-        damage.append(Message(f"{name} can't be restored: ", run.summary))
-        name = run.fallback
-    restores = [member_restore_step(state, host.name) for host in state.observed.hosts if _has_usable_data(state, host)]
-    if name and advice.flow == "bootstrap-cluster":
-        command = Command("bootstrap-cluster", "--from-snapshot", name, "--plan", cluster=state.cluster)
-        restores.append(run_step("Create the cluster from the backup before the damaged one", command))
-    elif name:
-        command = state.restore_command("--snapshot", name)
-        restores.append(run_step("Restore the backup before the damaged one", command))
-    advice = replace(advice, steps=advice.steps[:-1], details=tuple(damage))
-    if len(restores) > 1:
-        return advice.with_steps(CHOOSE_DATA_STEP).with_alternatives(*restores)
-    from_file = NextStep("fix", Message("Restore a snapshot from elsewhere, with ", Options("--file", "PATH")))
-    return advice.with_steps(restores[0] if restores else from_file)
-
-
-def with_salvage(state: ClusterState, advice: Advice, backup: NewestBackup | None) -> Advice:
-    """Return the advice to restore; with the last resort for each database that is newer than all intact copies.
-
-    Args:
-        state: In which the members that do not start on their data are ``damaged``.
-    """
-    if any(_has_usable_data(state, host) for host in state.observed.hosts):
-        return advice
-    has_backup = backup and backup.name and backup.head_name not in state.damaged_sources
-    # Hosts report whole seconds: a write in the backup's own second may be later than the backup.
-    backup_time = int(backup.as_of) if backup and has_backup else 0
-    need = " and you need the writes after the backup" if has_backup else ""
-    steps = [
+def _list_salvage_steps(evidence: Evidence) -> list[NextStep]:
+    """The last resort for each database that is newer than the newest backup."""
+    backup = evidence.backup or NewestBackup()
+    need = " and you need the writes after the backup" if backup.name else ""
+    return [
         run_step(
             f"As the last resort, if the database of {name} is damaged{need}, salvage what can be read",
-            build_salvage_command(state, name),
+            build_salvage_command(evidence.state, name),
         )
-        for name, facts in state.facts.items()
-        if name in state.damaged and facts.data_dir.database_bytes and facts.data_dir.database_written >= backup_time
+        for name, facts in evidence.state.facts.items()
+        if name in evidence.damaged_members
+        and facts.data_dir.database_bytes
+        # Hosts report whole seconds: a write in the backup's own second may be later than the backup.
+        and facts.data_dir.database_written >= int(backup.as_of)
     ]
-    return advice.with_alternatives(*steps)
 
 
 def build_salvage_command(state: ClusterState, name: str) -> Command:
@@ -193,6 +199,37 @@ def build_salvage_command(state: ClusterState, name: str) -> Command:
     return Command("salvage", source, target, "--cluster", cluster.cli_argument, cluster=NO_CLUSTER)
 
 
-def _has_usable_data(state: ClusterState, host: rules.HostTimelineState) -> bool:
-    """Whether the host has data of the current timeline, on its disk or in its running member."""
-    return bool(dict(host.data).get(state.current_timeline_number) or host.unsaved)
+def list_other_sources(state: ClusterState, fallback: str) -> tuple[list[NextStep], list[NextStep]]:
+    """Return the steps and the alternatives for a restore that has found the newest backup damaged.
+
+    A diagnosis does not download backups, so only that restore knows of the damage.
+
+    Args:
+        fallback: Name of the newest stored state that does not need that backup; empty if there is none.
+    """
+    evidence = Evidence(state)
+    restores = [member_restore_step(state, name) for name in _list_members_with_data(evidence)]
+    if fallback:
+        command = state.restore_command("--snapshot", fallback)
+        restores.append(run_step("Restore the backup before the damaged one", command))
+    if len(restores) > 1:
+        return [NextStep("choose", "Choose the data to restore")], restores
+    from_file = NextStep("fix", Message("Restore a snapshot from elsewhere, with ", _FILE_OPTION))
+    return restores or [from_file], _list_salvage_steps(evidence)
+
+
+def advise_on_unfinished_restore(evidence: Evidence) -> Advice | None:
+    """Advise to finish a restore whose members serve."""
+    if evidence.recovery != "healthy":
+        return None
+    if evidence.pending_hooks:
+        headline = "The members are healthy, but their clients may still be stopped after a restore."
+        return Advice(headline, (bootstrap_step(evidence.cluster, "Start the clients"),))
+    if names := evidence.hosts_with_unstored_data:
+        headline = (
+            "The members serve, but a restore is unfinished: the last writes before it may be only on "
+            f"{join_names(names)}."
+        )
+        step = bootstrap_step(evidence.cluster, "Store them as a snapshot, which restarts no member")
+        return Advice(headline, (step,), names)
+    return None

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from tasks.advice.next_step import advise_next_step
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused, raise_if_errors
@@ -107,7 +108,7 @@ def diff_against_cluster_file(
 
     data_dir_assignment, after_start = plan_data_dir_assignment(state, identity)
     if state.current_timeline_number and rules.advise_recovery(after_start) != "healthy":
-        raise advise_next_step(state).to_error()
+        raise diagnose(Evidence(state)).to_error()
     certificates = plan_certificates(cluster, facts, authority, now=datetime.now(UTC))
 
     starts, restart_reasons = list[Step](), dict[str, tuple[str, ...]]()

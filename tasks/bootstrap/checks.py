@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from tasks.advice.live import advise_from_live_state, advise_if_locked, find_newest_backup
-from tasks.advice.next_step import advise_next_step
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
+from tasks.advice.live import diagnose_cluster, find_lock_owner, find_newest_backup
 from tasks.cluster.facts import add_lost_host_remedies, gather_all_facts
-from tasks.cluster.failed_runs import find_unready_members
 from tasks.cluster.faults import (
-    find_stalled_members,
-    have_all_addresses_changed,
+    find_silent_members,
+    is_member_list_unusable,
 )
 from tasks.cluster.inspect import check_not_running_elsewhere, refresh_state
 from tasks.cluster.state import ClusterState
-from tasks.errors import EtcdFlowsError, Refused
+from tasks.errors import EtcdFlowsError, HealthCheckFailed, MultipleErrors, Refused
 from tasks.findings import Finding
 from tasks.messages import Command, Message
 from tasks.overrides import Override
@@ -27,10 +27,10 @@ from tasks.timelines import rules
 
 
 def check_bootstrap_can_help(state: ClusterState) -> None:
-    """Refuse if only the tool that has set up etcd can create the cluster, or if its members can't find each other."""
+    """Refuse if only the tool that has set up etcd can create the cluster, or if its member list allows no quorum."""
     needs_other_tool = state.cluster.is_externally_managed and not state.current_timeline_number
-    if needs_other_tool or have_all_addresses_changed(state):
-        raise advise_from_live_state(state).to_error()
+    if needs_other_tool or is_member_list_unusable(state):
+        raise diagnose_cluster(state).to_error()
 
 
 def can_only_start_members(state: ClusterState) -> bool:
@@ -41,7 +41,7 @@ def can_only_start_members(state: ClusterState) -> bool:
         Refused: One of these members already runs at another address.
     """
     steps, after_start = rules.sequence(state.observed, rules.next_start_step)
-    if not steps and not find_stalled_members(state):
+    if not steps and not find_silent_members(state):
         return False
     if rules.advise_recovery(after_start) == "healthy" or state.blocking_errors or state.unmounted:
         return False
@@ -53,8 +53,8 @@ def can_only_start_members(state: ClusterState) -> bool:
 def check_no_work_remains(state: ClusterState, start_plan: Plan) -> None:
     """After a plan that has only started members: refuse with what the other hosts need, unless they have recovered."""
     facts = gather_all_facts(state.cluster.with_only_hosts(state.facts))
-    advice = advise_from_live_state(refresh_state(state, facts))
-    if advice.action != "none":
+    advice = diagnose_cluster(refresh_state(state, facts))
+    if not advice.is_healthy:
         raise advice.to_error(f"started: {', '.join(start_plan.hosts)}")
 
 
@@ -64,7 +64,8 @@ def advising_if_members_fail(state: ClusterState) -> Iterator[None]:
     try:
         yield
     except EtcdFlowsError as error:
-        if find_unready_members(error):
+        errors = error.errors if isinstance(error, MultipleErrors) else (error,)
+        if any(isinstance(cause, HealthCheckFailed) and cause.host for cause in errors):
             with suppress(EtcdFlowsError):  # the first error matters more
                 _add_next_step(error, state)
         raise
@@ -73,9 +74,11 @@ def advising_if_members_fail(state: ClusterState) -> Iterator[None]:
 @task("inspect-cluster")
 def _add_next_step(error: EtcdFlowsError, previous_state: ClusterState) -> None:
     facts = gather_all_facts(previous_state.cluster.with_only_hosts(previous_state.facts))
-    advice = advise_from_live_state(refresh_state(previous_state, facts))
-    if advice.action in ("replace", "restore", "disk", "connect"):
+    advice = diagnose_cluster(refresh_state(previous_state, facts))
+    is_only_this_flow = advice.step_kinds == {"run"} and advice.flow == "bootstrap-cluster"
+    if not advice.is_healthy and not is_only_this_flow:
         error.with_steps(advice.steps, advice.alternatives)
+        error.diagnosis = advice.diagnosis
 
 
 def check_all_hosts_reachable(state: ClusterState, waived_checks: Iterable[str]) -> None:
@@ -97,7 +100,7 @@ def check_no_backups_ignored(state: ClusterState, accept: Collection[str]) -> No
         return
     backup = find_newest_backup(state.cluster)
     if backup and not backup.stores_empty and (not backup.problems or load_ca_without_key(state.cluster)):
-        raise advise_next_step(state, backup).to_error()
+        raise diagnose(Evidence(state, backup=backup)).to_error()
 
 
 @contextmanager
@@ -112,8 +115,8 @@ def checking_live_state(state: ClusterState) -> Iterator[None]:
     try:
         yield
     except EtcdFlowsError as error:
-        if advice := advise_if_locked(state):
-            raise advice.to_error() from error
+        if lock_owner := find_lock_owner(state):
+            raise diagnose(Evidence(state, lock_owner=lock_owner)).to_error() from error
         raise
 
 

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from datetime import UTC, datetime
 
 from tasks.bootstrap.changes import BootstrapChanges
-from tasks.cluster.faults import find_stalled_members
+from tasks.cluster.faults import find_members_to_repair, find_silent_members
 from tasks.cluster.inventory import find_prepared_heads
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
+from tasks.errors import Refused
 from tasks.install import host_steps
+from tasks.install.binaries import plan_install_etcd, with_installed_version, with_member_version
 from tasks.install.data_dirs import RemoveOldDataDirs
 from tasks.install.liveness import plan_liveness_check
 from tasks.maintenance.nospace import has_only_nospace_alarms, plan_nospace_recovery
 from tasks.maintenance.online import survey_from_state
-from tasks.plans.model import Phase, Plan, Stage, Step, make_plan
+from tasks.pki.authority import load_ca_without_key
+from tasks.pki.plan import plan_certificates
+from tasks.plans.model import NO_AUTHORITY_CHANGE, AuthorityChange, Phase, Plan, Stage, Step, make_plan
 from tasks.plans.phases import HostPhase, host_phase
 from tasks.shared_steps.member_list import MOVE_LEADERSHIP_SUMMARY, MoveLeadership
 from tasks.shared_steps.phases import plan_address_updates, plan_peer_url_update
@@ -118,15 +123,48 @@ def reclaim_space_if_full(state: ClusterState, accept: Collection[str]) -> list[
 
 
 def plan_start_stopped_members(state: ClusterState) -> Plan:
-    """The plan that only starts members with current data, while other hosts need more than that."""
-    phases = start_members_with_current_data(state) if rules.next_start_step(state.observed) else []
+    """The plan that only starts members with current data, while other hosts need more than that.
+
+    Raises:
+        Refused, PkiError: A member fails on a setup that differs from the cluster file, and can't be repaired.
+    """
     cluster = state.cluster
+    phases, authority = _repair_failing_members(state)
+    if rules.next_start_step(state.observed):
+        phases += start_members_with_current_data(state)
     started = {name for phase in phases if phase.role == "start-members" for name in phase.hosts}
     awaited = {name for phase in phases if phase.role == "await-members" for name in phase.hosts}
     # Without a quorum nothing else waits for them, and one that fails again would be advised to be started again.
     liveness_checks = (plan_liveness_check(cluster, host) for host in cluster.with_only_hosts(started - awaited).hosts)
     phases.append(host_phase("check-member", "verify that the members stay up", liveness_checks))
-    phases.append(wait_for_members(cluster, find_stalled_members(state)))
-    plan = make_plan("bootstrap-cluster", cluster.name, phases)
+    phases.append(wait_for_members(cluster, find_silent_members(state)))
+    plan = make_plan("bootstrap-cluster", cluster.name, phases, authority=authority)
     other_hosts = ", ".join(host.name for host in state.cluster.hosts if host.name not in plan.hosts)
     return plan.with_notes(f"{other_hosts}: not changed by this run")
+
+
+def _repair_failing_members(state: ClusterState) -> tuple[list[Phase], AuthorityChange]:
+    """Repair the setup of the members that would fail again with it. Those that serve are left as they are."""
+    cluster = with_installed_version(state.cluster, state.facts)
+    hosts = cluster.with_only_hosts(find_members_to_repair(state)).hosts
+    if not hosts:
+        return [], NO_AUTHORITY_CHANGE
+    reachable = cluster.with_only_hosts(state.facts)
+    certificates = plan_certificates(reachable, state.facts, load_ca_without_key(cluster), now=datetime.now(UTC))
+    steps, restarts = list[Step | None](), list[Step]()
+    for host in hosts:
+        facts = state.facts[host.name]
+        install = plan_install_etcd(with_member_version(cluster, host, facts), host, facts)
+        if isinstance(install, Refused):
+            raise install
+        steps += [host_steps.plan_system_user(cluster, host, facts), install]
+        steps += [step for step in certificates.steps if step.host == host.name]
+        steps.append(host_steps.plan_write_config(cluster, host, facts))
+        if reasons := host_steps.restart_reasons(cluster, host, facts):
+            restarts.append(host_steps.plan_restart_member(cluster, host, facts, reasons))
+    phases = [
+        host_phase("configure-host", "repair the hosts", steps),
+        *plan_address_updates(hosts, state.quorum),
+        host_phase("restart-member", "restart the members that do not answer", restarts),
+    ]
+    return phases, certificates.authority

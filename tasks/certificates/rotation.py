@@ -1,4 +1,4 @@
-"""The checks, restarts and notes of rotate-ca; :mod:`tasks.certificates.rotation_files` has the CAs' files."""
+"""The checks, restarts and notes of rotate-ca; :mod:`tasks.pki.rotation_files` has the CAs' files."""
 
 from __future__ import annotations
 
@@ -6,14 +6,7 @@ from datetime import datetime
 
 from cryptography import x509
 
-from tasks.advice.live import advise_from_live_state
-from tasks.certificates.rotation_files import (
-    CaRotation,
-    apiserver_hosts_on_old_ca,
-    certs_signed_by_other_ca,
-    find_host_with_unknown_ca,
-    plan_ca_trust_change,
-)
+from tasks.advice.live import diagnose_cluster
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused
@@ -22,6 +15,13 @@ from tasks.install import host_steps
 from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.pki.renewal import host_cert_path
+from tasks.pki.rotation_files import (
+    CaRotation,
+    apiserver_hosts_on_old_ca,
+    certs_signed_by_other_ca,
+    find_host_with_unknown_ca,
+    plan_ca_trust_change,
+)
 from tasks.plans.model import Phase, Step
 from tasks.plans.phases import host_phase
 from tasks.shared_steps.rolling import plan_rolling_restart, unlisted_member_errors
@@ -143,7 +143,7 @@ def plan_restarts_one_by_one(state: ClusterState, steps: dict[str, list[Step]]) 
         Refused: There is no quorum, or a member is not healthy.
     """
     if state.quorum is None:
-        raise advise_from_live_state(state).to_error()
+        raise diagnose_cluster(state).to_error()
     leader = next((name for name, status in state.statuses.items() if status.is_leader), "")
     return plan_rolling_restart(state.cluster, state.facts, state.quorum, leader, steps)
 

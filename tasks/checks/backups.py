@@ -9,24 +9,19 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tasks.advice.faults import CHOOSE_DATA_STEP, with_hosts_to_bring_back
+from tasks.advice.evidence import MissingData, NewestBackup
 from tasks.advice.live import summarize_backups
-from tasks.advice.model import Advice
-from tasks.advice.prerequisites import with_required_disk_space, with_required_store, without_damaged_sources
-from tasks.advice.restore import NewestBackup
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.restorability import restorability_findings
 from tasks.cluster.hashes import build_deep_check_command
-from tasks.cluster.inventory import build_restore_command, read_running_members, take_inventory
-from tasks.cluster.state import ClusterState
+from tasks.cluster.inventory import read_running_members, take_inventory
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused, join_reasons, join_remedies
 from tasks.findings import Finding
 from tasks.install.identity import find_cluster_uuid
 from tasks.messages import Command, Message
-from tasks.next_steps import run_step
 from tasks.run import task
-from tasks.snapshots.capture.comparison import build_confirmation_command, describe_missing_heads, mark_split_snapshots
+from tasks.snapshots.capture.comparison import describe_missing_heads, mark_split_snapshots
 from tasks.snapshots.catalog.inventory import (
     StoredCopies,
     describe_copies,
@@ -37,16 +32,17 @@ from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_cluster_stores, open_repository
 from tasks.snapshots.catalog.retention import max_backup_age_for_cron
-from tasks.snapshots.verify.continuation import compare_with_snapshot, find_continued_heads, may_continue
+from tasks.snapshots.verify.continuation import compare_with_snapshot, find_continued_heads
 from tasks.timelines.history import HashReader
 from tasks.timelines.inventory import DataCopy
 
 
 class BackupCheck(NamedTuple):
-    """The findings about backups, and the advice for the cluster in view of them."""
+    """The findings about backups, the newest one (None without a store), and the writes that the cluster lacks."""
 
     findings: list[Finding]
-    advice: Advice
+    newest: NewestBackup | None
+    missing: MissingData | None
 
 
 @task("check-backups")
@@ -63,7 +59,6 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False) -> Backup
         findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
     findings += _report_uncompared_members(cluster, catalogs)
     findings += restorability_findings(inspection, catalogs)
-    advice = inspection.advice
     heads, continued_heads, serving, hash_findings = _compare_with_heads(inspection, catalogs, deep=deep)
     findings += hash_findings
     if continued_heads:
@@ -72,14 +67,7 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False) -> Backup
         findings.insert(0, Finding("warning", "backups", text, None, remedy))
     if heads:
         findings.insert(0, Finding("error", "backups", describe_missing_heads(heads, serving)))
-        advice = advise_on_missing_heads(cluster, inspection.state, heads, advice, serving)
-    if inspection.state:
-        advice = without_damaged_sources(inspection.state, advice)
-        added_flows = advice.flows - inspection.advice.flows
-        advice = with_required_disk_space(inspection.state, advice, added_flows, backup.db_bytes if backup else 0)
-    if backup and inspection.state and all(catalog.state == "missing" for catalog in catalogs):
-        advice = with_required_store(inspection.state, advice, backup.problems)
-    return BackupCheck(findings, advice)
+    return BackupCheck(findings, backup, MissingData(tuple(heads), serving) if heads else None)
 
 
 def _read_backups(inspection: HealthInspection) -> tuple[NewestBackup | None, Sequence[Catalog]]:
@@ -94,7 +82,7 @@ def _read_backups(inspection: HealthInspection) -> tuple[NewestBackup | None, Se
         with open_repository(inspection.cluster) as all_snapshots:
             repository = all_snapshots.filter_by_cluster_uuid(cluster_uuid)
     except EtcdFlowsError as error:
-        return NewestBackup(problems=(error,)), ()
+        return NewestBackup(problems=(error,), stores_missing=True), ()
     return summarize_backups(repository), repository.catalogs
 
 
@@ -131,7 +119,7 @@ class _HeadComparison(NamedTuple):
 
 def _compare_with_heads(inspection: HealthInspection, catalogs: Sequence[Catalog], *, deep: bool) -> _HeadComparison:
     """Nothing is compared if no cluster serves, or if a run is changing it."""
-    if not inspection.views or inspection.advice.action == "wait":
+    if not inspection.views or inspection.evidence.lock_owner:
         return _HeadComparison()
     cluster = inspection.cluster
     members = read_running_members(cluster, inspection.state, inspection.views)
@@ -196,44 +184,6 @@ def _record_split_snapshots(cluster: Cluster, catalogs: Sequence[Catalog], split
         )
         return [Finding("warning", "backups", text, None, error.remedy or "")]
     return []
-
-
-def advise_on_missing_heads(
-    cluster: Cluster,
-    state: ClusterState | None,
-    heads: Sequence[DataCopy],
-    advice: Advice,
-    serving: DataCopy | None = None,
-) -> Advice:
-    """Offer both ways out: to restore one of the heads, or to keep the cluster's data. Pure.
-
-    Args:
-        state: None if the cluster file has only endpoints.
-        advice: What to do about the members. That comes first, since it loses nothing.
-        serving: The cluster's data.
-    """
-    if state:
-        text = "To restore the missing data (the cluster's is stored first)"
-        restores = [run_step(text, build_restore_command(state, head)) for head in heads]
-    else:
-        text = "To fetch the missing data, which you then restore on all members with etcdutl"
-        stored_heads = [head for head in heads if head.is_stored]
-        restores = [run_step(text, Command("snapshots fetch", head.name, cluster=cluster)) for head in stored_heads]
-    if state and advice.action == "replace":
-        advice = advice.with_details(describe_missing_heads(heads, serving)).with_alternatives(*restores)
-        return with_hosts_to_bring_back(state, advice)
-    if advice.action != "none" or not restores:
-        return advice
-    confirmation = run_step("If the cluster's data is right, confirm that", build_confirmation_command(cluster))
-    is_certain = serving is None or not all(may_continue(serving, head) for head in heads)
-    headline = f"{'DATA MISSING' if is_certain else 'DATA NOT VERIFIED'}: {describe_missing_heads(heads, serving)}."
-    comparisons = tuple(
-        f"to see which keys of {head.name} the cluster lacks, without changing any: "
-        + Command("restore-keys", "--from", head.name, "--prefix", "", cluster=cluster)
-        for head in heads
-        if head.is_stored
-    )
-    return Advice("choose", headline, (CHOOSE_DATA_STEP,), alternatives=(*restores, confirmation), details=comparisons)
 
 
 def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Finding:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 
+from tasks.advice.renewal import advise_renewal, read_next_rotation_stage
 from tasks.checks.inspection import HealthInspection
-from tasks.checks.renewal import advise_renewal, read_next_rotation_stage
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.findings import Finding, FindingLevel

@@ -8,11 +8,8 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from tasks.advice.faults import CHOOSE_DATA_STEP, member_restore_step, with_corrupt_alarm, with_hosts_to_bring_back
-from tasks.advice.live import advise_if_locked
-from tasks.advice.manual_fixes import remove_member_step
-from tasks.advice.model import Advice
-from tasks.advice.prerequisites import with_last_failure, with_required_disk_space
+from tasks.advice.data import COMPARE_KEYS
+from tasks.advice.evidence import DataDifference, DataSide
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.hashes import (
     HashesByMember,
@@ -31,23 +28,20 @@ from tasks.findings import Finding
 from tasks.local.durable import remove_durably
 from tasks.local.state_dir import cluster_state_dir, write_file_atomically
 from tasks.messages import Command, Message
-from tasks.next_steps import NextStep, run_step
 from tasks.run import task
 from tasks.timelines.history import search_common_revision
-from tasks.timelines.loss import describe_revisions
 
 #: What is said instead of "healthy" as long as that is unknown.
 DATA_NOT_COMPARED = "serving, but the members' data was not compared"
 #: File in the state directory. While it exists, each check is a full one, so that none reports a false recovery.
 _DIFFERENCE_NOTE = "members-differ"
-_COMPARE_KEYS = "on each member, read keys whose correct values you know (with `etcdctl get`)"
 
 
 class DataCheck(NamedTuple):
-    """Findings about the members' data, and the next step for the cluster."""
+    """Findings about the members' data, and how it differs, if it does."""
 
     findings: list[Finding]
-    advice: Advice
+    difference: DataDifference | None = None
 
     @property
     def do_members_agree(self) -> bool:
@@ -64,28 +58,22 @@ class _MemberComparison(NamedTuple):
 
 @task("compare-data")
 def check_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
-    """Compare the members' data. A difference decides the next step, unless the cluster needs another one first.
+    """Compare the members' data.
 
-    etcd itself may not notice it: the first member of kubeadm, if emptied, starts with the ids that it had before, and
-    then follows the leader with other data.
+    etcd may not notice a difference: the first member of kubeadm, if emptied, starts with the ids that it had before,
+    and then follows the leader with other data.
 
     Args:
         deep: Compare all of it, even if that stalls the clients of a large database.
     """
-    advice = inspection.advice
     # A member that does not serve is rebuilt only from members that agree.
-    needs_equal_data = advice.action == "replace" and inspection.views.keys().isdisjoint(advice.members)
-    findings, hashes = _compare_data(inspection, deep=deep, needs_answer=needs_equal_data)
-    if advice.action == "none" and has_uncompared_data(findings):
-        return DataCheck(findings, replace(advice, headline=DATA_NOT_COMPARED))
-    if hashes is None or not (advice.action == "none" or needs_equal_data):
-        return DataCheck(findings, advice)
+    member_to_rebuild = inspection.evidence.member_to_rebuild
+    needs_answer = bool(member_to_rebuild) and member_to_rebuild not in inspection.views
+    findings, hashes = _compare_data(inspection, deep=deep, needs_answer=needs_answer)
+    if hashes is None:
+        return DataCheck(findings)
     sides = _find_sides(inspection.state, hashes) if inspection.state else []
-    advice = with_corrupt_alarm(inspection.views, _advise_on_different_data(inspection, findings[0], sides))
-    if inspection.state:
-        advice = with_required_disk_space(inspection.state, advice, advice.flows, backup_bytes=0)
-        advice = advise_if_locked(inspection.state) or with_last_failure(inspection.state, advice)
-    return DataCheck(findings, advice)
+    return DataCheck(findings, DataDifference(findings[0], tuple(sides)))
 
 
 def has_uncompared_data(findings: Iterable[Finding]) -> bool:
@@ -93,51 +81,7 @@ def has_uncompared_data(findings: Iterable[Finding]) -> bool:
     return any(finding.check == "data" and finding.level == "warning" for finding in findings)
 
 
-def _advise_on_different_data(inspection: HealthInspection, finding: Finding, sides: Sequence[_Side]) -> Advice:
-    cluster, headline = inspection.cluster, Message("DATA DIFFERS: ", finding.text, ".")
-    state = inspection.state
-    if state is None or state.quorum is None:
-        return Advice("fix", headline).with_remedy(finding.remedy)
-    details = tuple(side.description for side in sides)
-    if not finding.host:
-        steps = (NextStep("fix", _COMPARE_KEYS.capitalize(), members=state.serving_members), CHOOSE_DATA_STEP)
-        restores = tuple(member_restore_step(state, side.names[0]) for side in sides)
-        return with_hosts_to_bring_back(state, Advice("fix", headline, steps, alternatives=restores, details=details))
-    # etcd allows only one learner, and that can't be finished while the others disagree.
-    learner = next((member for member in state.quorum.members if member.learner), None)
-    if learner and learner != state.quorum.membership_by_host.get(finding.host):
-        text = f"Remove the learner, since {finding.host} can't be rebuilt while one is listed"
-        return Advice("fix", headline, (remove_member_step(cluster, learner.member_id, text),), (finding.host,))
-    command = cluster.member_change_command("replace-member", finding.host)
-    rebuild = run_step(f"Rebuild {finding.host}; its data stays on its host", command)
-    restores = tuple(
-        member_restore_step(state, side.names[0]) for side in sides if len(side.names) < state.quorum.majority
-    )
-    return Advice("replace", headline, (rebuild,), (finding.host,), restores, details)
-
-
-class _Side(NamedTuple):
-    """Members that have the same data.
-
-    Args:
-        names: The one with the newest revision comes first.
-        common_revision: The last one that another side has too; 0 if that is unknown.
-    """
-
-    names: tuple[str, ...]
-    revision: int
-    common_revision: int
-
-    @property
-    def description(self) -> str:
-        """What only these members have."""
-        names = ", ".join(sorted(self.names))
-        if not self.common_revision:
-            return f"{names}: at revision {self.revision}; it is unknown since which revision the data differs"
-        return f"only on {names}: writes in {describe_revisions(self.common_revision + 1, self.revision)}"
-
-
-def _find_sides(state: ClusterState, hashes: HashesByMember) -> list[_Side]:
+def _find_sides(state: ClusterState, hashes: HashesByMember) -> list[DataSide]:
     """Group the members by their hashes. Where the histories have parted takes many more, so only for small data."""
     members = replace(read_running_members(state.cluster, state, state.views), are_hashes_required=False)
     revisions = {name: members.statuses.get(name, state.statuses[name]).revision for name in hashes}
@@ -155,7 +99,7 @@ def _find_sides(state: ClusterState, hashes: HashesByMember) -> list[_Side]:
     for names in names_by_hash.values():
         other_names = [others[0] for others in names_by_hash.values() if others != names]
         common_revision = max(find_common_revision(names[0], other_name) for other_name in other_names)
-        sides.append(_Side(tuple(names), revisions[names[0]], common_revision))
+        sides.append(DataSide(tuple(names), revisions[names[0]], common_revision))
     return sides
 
 
@@ -257,8 +201,8 @@ def _describe_difference(inspection: HealthInspection, hashes: HashesByMember) -
 
 def _format_no_majority_remedy(inspection: HealthInspection) -> str:
     if inspection.state:  # the advice offers the data of each member
-        return _COMPARE_KEYS
+        return COMPARE_KEYS
     return (
-        f"{_COMPARE_KEYS}. Store the data of each (`etcdctl snapshot save`). Then remove those with wrong data, one by "
+        f"{COMPARE_KEYS}. Store the data of each (`etcdctl snapshot save`). Then remove those with wrong data, one by "
         "one, clear the alarm if there is one (`etcdctl alarm disarm`), and add them again without data"
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from tasks.advice.model import HEALTHY
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError, MultipleErrors
@@ -18,6 +19,8 @@ from tasks.shared_steps.first_timeline import ClusterIdentity
 
 #: Computes the plan of bootstrap-cluster, whose list of phases is in that flow's file.
 BootstrapPlanner = Callable[[ClusterState, CertificateAuthority | None, ClusterIdentity], Plan]
+#: With any other diagnosis, bootstrap-cluster would refuse, or its plan would not be about drift.
+_DIAGNOSES_WITH_PLAN = (HEALTHY, "never-served", "state-file-missing", "setup-differs", "member-stopped")
 
 
 @task("check-drift")
@@ -25,7 +28,7 @@ def configuration_findings(inspection: HealthInspection, plan_bootstrap: Bootstr
     """Check for drift, unless another tool manages the hosts, or the cluster has a more urgent problem."""
     if inspection.state is None or inspection.cluster.is_externally_managed:
         return []
-    if inspection.advice.action not in ("none", "start"):
+    if inspection.advice.diagnosis not in _DIAGNOSES_WITH_PLAN:
         return []
     return drift_findings(inspection.state, plan_bootstrap)
 

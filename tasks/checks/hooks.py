@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from tasks.cluster.state import ClusterState
+from tasks.advice.evidence import Evidence
 from tasks.config.cluster import Cluster
-from tasks.control_plane.record import advise_on_unfinished_nodes
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, LockOwner, read_lock_owners
 from tasks.install.host_steps import drained_marker_path
 from tasks.messages import Command, Message
-from tasks.restore.hooks import pending_hook_names
 from tasks.shared_steps.rolling import plan_pending_restart_hooks
 
 
@@ -39,11 +37,12 @@ def drained_member_findings(
         yield Finding("error", "maintenance", text, name, remedy)
 
 
-def restore_hook_findings(state: ClusterState) -> Iterator[Finding]:
+def restore_hook_findings(evidence: Evidence) -> Iterator[Finding]:
     """Yield an error if hooks that start the clients after a restore have not run, or new nodes are not registered."""
-    if advice := advise_on_unfinished_nodes(state):
-        text = f"the restore of the control plane is unfinished on {', '.join(advice.members)}"
-        yield Finding("error", "kubernetes", text, None, advice.command)
-    if hook_names := pending_hook_names(state.facts, state.cluster):
+    command = Command("bootstrap-cluster", cluster=evidence.cluster)
+    if names := evidence.unfinished_nodes:
+        text = f"the restore of the control plane is unfinished on {', '.join(names)}"
+        yield Finding("error", "kubernetes", text, None, command if evidence.state.has_used_data else "")
+    if hook_names := evidence.pending_hooks:
         text = f"after a restore, hooks did not run, or failed: {', '.join(hook_names)}; clients may be stopped"
-        yield Finding("error", "hooks", text, None, Command("bootstrap-cluster", cluster=state.cluster))
+        yield Finding("error", "hooks", text, None, command)

@@ -9,16 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import mode
 
-from tasks.advice.model import Advice
 from tasks.checks import member_remedies as remedies
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.errors import EtcdFlowsError
-from tasks.etcd.errors import QuorumMissing, auth_remedy, list_auth_steps
+from tasks.etcd.errors import QuorumMissing
 from tasks.etcd.health import is_fragmented
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match_hosts_to_members
 from tasks.etcd.quota import is_database_full, is_database_nearly_full
 from tasks.findings import Finding, FindingLevel
-from tasks.messages import Command, Message
+from tasks.messages import Command
 from tasks.output.units import format_size, plural
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of, parse_version, version_features
 
@@ -57,23 +56,9 @@ def member_health_findings(
     return findings
 
 
-def select_health_errors(findings: Iterable[Finding]) -> list[Finding]:
+def select_health_errors(findings: Iterable[Finding]) -> tuple[Finding, ...]:
     """Return the errors about members. As long as there is one, nothing may call the cluster healthy."""
-    return [finding for finding in findings if finding.level == "error" and finding.check in _HEALTH_CHECKS]
-
-
-def advise_on_health_errors(advice: Advice, findings: Iterable[Finding]) -> Advice:
-    """Return the advice; if it has no next step despite errors about members, their first remedy instead."""
-    errors = select_health_errors(findings)
-    if advice.action != "none" or not errors:
-        return advice
-    first = next((error for error in errors if error.remedy), errors[0])
-    names = (first.host,) if first.host else ()
-    advice = Advice("fix", Message(first.summary, "."), members=names)
-    if first.remedy == auth_remedy():
-        step, *alternatives = list_auth_steps(names)
-        return advice.with_steps(step).with_alternatives(*alternatives)
-    return advice.with_remedy(first.remedy, names)
+    return tuple(finding for finding in findings if finding.level == "error" and finding.check in _HEALTH_CHECKS)
 
 
 def _failed_request_finding(name: str, error: EtcdFlowsError) -> Finding:

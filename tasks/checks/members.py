@@ -29,6 +29,5 @@ def member_findings(inspection: HealthInspection) -> list[Finding]:
             findings.append(
                 Finding("warning", "latency", Message("not measured: ", error.message), name, error.remedy or "")
             )
-    if state:
-        findings += restore_hook_findings(state)
+    findings += restore_hook_findings(inspection.evidence)
     return findings

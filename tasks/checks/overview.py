@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 
-from tasks.checks.data import has_uncompared_data
+from tasks.advice.model import Advice
+from tasks.checks.data import DATA_NOT_COMPARED, has_uncompared_data
 from tasks.checks.inspection import HealthInspection, inspect_health
 from tasks.checks.member_health import select_health_errors
 from tasks.checks.members import member_findings
@@ -24,7 +26,9 @@ def update_overview(cluster: Cluster) -> None:
         observed = datetime.now(UTC)
         try:
             inspection = inspect_health(cluster)
-            publish_inspection(inspection, member_findings(inspection), observed)
+            findings = member_findings(inspection)
+            evidence = replace(inspection.evidence, health_errors=select_health_errors(findings))
+            publish_inspection(inspection.with_evidence(evidence), findings, observed)
         except EtcdFlowsError as error:
             publish_unknown_state(cluster, error, observed)
     publish_backup_overview(cluster)
@@ -37,18 +41,20 @@ def format_errors(cluster: Cluster, findings: Sequence[Finding]) -> list[str | M
     ]
 
 
+def describe_health(advice: Advice, findings: Sequence[Finding]) -> str | Message:
+    """Return the advice in one line; members whose data was not compared are not called healthy."""
+    return DATA_NOT_COMPARED if advice.is_healthy and has_uncompared_data(findings) else advice.text
+
+
 def publish_inspection(inspection: HealthInspection, findings: Sequence[Finding], observed: datetime) -> None:
     """Publish the state of the members, with the advice; if there is none, with the errors that were found."""
     cluster, advice = inspection.cluster, inspection.advice
     overview = ClusterOverview(cluster.name, cluster.cli_argument)
-    statuses = [view.status for view in inspection.views.values()]
     expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
-    overview.add_members(cluster, statuses, expiries, select_health_errors(findings))
-    if not statuses and advice.action == "restore":  # members without a quorum report no view
-        overview.state = "no quorum"
-    overview.attention = format_errors(cluster, findings) if advice.action == "none" else [advice.text]
-    if overview.state == "healthy" and has_uncompared_data(findings):
-        overview.attention.append(advice.text)
+    overview.add_members(inspection.evidence, expiries)
+    overview.attention = format_errors(cluster, findings) if advice.is_healthy else [advice.text]
+    if advice.is_healthy and has_uncompared_data(findings):
+        overview.attention.append(DATA_NOT_COMPARED)
     publish_member_overview(overview, observed)
 
 

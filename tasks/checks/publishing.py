@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 from tasks.checks.data import has_uncompared_data
 from tasks.checks.inspection import HealthInspection
-from tasks.checks.overview import format_errors, publish_inspection, publish_unknown_state
+from tasks.checks.overview import describe_health, format_errors, publish_inspection, publish_unknown_state
 from tasks.checks.restorability import need_backups_attention
 from tasks.checks.summary import publish_backup_overview
 from tasks.config.cluster import Cluster
@@ -82,8 +82,8 @@ def publish_health(cluster: Cluster, inspection: HealthInspection, findings: Seq
     """Send the event ``cluster.healthy`` or ``cluster.unhealthy``, if that is known, and update the overview page."""
     advice = inspection.advice
     errors = format_errors(cluster, findings)
-    payload = {"errors": errors, "advice": advice.text}
-    is_healthy = not errors and advice.action == "none"
+    payload = {"errors": errors, "diagnosis": advice.diagnosis, "advice": describe_health(advice, findings)}
+    is_healthy = not errors and advice.is_healthy
     if not is_healthy:
         publish_event("cluster.unhealthy", cluster.name, payload)
     elif not has_uncompared_data(findings) and not need_backups_attention(findings):

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Literal
 
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.endpoints import get_quota_bytes
-from tasks.etcd.members import MemberStatus
 from tasks.etcd.quota import is_database_nearly_full
-from tasks.findings import Finding
 from tasks.messages import Command, Message, join_messages
 from tasks.monitoring.flow_metrics import last_drill_metrics, max_backup_age_seconds
 from tasks.output.overview_line import LinePart, LineSubject
@@ -45,6 +45,7 @@ class ClusterOverview:
     cluster: str
     argument: str  # as commands take the cluster
     state: ClusterHealth = "unknown"
+    diagnosis: str | None = None
     members: int = 0
     responding: int = 0
     version: str | None = None
@@ -59,36 +60,30 @@ class ClusterOverview:
     are_backups_degraded: bool = False
     attention: list[str | Message] = field(default_factory=list)
 
-    def add_members(
-        self,
-        cluster: Cluster,
-        statuses: Collection[MemberStatus],
-        expiries: Iterable[datetime],
-        health_errors: Collection[Finding],
-    ) -> None:
-        """Add state, version, database size and certificate expiry, as the members report them.
+    def add_members(self, evidence: Evidence, expiries: Iterable[datetime]) -> None:
+        """Add the diagnosis, and the version, database size and certificate expiry that the members report.
 
         Args:
-            statuses: Of the members that responded.
             expiries: When their certificates expire.
-            health_errors: From :func:`tasks.checks.member_health.select_health_errors`.
         """
-        self.members, self.responding = len(cluster.members), len(statuses)
+        cluster, statuses, advice = evidence.cluster, evidence.state.statuses.values(), diagnose(evidence)
+        self.members, self.responding, self.diagnosis = len(cluster.members), len(statuses), advice.diagnosis
+        if advice.is_healthy:
+            self.state = "healthy"
+        else:
+            self.attention.append(advice.summary)
+        if evidence.is_quorum_lost:
+            self.state = "no quorum"
+        elif statuses and not advice.is_healthy:
+            self.state = "degraded"
         if not statuses:
             return
         largest = max(statuses, key=lambda status: status.db_bytes)
-        has_leader = any(status.leader_id != "0" for status in statuses)
-        is_healthy = self.responding == self.members and not health_errors
-        if not has_leader:
-            self.state = "no quorum"
-        else:
-            self.state = "healthy" if is_healthy else "degraded"
         self.version = " to ".join(sorted({status.version for status in statuses}))
         self.db_bytes, self.quota_bytes = largest.db_bytes, get_quota_bytes(cluster, largest)
         self.certificate_days = min(
             ((expiry - datetime.now(UTC)).total_seconds() / 86400 for expiry in expiries), default=None
         )
-        self.attention += [finding.summary for finding in health_errors]
         if is_database_nearly_full(largest.db_bytes, self.quota_bytes):
             self.attention.append("the database is nearly full")
         if self.certificate_days is not None and self.certificate_days < CERTIFICATE_WARNING_DAYS:

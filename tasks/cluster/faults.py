@@ -1,27 +1,25 @@
 """Members that have the current data, but do not serve: which they are, and whether starting them can help. Pure.
 
 The rules for timelines assume that a member with data starts, and that a majority of processes is a quorum. This
-module compares that with what has happened: a member serves if a linearizable read through it has succeeded, and it
-does not start if its service manager or bootstrap-cluster has tried. Logs are quoted, but decide nothing (rule 57).
+module compares that with what the hosts show now. A member serves if a linearizable read through it has succeeded. Its
+data is damaged only if its files show that, or if etcd has said so (rule 57).
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from datetime import datetime
 
-from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
-from tasks.etcd.members import match_hosts_to_members
+from tasks.etcd.members import MemberListEntry, count_voters, match_hosts_to_members
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import plan_install_etcd, with_installed_version, with_member_version
 from tasks.pki.plan import plan_certificates
+from tasks.snapshots.database.bolt_file import parse_meta_pages
 from tasks.timelines import rules
 
 #: Size of a segment of etcd's log, which it allocates at its start.
@@ -61,7 +59,7 @@ def _has_drift(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts], now
     return any(repairs)
 
 
-def find_stalled_members(state: ClusterState) -> tuple[str, ...]:
+def find_silent_members(state: ClusterState) -> tuple[str, ...]:
     """Return the voters that run on the current data and do not serve, although enough members run for a quorum."""
     current = state.current_timeline_number
     if not rules.has_timeline_quorum(state.observed, current):
@@ -71,6 +69,30 @@ def find_stalled_members(state: ClusterState) -> tuple[str, ...]:
         for host in state.observed.hosts
         if host.reach == "on" and rules.is_serving_timeline(host, current) and host.name not in state.serving_members
     )
+
+
+def find_ended_members(state: ClusterState) -> tuple[str, ...]:
+    """Return the members that were started on the current data, and have ended without being stopped."""
+    return tuple(
+        name
+        for name, facts in state.facts.items()
+        if _may_start(state, name)
+        and not facts.service.running
+        and (facts.service.exits or facts.service.active != "inactive")
+    )
+
+
+def find_exiting_members(state: ClusterState) -> tuple[str, ...]:
+    """Return those of the ended members that are started again and again; the kubelet does not say how one ends."""
+    services = {name: state.facts[name].service for name in find_ended_members(state)}
+    return tuple(name for name, service in services.items() if service.exits or service.active == "activating")
+
+
+def _may_start(state: ClusterState, name: str) -> bool:
+    member, directory = state.member(name), state.facts[name].data_dir.in_use
+    if member.held or member.runs != state.current_timeline_number:
+        return False
+    return directory is not None and (directory.log or directory.start_empty)
 
 
 def find_separate_members(state: ClusterState) -> tuple[str, ...]:
@@ -121,34 +143,35 @@ def find_disk_faults(state: ClusterState) -> dict[str, str]:
     return faults
 
 
-def find_failing_members(state: ClusterState) -> dict[str, str]:
-    """Return the members that have been started on their data in vain, each with what was reported about it.
-
-    One on whose host bootstrap-cluster has something to repair is not among them before that was tried.
-    """
-    _, after_start = rules.sequence(state.observed, rules.next_start_step)
-    repairs_hosts = rules.advise_recovery(after_start) == "healthy"  # otherwise, it only starts members
-    last_start = state.last_failure_of("bootstrap-cluster")
-    awaited_in_vain = set(last_start.unready_members if last_start else ())
-    if repairs_hosts:
-        awaited_in_vain -= state.hosts_with_drift
+def find_damaged_members(state: ClusterState) -> dict[str, str]:
+    """Return the members whose current data is seen to be gone or damaged, each with what shows that."""
     reasons = {}
     for name, facts in state.facts.items():
-        member, service = state.member(name), facts.service
-        if member.held or member.runs != state.current_timeline_number or not _has_data_to_start(facts):
+        if facts.service.running or not _may_start(state, name) or has_never_served(state.cluster.host(name), facts):
             continue
-        exits = service.exits and name not in state.hosts_with_drift
-        is_restarting = not service.running and service.active != "inactive"
-        if exits or (is_restarting and name in awaited_in_vain):
-            reasons[name] = service.failure or "etcd does not stay up"
-    if state.views and state.quorum is None:  # a read has succeeded, so those that did not answer us serve the others
-        return reasons
-    for name in find_stalled_members(state):
-        if state.member(name).unsaved:
-            reasons[name] = "its directory was deleted"
-        elif name in awaited_in_vain:
-            reasons[name] = "etcd runs, but bootstrap-cluster has waited in vain for it to serve"
+        if facts.service.rejects_data:
+            reasons[name] = facts.service.failure
+        elif damage := describe_database_damage(facts):
+            reasons[name] = damage
+    # If a read has succeeded without a quorum that we see, those that did not answer us serve the others.
+    if state.quorum or not state.views:
+        reasons |= {
+            name: "its directory was deleted" for name in find_silent_members(state) if state.member(name).unsaved
+        }
     return reasons
+
+
+def describe_database_damage(facts: HostFacts) -> str:
+    """Say what the start of a member's database shows to be wrong with it; empty if nothing, or if it is unknown."""
+    data_dir = facts.data_dir
+    if not data_dir.database_header:
+        return ""
+    metas = parse_meta_pages(data_dir.database_header).values()
+    if not metas:
+        return "the first pages of its database are damaged"
+    if all(data_dir.database_bytes < meta.pages * meta.page_size for meta in metas):
+        return "its database is truncated"
+    return ""
 
 
 def find_files_of_other_users(state: ClusterState) -> dict[str, list[str]]:
@@ -164,28 +187,6 @@ def find_files_of_other_users(state: ClusterState) -> dict[str, list[str]]:
     }
 
 
-def list_causes(state: ClusterState) -> dict[str, str]:
-    """Return, by name, why members do not serve their data: what their logs or hosts report, else what was observed."""
-    logged = {name: facts.service.failure for name, facts in state.facts.items() if facts.service.failure}
-    return logged | find_failing_members(state) | dict(state.damaged)
-
-
-def after_failed_start(state: ClusterState) -> ClusterState:
-    """Return the state as if bootstrap-cluster had just waited in vain for all members that do not serve."""
-    failed_run = FailedRun("bootstrap-cluster", time.time(), "its members did not serve", "", tuple(state.facts))
-    return replace(state, failed_runs=(failed_run,))
-
-
-def depends_on_failed_start(state: ClusterState) -> bool:
-    """Whether members count as failing only because of a note, which other machines lack, and which expires."""
-    return find_failing_members(state).keys() != find_failing_members(replace(state, failed_runs=())).keys()
-
-
-def _has_data_to_start(facts: HostFacts) -> bool:
-    directory = facts.data_dir.in_use
-    return directory is not None and (directory.log or directory.start_empty)
-
-
 def has_never_served(host: Host, facts: HostFacts) -> bool:
     """Whether the member was started without data and has never been ready, so that its data is not at fault."""
     directory = facts.data_dir.in_use
@@ -194,13 +195,52 @@ def has_never_served(host: Host, facts: HostFacts) -> bool:
     return not directory.log or get_host_kind(host).keeps_start_permit_until_ready
 
 
-def usable_timelines(state: ClusterState) -> rules.ObservedTimelines:
-    """Return the hosts' timelines as if the members that can't serve their data had none: the basis of all advice."""
-    unusable: Collection[str] = find_failing_members(state)
-    if have_all_addresses_changed(state):
-        unusable = state.facts
+def find_members_to_repair(state: ClusterState) -> tuple[str, ...]:
+    """Return the members that exit or do not answer, and whose setup differs from the cluster file."""
+    failing = {*find_exiting_members(state), *find_silent_members(state)} - find_damaged_members(state).keys()
+    return tuple(name for name in state.facts if name in failing and name in state.hosts_with_drift)
+
+
+def _start_undamaged_members(state: ClusterState) -> rules.ObservedTimelines:
+    """The hosts' timelines as if all members ran whose data is not seen to be damaged."""
+    _, after_start = rules.sequence(_without_data(state.observed, find_damaged_members(state)), rules.next_start_step)
+    return after_start
+
+
+def find_blocking_voters(state: ClusterState) -> tuple[MemberListEntry, ...]:
+    """Return the voters that are not in the cluster file, if the members that can run are no quorum without them."""
+    entries = match_hosts_to_members(state.cluster.hosts, state.member_list, {}).values()
+    unknown_voters = tuple(entry for entry in state.member_list if not entry.learner and entry not in entries)
+    hosts = _start_undamaged_members(state).hosts
+    running_count = sum(rules.is_serving_timeline(host, state.current_timeline_number) for host in hosts)
+    return unknown_voters if 2 * running_count <= count_voters(state.member_list) else ()
+
+
+def is_member_list_unusable(state: ClusterState) -> bool:
+    """Whether the member list allows no quorum. Only a quorum could change it, so only a restore can."""
+    blocking_voters = find_blocking_voters(state)
+    have_never_started = bool(blocking_voters) and not any(voter.client_urls for voter in blocking_voters)
+    return have_never_started or have_all_addresses_changed(state)
+
+
+def usable_timelines(state: ClusterState, given_up: Collection[str] = ()) -> rules.ObservedTimelines:
+    """Return the hosts' timelines as if the members that can't serve their data had none: the basis of all advice.
+
+    Args:
+        given_up: Names of further members of which the operator has said that.
+    """
+    if is_member_list_unusable(state):
+        return _without_data(state.observed, state.facts)
+    names = {*find_damaged_members(state), *given_up}
+    if not rules.has_timeline_quorum(_start_undamaged_members(state), state.current_timeline_number):
+        # The others have too little data, or are unreachable. A start that has failed need not be tried again then.
+        ended_hosts = state.cluster.with_only_hosts(find_ended_members(state)).hosts
+        names |= {host.name for host in ended_hosts if not has_never_served(host, state.facts[host.name])}
+    return _without_data(state.observed, names)
+
+
+def _without_data(observed: rules.ObservedTimelines, names: Collection[str]) -> rules.ObservedTimelines:
     hosts = tuple(
-        host._replace(etcd=0, data=(), ready=(), unsaved=0) if host.name in unusable else host
-        for host in state.observed.hosts
+        host._replace(etcd=0, data=(), ready=(), unsaved=0) if host.name in names else host for host in observed.hosts
     )
-    return state.observed._replace(hosts=hosts)
+    return observed._replace(hosts=hosts)

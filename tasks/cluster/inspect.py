@@ -7,7 +7,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.cluster.facts import gather_facts
-from tasks.cluster.failed_runs import read_failed_runs
 from tasks.cluster.faults import find_hosts_with_drift
 from tasks.cluster.fencing import find_responding_urls
 from tasks.cluster.member_status import MemberReports, get_member_list, get_member_reports
@@ -93,7 +92,7 @@ def inspect_members(
     state = replace(state, blocking_errors={**unasked, **state.blocking_errors})
     started_in_vain = [name for name in facts.keys() - views.keys() if facts[name].service.active != "inactive"]
     hosts_with_drift = find_hosts_with_drift(cluster, facts, started_in_vain, datetime.now(UTC))
-    return replace(state, hosts_with_drift=hosts_with_drift, failed_runs=read_failed_runs(cluster))
+    return replace(state, hosts_with_drift=hosts_with_drift, member_errors=member_errors)
 
 
 def check_not_running_elsewhere(state: ClusterState, names: Iterable[str]) -> None:

@@ -20,6 +20,7 @@ from tasks.output.units import plural
 from tasks.parallel import ErrorsByHost
 from tasks.run import current_run
 from tasks.ssh.shell import ScriptOutput
+from tasks.timelines.host_timelines import confirm_records
 
 Facts = TypeVar("Facts")
 
@@ -57,7 +58,8 @@ def cluster_lock(
     queries = {host.name: member_fact_query(cluster, host) for host in cluster.hosts}
     scripts = {name: build_facts_script(query) for name, query in queries.items()}
     with host_lock(cluster.hosts, cluster.name, flow, scripts, min_hosts, errors) as (lock, outputs):
-        yield Locked(lock, {name: parse_host_facts(queries[name], output.stdout) for name, output in outputs.items()})
+        facts = {name: parse_host_facts(queries[name], output.stdout) for name, output in outputs.items()}
+        yield Locked(lock, confirm_records(facts, cluster.quorum))
 
 
 @contextmanager

@@ -1,18 +1,41 @@
 """Members whose data has other ids than their cluster, so that starting them can't help. Pure.
 
 One that was restored by hand would serve clients as a cluster of its own. One that was removed and added again is
-refused by its peers. Our own files show neither, but the ids in etcd's log do.
+refused by its peers. One with a copy of another member's directory acts as that member, and takes its connections.
+Our own files show none of that, but the ids in etcd's log do.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster
+from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import HostFacts
 from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
+
+
+def find_copied_members(
+    cluster: Cluster, facts: Mapping[str, HostFacts], entries: Iterable[MemberListEntry]
+) -> dict[str, str]:
+    """Return the name of the original, by the name of each member that has a copy of another one's data.
+
+    Args:
+        entries: The member list. Only its peer URLs show which is the original: a copy that runs enters its own name.
+    """
+    id_by_peer_url = {url: entry.member_id for entry in entries for url in entry.peer_urls}
+    originals = {}
+    for host in cluster.with_only_hosts(facts).hosts:
+        ids = facts[host.name].data_dir.ids
+        if ids and id_by_peer_url.get(host.peer_url) == ids.member:
+            originals[ids] = host.name
+    return {
+        name: originals[ids]
+        for name, host_facts in facts.items()
+        if (ids := host_facts.data_dir.ids) and originals.get(ids, name) != name
+    }
 
 
 def find_members_with_other_ids(

@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from statistics import multimode
 
-from tasks.cluster.failed_runs import FailedRun
-from tasks.cluster.member_ids import find_members_with_other_ids
+from tasks.cluster.member_ids import find_copied_members, find_members_with_other_ids
 from tasks.cluster.quorum import Quorum, find_quorum
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, CommandTimeout, EtcdFlowsError, Refused
@@ -17,7 +16,7 @@ from tasks.hosts.facts import DataDir, HostFacts
 from tasks.install.host_steps import force_new_cluster_errors, moved_data_dir_errors, unmounted_data_disk
 from tasks.install.previous_setup import find_unfinished_setup
 from tasks.install.unmanaged import adoption_error, has_unmanaged_etcd, member_conflict_errors, unmanageable_data_errors
-from tasks.messages import Command, Message
+from tasks.messages import Command
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import (
     find_timeline_record,
@@ -50,7 +49,8 @@ class ClusterState:
         member_list: As running members know it without a quorum; empty if there is a quorum, or if none responds.
         hosts_with_drift: Of the members that do not serve, those on whose host bootstrap-cluster has to repair
             something.
-        failed_runs: The repairs that have just failed.
+        member_errors: Why a running member has no view, by name.
+        copies: The members that have a copy of another one's data, each with the name of that one.
     """
 
     cluster: Cluster
@@ -66,7 +66,8 @@ class ClusterState:
     host_errors: Mapping[str, EtcdFlowsError] = field(default_factory=dict)
     member_list: tuple[MemberListEntry, ...] = ()
     hosts_with_drift: frozenset[str] = frozenset()
-    failed_runs: tuple[FailedRun, ...] = ()
+    member_errors: Mapping[str, EtcdFlowsError] = field(default_factory=dict)
+    copies: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def current_timeline_number(self) -> int:
@@ -93,15 +94,6 @@ class ClusterState:
         """Facts of the reachable hosts that are in the member list; without a quorum, of all that are reachable."""
         names = self.quorum.membership_by_host if self.quorum else self.facts
         return {name: facts for name, facts in self.facts.items() if name in names}
-
-    @property
-    def damaged_sources(self) -> dict[str, str | Message]:
-        """Why restores have just been unable to read data, by its name: ``HOST:PATH``, or that of a snapshot."""
-        return {run.damaged_source: run.summary for run in self.failed_runs if run.damaged_source}
-
-    def last_failure_of(self, flow: str) -> FailedRun | None:
-        """Return the run of this flow that has just failed, other than on a damaged source; None if there is none."""
-        return next((run for run in self.failed_runs if run.flow == flow and not run.damaged_source), None)
 
     def member(self, name: str) -> HostTimelineState:
         """Return the state of the host with this name."""
@@ -138,6 +130,10 @@ def build_cluster_state(
         lost_hosts: Names of the hosts that the operator has declared permanently lost.
     """
     errors, views, member_list = errors or {}, views or {}, tuple(listed)
+    copies = find_copied_members(
+        cluster, facts, member_list or [entry for view in views.values() for entry in view.members]
+    )
+    views = {name: view for name, view in views.items() if name not in copies}  # they would count twice
     quorum = find_quorum(cluster, views)
     # A host that is only slow must not be offered as lost: its member may be running.
     blocking_errors: dict[str, EtcdFlowsError] = {
@@ -146,6 +142,7 @@ def build_cluster_state(
     blocking_errors |= _find_blocking_errors(cluster, facts)
     damaged = {name: reason for name, reason in _find_corrupt_members(quorum).items() if name in facts}
     damaged = find_members_with_other_ids(cluster, facts, views, quorum) | damaged
+    damaged |= {name: f"the data is a copy of that of {original}" for name, original in copies.items()}
     unmanaged = unmanaged_timeline_number(facts.values())
     votes = _voters_by_timeline(cluster, facts, views, member_list, unmanaged)
     hosts = [
@@ -166,6 +163,7 @@ def build_cluster_state(
         lost_hosts=tuple(lost_hosts),
         host_errors=dict(errors),
         member_list=member_list,
+        copies=copies,
     )
 
 

@@ -11,14 +11,10 @@ from typing import Annotated
 
 from pydantic import Field
 
-from tasks.advice.faults import bootstrap_step
-from tasks.advice.model import Advice
 from tasks.cluster.state import ClusterState
 from tasks.hosts.json_records import JsonRecordFormat
 from tasks.hosts.node_files import API_ENDPOINT_PATTERN
 from tasks.install.host_steps import control_plane_record_path
-from tasks.messages import Command
-from tasks.next_steps import run_step
 from tasks.untrusted_input import SafeName, translate_parse_errors
 
 _Endpoint = Annotated[str, Field(pattern=API_ENDPOINT_PATTERN)]
@@ -59,16 +55,3 @@ def find_unfinished_nodes(state: ClusterState) -> dict[str, ControlPlaneRecord]:
             with translate_parse_errors(host.name, path):
                 records[host.name] = _FORMAT.from_json(content)
     return records
-
-
-def advise_on_unfinished_nodes(state: ClusterState) -> Advice | None:
-    """Advise to resume the restore of a control plane; None if none is unfinished. Pure."""
-    names = tuple(find_unfinished_nodes(state))
-    if not names:
-        return None
-    headline = f"The restore of the control plane is unfinished on {', '.join(names)}."
-    if state.has_used_data:
-        return Advice("finish", headline, (bootstrap_step(state, "Finish it"),), names)
-    command = Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=state.cluster)
-    restore = run_step("No member was started: run it again, with the same options", command)
-    return Advice("restore", headline, (restore,), names)

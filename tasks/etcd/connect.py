@@ -14,18 +14,18 @@ gRPC is imported only when it is used, since that takes long.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
-from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, SnapshotError
+from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, InputError, SnapshotError
 from tasks.etcd.connection import REQUEST_TIMEOUT_SECONDS, MemberConnection
 from tasks.etcd.errors import check_login_accepted
-from tasks.etcd.etcdctl import EtcdctlConnection, shell_for_running_member
+from tasks.etcd.etcdctl import EtcdctlConnection, read_member_facts, shell_for_running_member
 from tasks.etcd.failover import MemberClients
-from tasks.etcd.members import MemberStatus
+from tasks.etcd.members import MemberStatus, find_loopback_address
 from tasks.etcd.not_installed import check_etcd_installed
 from tasks.etcd.ranking import RankedMember, rank_cluster, rank_members_to_read
 from tasks.messages import Command, Message
@@ -174,8 +174,20 @@ def select_reachable_members(
 
 
 def _query_member(address: MemberAddress) -> MemberResponse:
-    if isinstance(address, Host):
-        address = shell_for_running_member(Shell(address)).host
+    if not isinstance(address, Host):
+        return _query_address(address)
+    host = shell_for_running_member(Shell(address)).host
+    try:
+        return _query_address(host)
+    except CommandFailed:
+        # A member whose clients have used up its connections still has all data, and answers there.
+        with suppress(EtcdFlowsError):
+            if loopback_host := find_loopback_address(host, read_member_facts(Shell(host))):
+                return _query_address(loopback_host)
+        raise
+
+
+def _query_address(address: MemberAddress) -> MemberResponse:
     with connect_member(address) as connection:
         return MemberResponse(address, connection.status())
 

@@ -8,6 +8,7 @@ import ssl
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 #: Minimum space that makes a defragmentation worth a restart, as a share of the file and in bytes.
 DEFRAG_MIN_FREE_RATIO, DEFRAG_MIN_FREE_BYTES = 0.5, 100 << 20
+_PEER_TIMEOUT_SECONDS = 5
 DISK_FREE_ERROR_BYTES = 512 << 20
 #: Free space for a warning, and for the alert EtcdDiskFull; higher, because it is checked only once an hour.
 DISK_FREE_WARNING_BYTES = 2 * DISK_FREE_ERROR_BYTES
@@ -50,15 +52,23 @@ def list_members_via_peer_port(hosts: Sequence[Host]) -> tuple[MemberListEntry, 
     """
 
     def list_members(host: Host) -> tuple[MemberListEntry, ...]:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # SSH has verified the host
-        if host.peer_scheme == "https":
-            load_key_pair_from_host(context, host, get_host_kind(host).read_key_pair_script("peer"))
-        with open_http_client_via_host(host, host.peer_url, context, 5) as client:
+        with open_peer_port(host, host.peer_url) as client:
             return parse_member_list(host.name, read_response(client, "GET", "/members").text)
 
     member_lists, _ = run_on_hosts(hosts, in_thread(list_members))
     return min(member_lists.values(), key=count_voters, default=())
+
+
+def open_peer_port(host: Host, peer_url: str) -> AbstractContextManager[httpx.Client]:
+    """An HTTP client that connects to a peer port as the host's member does: from there, and with its certificate.
+
+    The server's certificate is not verified, since SSH has verified the host. Use the result as a context manager.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if host.peer_scheme == "https":
+        load_key_pair_from_host(context, host, get_host_kind(host).read_key_pair_script("peer"))
+    return open_http_client_via_host(host, peer_url, context, _PEER_TIMEOUT_SECONDS)
 
 
 def load_key_pair_from_host(context: ssl.SSLContext, host: Host, script: str) -> None:
@@ -72,6 +82,7 @@ _FSYNC_METRIC = "etcd_disk_wal_fsync_duration_seconds"
 _ROUND_TRIP_METRIC = "etcd_network_peer_round_trip_time_seconds"
 _SLOW_WATCHERS_METRIC = "etcd_debugging_mvcc_slow_watcher_total"
 _APPLIED_REQUESTS_METRIC = "etcd_server_apply_duration_seconds_count"
+_SNAPSHOT_METRICS = ("etcd_network_snapshot_receive_inflights_total", "etcd_server_snapshot_apply_in_progress_total")
 _COMPACTION_LABELS = {"op": "Compaction", "success": "true"}
 #: Minimum number of values in a histogram: a busy minute must not decide. Peers measure about 900 round trips an hour.
 MIN_HISTOGRAM_SAMPLES = 1000
@@ -91,6 +102,9 @@ class MemberMetrics:
     quota: int | None = None  # bytes; members report it in their status only from etcd 3.6 on
     hashed_compaction: int = 0  # revision of its last compaction, if it has the hash of that in memory; otherwise 0
     is_compacting: bool = False
+    has_leader: bool = False
+    is_defragmenting: bool = False
+    is_loading_snapshot: bool = False  # whether it receives or applies the whole database of the leader
 
 
 def scrape_host_metrics(host: Host) -> MemberMetrics:
@@ -164,6 +178,9 @@ def _parse_samples(text: str) -> MemberMetrics:
         int(values.get("etcd_server_quota_backend_bytes", 0)) or None,
         hashed_compaction=int(values["etcd_debugging_mvcc_compact_revision"]) if has_compaction_hash else 0,
         is_compacting=started_compactions > finished_compactions,
+        has_leader=values["etcd_server_has_leader"] > 0,
+        is_defragmenting=values["etcd_disk_defrag_inflight"] > 0,
+        is_loading_snapshot=any(values[name] > 0 for name in _SNAPSHOT_METRICS),
     )
 
 

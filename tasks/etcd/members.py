@@ -193,6 +193,16 @@ def with_running_settings(host: Host, facts: HostFacts) -> Host:
     return replace(host, address=host.loopback_address, client_port=port)
 
 
+def find_loopback_address(host: Host, facts: HostFacts) -> Host | None:
+    """The host with its member's second client address, the loopback; None if the member does not listen there.
+
+    etcd limits the connections of each address separately (embed/etcd.go).
+    """
+    loopback_host = replace(host, address=host.loopback_address)
+    urls = (facts.service.environ or {}).get("ETCD_LISTEN_CLIENT_URLS", "").split(",")
+    return loopback_host if loopback_host.client_url in urls and loopback_host != host else None
+
+
 def cluster_with_running_settings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Cluster:
     """The cluster with :func:`with_running_settings` applied to all hosts that have facts."""
     hosts = (with_running_settings(host, facts[host.name]) if host.name in facts else host for host in cluster.hosts)

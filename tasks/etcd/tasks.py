@@ -67,12 +67,21 @@ def get_member_metrics(member: Host | MemberEndpoint) -> MemberMetrics:
     """Read a member's disk and network latencies, watchers and leases from its metrics; changes nothing."""
     if isinstance(member, MemberEndpoint):
         return scrape_endpoint_metrics(member)
+    return read_host_metrics(member)
+
+
+def read_host_metrics(host: Host) -> MemberMetrics:
+    """Read a member's metrics at their own port; if another tool has enabled none, at the client port.
+
+    Raises:
+        HostError: The member does not serve them, or its host is unreachable or does not allow forwarding.
+    """
     try:
-        return scrape_host_metrics(member)
+        return scrape_host_metrics(host)
     except HostError:
-        if get_host_kind(member).guarantees_metrics_port:
+        if get_host_kind(host).guarantees_metrics_port:
             raise
-    return scrape_client_port_metrics(member)
+    return scrape_client_port_metrics(host)
 
 
 @task("get-certificate-expiry", "certificates {member.name}", is_transient_host_error)

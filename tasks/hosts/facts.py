@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import re
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
@@ -89,6 +89,8 @@ class ServiceFact:
     # Whether etcd has ended by itself after it was started, so that it would do so again: it was neither stopped nor
     # killed. The kubelet does not report this.
     exits: bool = False
+    # Whether etcd has said that it ends because of its data, see :func:`tasks.hosts.service_logs.has_rejected_data`.
+    rejects_data: bool = False
     # Files with --force-new-cluster, or the same as a variable, that its next start reads.
     force_new_cluster_in: tuple[ForeignText, ...] = ()
 
@@ -156,6 +158,7 @@ class DataDirFact:
     ids: EtcdIds | None = None  # in the log of the directory in use; None if there is none, or if it is damaged
     database_bytes: UInt64 = 0  # size of the database in the directory in use; 0 if there is none
     database_written: float = 0.0  # Unix time of the last write to it
+    database_header: bytes = field(default=b"", repr=False)  # its two meta pages; empty if they can't be read
     file_owners: tuple[ForeignText, ...] = ()  # owners of the database and the log in the directory in use
 
     def list_other_owners(self, user: str) -> list[str]:

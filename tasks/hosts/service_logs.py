@@ -26,9 +26,34 @@ _SEVERITY_BY_LEVEL = {"fatal": 4, "panic": 4, "error": 3, "warn": 1}
 _SECURITY_DENIAL = re.compile(r"avc: +denied|apparmor=\"DENIED\"")
 
 
-#: Warnings that a member logs at every start; the "invalid file" is the record of its timeline.
+#: Warnings that a member logs at every start or stop; the "invalid file" is the record of its timeline. The rejected
+#: connections are our own tests of its ports.
 _ROUTINE_WARNING = re.compile(
     r"server on single port|simple token is not cryptographically signed|found invalid file under data directory"
+    r"|use of closed network connection"
+    r'|rejected connection.*"error":"(EOF|tls: handshake message of length)'
+)
+
+
+#: What etcd logs before it exits because of the content of its data directory; docs/etcd-wont-start.md has examples.
+_REJECTED_DATA = re.compile(
+    # Its database (bbolt, mvcc)
+    r"invalid database|checksum error|file size too small|failed to get all reachable pages|Page expected to be"
+    r"|invalid page type|invalid freelist page|page \d+ already freed|unexpected fault address|failed to unmarshal"
+    # A database that is older than the log
+    r"|failed to recover v3 backend from snapshot|recovering backend from snapshot error"
+    # Its log (wal, raft)
+    r"|\bwal(pb)?: |failed to (read|repair) WAL|cannot use none as id|(tocommit|state\.commit).* out of range"
+    # Data that its cluster does not accept
+    r"|permanently removed from the cluster|data inconsistency with peers"
+)
+
+
+#: With one of these, the same messages are about the host.
+_HOST_PROBLEM = re.compile(
+    r"permission denied|no space left|read-only file system|input/output error|too many open files|cannot allocate"
+    r"|already locked",
+    re.IGNORECASE,
 )
 
 
@@ -67,6 +92,34 @@ def explain_service_failure(report: str, client_error: str = "") -> str:
     if drop_ins := [path for path in unit.get("DropInPaths", "").split() if not _EXPECTED_DROP_INS.search(path)]:
         reason += f" (the unit is changed by {', '.join(drop_ins)})"
     return reason
+
+
+def has_rejected_data(report: str) -> bool:
+    """Whether etcd has read its data directory at its last start, and has ended because of what is in there.
+
+    A message that is not known here makes the cause unknown; it is never taken for damage.
+
+    Args:
+        report: As for :func:`explain_service_failure`.
+    """
+    _, _, log = report.partition("\n\n")
+    for line in _select_last_start(log):
+        severity, message = _classify_log_line(line)
+        is_fatal = severity >= _SEVERITY_BY_LEVEL["error"] or not line.startswith("{")
+        if is_fatal and _REJECTED_DATA.search(message) and not _HOST_PROBLEM.search(message):
+            return True
+    return False
+
+
+def _select_last_start(log: str) -> list[str]:
+    """The lines of the last start that has logged anything. An earlier one may have had other data."""
+    starts: list[list[str]] = [[]]
+    for line in map(str.strip, log.splitlines()):
+        if _SERVICE_START.search(line):
+            starts.append([])
+        elif line:
+            starts[-1].append(line)
+    return next((lines for lines in reversed(starts) if lines), [])
 
 
 def _describe_load_failure(unit: dict[str, str]) -> str:

@@ -6,8 +6,11 @@ select_problems() {
   grep -v -e '"level":"\(info\|debug\)"' -e '^[[:blank:]]' -e '^[^ {]*(.*)$' -e '^created by ' | tail -n 40 || :
 }
 
+# Replaces the first line that etcd logs with the one that systemd logs for a start.
+mark_starts() { sed 's/^{.*"msg":"Running: ".*/Starting etcd/'; }
+
 # Argument: a log file.
-log_report() { tail -n 400 -- "$1" 2>/dev/null | select_problems; }
+log_report() { tail -n 400 -- "$1" 2>/dev/null | mark_starts | select_problems; }
 
 # Argument: a unit. Prints its properties, an empty line, its log, and the last denial by SELinux or AppArmor.
 unit_report() {

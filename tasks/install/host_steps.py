@@ -6,7 +6,6 @@ The steps of a host, in order: ``account`` (system user), then release and certi
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Mapping
 
 from tasks.config.cluster import Cluster, Host
@@ -35,6 +34,7 @@ from tasks.install.unmanaged import (
 from tasks.plans.model import Step
 from tasks.ssh.shell import FileWrite
 from tasks.timelines.host_timelines import get_state_file
+from tasks.timelines.record import find_base_data_dir
 
 
 def config_fact_paths(host: Host) -> tuple[frozenset[str], frozenset[str]]:
@@ -107,6 +107,10 @@ def _is_below(path: str, directory: str) -> bool:
     return f"{path}/".startswith(f"{directory.rstrip('/')}/")
 
 
+class DataDirChanged(Refused):
+    """The cluster file has another data directory than the one that has the member's data."""
+
+
 def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     """Refuse to change a member whose data is outside the cluster file's data directory; empty if it is inside."""
     state = get_state_file(facts)
@@ -114,9 +118,9 @@ def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
         return ()
     if static_pod_errors(host, facts):  # the manifest decides where the data is, and these errors say so
         return ()
-    actual_dir = state.data_dir if state.data_dir == facts.data_dir.path else posixpath.dirname(state.data_dir)
+    actual_dir = find_base_data_dir(state.data_dir)
     return (
-        Refused(
+        DataDirChanged(
             f"etcd keeps its data in {actual_dir}, but the cluster file has {host.paths.data_dir}",
             host=host.name,
             state="nothing was changed; the data is where it was",

@@ -6,6 +6,7 @@ own (:mod:`tasks.adoption.progress`).
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Iterator, Mapping
 from statistics import mode
@@ -28,6 +29,10 @@ from tasks.timelines.host_timelines import get_timeline_in_use
 
 #: Users in a unit file that mean root; a unit without a user runs as root, too.
 ROOT_USER_NAMES = frozenset({"", "root", "0"})
+
+
+class StartedByHand(Refused):
+    """The host has our unit, but an etcd outside of it uses the data."""
 
 
 def migrate_data_remedy() -> Message:
@@ -68,15 +73,14 @@ def data_dir_in_use_errors(host: Host, facts: HostFacts) -> tuple[EtcdFlowsError
     if not get_host_kind(host).unit_file:
         return ()
     has_unit, is_managed = facts.file(host.paths.unit_file).present, has_managed_config(host, facts)
-    in_use_errors = tuple(
-        _data_in_use_error(host, facts, process)
-        for process in {process.pid: process for process in facts.data_dir.users}.values()  # a link may show it twice
-        if not (
-            has_unit
-            and is_managed
-            and (process.pid == facts.service.main_pid or systemd_unit_of_process(process) == SYSTEMD_UNIT)
+    processes = {process.pid: process for process in facts.data_dir.users}.values()  # a link may show one twice
+    if has_unit and is_managed:
+        return tuple(
+            _other_process_error(host, facts, process)
+            for process in processes
+            if process.pid != facts.service.main_pid and systemd_unit_of_process(process) != SYSTEMD_UNIT
         )
-    )
+    in_use_errors = tuple(_data_in_use_error(host, facts, process) for process in processes)
     if in_use_errors or is_managed or not has_unit or facts.data_dir.kind != "etcd":
         return in_use_errors
     message = f"{host.paths.data_dir} has the data of {SYSTEMD_UNIT}, which etcd-flows did not set up"
@@ -133,6 +137,22 @@ def member_conflict_errors(cluster: Cluster, host: Host, facts: HostFacts) -> tu
         or data_dir_in_use_errors(host, facts)
         or ((conflict,) if conflict else ())
     )
+
+
+def _other_process_error(host: Host, facts: HostFacts, process: DataDirProcess) -> Refused:
+    if process.program and posixpath.basename(process.program).removesuffix(" (deleted)") != "etcd":
+        message = f"{process.program} (process {process.pid}) has the database in {process.directory} open"
+        return Refused(message, host=host.name, remedy="wait until it has ended")
+    place = f"process {process.pid}, {_describe_cgroup(process.cgroup)}"
+    message = f"etcd was started outside {SYSTEMD_UNIT} ({place}), and has {process.directory} open"
+    if process.directory != facts.data_dir.path:
+        message += f"; the member's own data is in {facts.data_dir.path}"
+    text = f"On {host.name}, stop that etcd (`kill {process.pid}`), and whatever restarts it; its data stays"
+    steps = (
+        NextStep("stop", text, members=(host.name,)),
+        run_step(f"Start etcd in {SYSTEMD_UNIT}", Command("bootstrap-cluster")),
+    )
+    return StartedByHand(message, host=host.name).with_steps(steps)
 
 
 def _data_in_use_error(host: Host, facts: HostFacts, process: DataDirProcess) -> Refused:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
-from tasks.advice.live import advise_from_live_state
+from tasks.advice.live import diagnose_cluster
 from tasks.cluster.inventory import read_running_members, take_inventory
 from tasks.cluster.readable_snapshots import plan_opening
 from tasks.cluster.state import ClusterState
@@ -112,7 +112,7 @@ def find_old_data(state: ClusterState, keep: int) -> DataDirPruning:
     if not any(old_dirs.values()):
         return DataDirPruning(state, old_dirs, keep)
     if state.quorum is None:
-        raise advise_from_live_state(state).to_error()
+        raise diagnose_cluster(state).to_error()
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         snapshots = [entry for catalog in repository.catalogs for entry in catalog.entries]

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
-from tasks.advice.live import advise_from_live_state
+from tasks.advice.live import diagnose_cluster
 from tasks.cluster.faults import usable_timelines
 from tasks.cluster.hashes import different_data_error, find_diverged_members, has_equal_hashes, require_full_hashes
 from tasks.cluster.inspect import check_not_running_elsewhere
@@ -173,9 +173,9 @@ def prepare_join(
 def _require_quorum_and_usable_host(state: ClusterState, host: Host) -> Quorum:
     """Return the quorum. Without one, or if the host can't be used, raise an error that says what to do instead."""
     if error := state.blocking_errors.get(host.name):
-        raise advise_from_live_state(replace(state, blocking_errors={host.name: error})).to_error()
+        raise diagnose_cluster(replace(state, blocking_errors={host.name: error})).to_error()
     if state.quorum is None or state.unmounted.get(host.name):
-        raise advise_from_live_state(state).to_error()
+        raise diagnose_cluster(state).to_error()
     return state.quorum
 
 

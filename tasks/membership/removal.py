@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 import yaml
 
-from tasks.advice.live import advise_from_live_state
+from tasks.advice.live import diagnose_cluster
 from tasks.cluster.facts import gather_facts, warn_unreachable_hosts
 from tasks.cluster.inspect import inspect_members
 from tasks.cluster.quorum import Quorum
@@ -96,7 +96,7 @@ def prepare_removal(state: ClusterState, host: Host, foreign_reason: str | Messa
     """
     cluster, quorum = state.cluster, state.quorum
     if quorum is None:
-        raise advise_from_live_state(state).to_error(f"{host.name} was not removed; nothing was changed")
+        raise diagnose_cluster(state).to_error(f"{host.name} was not removed; nothing was changed")
     raise_if_errors((*membership_change_errors(cluster, host, quorum), *quorum_loss_errors(cluster, host, quorum)))
     return MemberRemoval(state, quorum, host, foreign_reason)
 

@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from tasks.advice.next_step import advise_next_step
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
 from tasks.cluster.facts import raise_host_errors
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -46,7 +47,7 @@ def plan_member_metrics(state: ClusterState, flow: str, authority: CertificateAu
         return make_plan(flow, cluster.name, [plan_pending_restart_hooks(cluster, facts)])
     raise_host_errors(state.host_errors)
     if state.quorum is None:
-        raise advise_next_step(state).to_error()
+        raise diagnose(Evidence(state)).to_error()
     raise_if_errors([error for host in hosts for error in _other_change_errors(cluster, host, facts[host.name])])
 
     certificates = EMPTY_PKI_PLAN

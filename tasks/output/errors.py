@@ -78,6 +78,8 @@ class ErrorReport(Report):
     error: str
     """Kind of the error, a class of tasks/errors.py."""
     errors: list[ErrorDetails]
+    diagnosis: str
+    """If the state of the cluster is the reason, the name of its diagnosis, as in `check-cluster`; otherwise empty."""
     exception: RenderOnly[EtcdFlowsError]
 
     @classmethod
@@ -86,7 +88,8 @@ class ErrorReport(Report):
         errors = list(error.errors) if isinstance(error, MultipleErrors) else []
         if error.state or error.remedy or not errors:
             errors.append(error)
-        return cls(error=type(error).__name__, errors=list(map(ErrorDetails.from_error, errors)), exception=error)
+        details = list(map(ErrorDetails.from_error, errors))
+        return cls(error=type(error).__name__, errors=details, diagnosis=error.diagnosis, exception=error)
 
     @property
     def exit_code(self) -> int:

@@ -182,7 +182,7 @@ def load_ca(settings: PkiSettings, *, with_key: bool = True) -> CertificateAutho
     if key_pem is None or not with_key:
         return replace(authority, has_key_file=key_pem is not None)
     key = _load_private_key(key_pem, key_path, settings)
-    # While the CA is being replaced, the key may belong to the second certificate (tasks.certificates.rotation_files).
+    # While the CA is being replaced, the key may belong to the second certificate (tasks.pki.rotation_files).
     signer = next((cert for cert in authority.trusted if cert.public_key() == key.public_key()), authority.cert)
     authority = replace(authority, cert=signer)
     remedy = Message("put the key of ca.crt there; if it is lost, replace the CA: ", _build_rotate_ca_command())

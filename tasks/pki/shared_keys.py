@@ -26,7 +26,7 @@ from tasks.output.progress import emit
 KeyFileContents = dict[str, str]
 
 #: Files that are shared, and their modes. Those of a CA that is being replaced are in
-#: :mod:`tasks.certificates.rotation_files`.
+#: :mod:`tasks.pki.rotation_files`.
 SHARED_KEY_FILE_MODES = {
     "ca.crt": 0o644,
     "ca.key": 0o600,

@@ -15,7 +15,9 @@ from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
 from tasks.untrusted_input import translate_parse_errors
 
-ConnectionOutcome = Literal["connected", "refused", "timeout", "no-route", "unresolved", "failed", "unknown"]
+ConnectionOutcome = Literal[
+    "connected", "refused", "timeout", "only-small", "no-route", "unresolved", "failed", "unknown"
+]
 
 _FUNCTIONS = load_script(__file__, "connect.sh")
 #: Timeout in seconds for all attempts to one port. A lost SYN is first retransmitted after 1 s (RFC 6298).
@@ -79,7 +81,10 @@ def connectivity_script(targets: tuple[MemberPort, ...]) -> str:
             1 if target.is_listening else PORT_TEST_ATTEMPTS,
             PORT_TEST_TIMEOUT_SECONDS,
         ]
-        calls.append(f"knock {shlex.join(str(word) for word in words)} &")
+        call = f"knock {shlex.join(str(word) for word in words)}"
+        if target.kind == "peer" and target.is_listening:
+            call += f" && send_large {shlex.join(str(word) for word in words[:3])}"
+        calls.append(f"{call} &")
     return "\n".join([_FUNCTIONS, *calls, "wait", ""])
 
 
@@ -103,12 +108,16 @@ def parse_connection_results(
             int(number): (int(code), lines.decode_text(output_text))
             for number, code, output_text in lines.rows("knock", 3)
         }
-    return tuple(
-        classify_connection_attempt(host.name, target, *attempts[number])
-        if number in attempts
-        else ConnectionResult(host.name, target, "unknown")
-        for number, target in enumerate(targets)
-    )
+        only_small_numbers = {int(number) for (number,) in lines.rows("only_small", 1)}
+    results = []
+    for number, target in enumerate(targets):
+        if number in only_small_numbers:
+            results.append(ConnectionResult(host.name, target, "only-small"))
+        elif number in attempts:
+            results.append(classify_connection_attempt(host.name, target, *attempts[number]))
+        else:
+            results.append(ConnectionResult(host.name, target, "unknown"))
+    return tuple(results)
 
 
 def classify_connection_attempt(source: str, target: MemberPort, code: int, output_text: str) -> ConnectionResult:

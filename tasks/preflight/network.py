@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from tasks.config.cluster import Cluster, Host, bracket_ipv6, is_ip_address
 from tasks.findings import Finding
@@ -22,6 +22,7 @@ _LISTEN_SETTINGS = {"peer": "peer_listen_address", "client": "listen_address"}
 _FAILURE_TEXTS = {
     "refused": "refused: etcd has just stopped, or a firewall rejects it",
     "timeout": "no response: a firewall or a route drops it",
+    "only-small": "small packets arrive, but large ones are lost: the network's MTU is lower than that of the hosts",
     "no-route": "no route to it, or a firewall rejects it",
     "unresolved": "the name does not resolve there",
     "failed": "failed",
@@ -34,14 +35,16 @@ def port_and_address_findings(host: Host, facts: HostFacts, probe: HostProbe) ->
     yield from _address_findings(host, probe)
 
 
-def _list_listen_addresses(host: Host) -> list[tuple[str, str, int]]:
-    """All addresses on which etcd will listen: purpose, address, port."""
-    listeners = [(_PORT_USERS[kind], *listen_address_and_port(host, kind)) for kind in PORT_KINDS]
+def _list_listen_addresses(host: Host) -> list[tuple[str, int]]:
+    """All addresses and ports on which etcd will listen."""
+    listeners = [listen_address_and_port(host, kind) for kind in PORT_KINDS]
+    if not get_host_kind(host).permits_setup_changes:  # the cluster file has no more of its settings
+        return listeners
     metrics = dict.fromkeys((host.loopback_address, host.metrics_address or host.loopback_address))
     return [
         *listeners,
-        ("clients on the host", host.loopback_address, host.client_port),
-        *(("metrics", address, host.metrics_port) for address in metrics),
+        (host.loopback_address, host.client_port),
+        *((address, host.metrics_port) for address in metrics),
     ]
 
 
@@ -49,16 +52,12 @@ def _port_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[F
     if probe.sockets is None:
         yield Finding("warning", "ports", "/proc/net/tcp can't be read, so ports in use are unknown", host.name)
         return
-    purposes_by_socket: dict[ListeningSocket, list[str]] = {}
-    for purpose, address, port in _list_listen_addresses(host):
-        for socket in probe.sockets:
-            if socket.conflicts_with(address, port) and not _is_member_socket(host, facts, socket):
-                purposes_by_socket.setdefault(socket, []).append(purpose)
-    if not purposes_by_socket:
+    sockets = find_taken_ports(host, facts, probe.sockets)
+    if not sockets:
         ports = ", ".join(str(port) for port in (host.client_port, host.peer_port, host.metrics_port))
         state = "used by the member" if facts.service.running else "free"
         yield Finding("ok", "ports", f"{ports}: {state}", host.name)
-    for socket in purposes_by_socket:
+    for socket in sockets:
         endpoint = f"{bracket_ipv6(socket.address)}:{socket.port}"
         text = f"{endpoint} is in use by {socket.holder}"
         remedy = f"set {_port_setting(host, socket.port)} for {host.name} to a free port"
@@ -67,6 +66,16 @@ def _port_findings(host: Host, facts: HostFacts, probe: HostProbe) -> Iterator[F
         elif is_service_name(socket.unit):
             remedy += f"; or, only if nobody needs {socket.unit}: {format_disable_command(socket.unit)}"
         yield Finding("error", "ports", text, host.name, remedy)
+
+
+def find_taken_ports(host: Host, facts: HostFacts, sockets: Iterable[ListeningSocket]) -> list[ListeningSocket]:
+    """Return the sockets of other processes that keep the host's member from listening."""
+    return [
+        socket
+        for socket in dict.fromkeys(sockets)
+        if any(socket.conflicts_with(address, port) for address, port in _list_listen_addresses(host))
+        and not _is_member_socket(host, facts, socket)
+    ]
 
 
 def _is_member_socket(host: Host, facts: HostFacts, socket: ListeningSocket) -> bool:
@@ -79,7 +88,9 @@ def _is_member_socket(host: Host, facts: HostFacts, socket: ListeningSocket) -> 
     if not (facts.service.running or is_restarting):
         return False
     is_next_process = is_restarting and get_host_kind(host).is_restarted_process(socket.program)
-    return socket.pid in (facts.service.main_pid, 0) or socket.unit == SYSTEMD_UNIT or is_next_process
+    return (
+        socket.pid in (facts.service.main_pid, 0) or socket.unit == (host.existing or SYSTEMD_UNIT) or is_next_process
+    )
 
 
 def _port_setting(host: Host, port: int) -> str:
@@ -90,15 +101,7 @@ def _address_findings(host: Host, probe: HostProbe) -> Iterator[Finding]:
     if probe.addresses is None:
         yield Finding("warning", "addresses", "the host's own addresses are unknown", host.name)
         return
-    own_addresses = {ipaddress.ip_address(address) for address in probe.addresses}
-    settings_by_address: dict[str, list[str]] = {}
-    bound = [(_LISTEN_SETTINGS[kind], listen_address_and_port(host, kind)[0]) for kind in PORT_KINDS]
-    if host.metrics_address:
-        bound.append(("metrics_address", host.metrics_address))
-    for key, text in bound:
-        address = ipaddress.ip_address(text)
-        if not (address.is_unspecified or address.is_loopback or address in own_addresses):
-            settings_by_address.setdefault(str(address), []).append(key)
+    settings_by_address = find_missing_addresses(host, probe.addresses)
     for text, keys in settings_by_address.items():
         listed_addresses = ", ".join(sorted(probe.addresses - {"127.0.0.1", "::1"})[:6]) or "none"
         remedy = f"correct `address`, or set {' and '.join(keys)}, for {host.name}"
@@ -111,6 +114,20 @@ def _address_findings(host: Host, probe: HostProbe) -> Iterator[Finding]:
         )
     if not settings_by_address:
         yield Finding("ok", "addresses", "all are on the host", host.name)
+
+
+def find_missing_addresses(host: Host, host_addresses: Iterable[str]) -> dict[str, list[str]]:
+    """Return the addresses that the member is to listen on and the host lacks, each with the keys that set it."""
+    own_addresses = {ipaddress.ip_address(address) for address in host_addresses}
+    settings_by_address: dict[str, list[str]] = {}
+    bound = [(_LISTEN_SETTINGS[kind], listen_address_and_port(host, kind)[0]) for kind in PORT_KINDS]
+    if host.metrics_address:
+        bound.append(("metrics_address", host.metrics_address))
+    for key, text in bound:
+        address = ipaddress.ip_address(text)
+        if not (address.is_unspecified or address.is_loopback or address in own_addresses):
+            settings_by_address.setdefault(str(address), []).append(key)
+    return settings_by_address
 
 
 def name_resolution_findings(cluster: Cluster, probes: Mapping[str, HostProbe]) -> Iterator[Finding]:
@@ -235,6 +252,8 @@ def _unreachable_finding(
     remedy = (
         f"allow TCP port {ports} from {host.name} to {other_host.name}, or correct the addresses of {other_host.name}"
     )
+    if any(connection.outcome == "only-small" for connection in failed):
+        remedy = f"correct the MTU between {host.name} and {other_host.name}, or lower it on their network interfaces"
     if not blocked:
         remedy = f"if etcd is still running on {other_host.name}, {remedy}"
     return Finding("error" if is_peer_blocked else "warning", "connectivity", text, host.name, remedy)

@@ -100,6 +100,11 @@ def listening_sockets_script(ports: Iterable[int]) -> str:
     return f"(\n{_FUNCTIONS}\nlook_ports {' '.join(map(_format_hex_port, ports))}\n)\n"
 
 
+def own_addresses_script() -> str:
+    """Build a script that lists the addresses of the host's network interfaces, for :func:`parse_own_addresses`."""
+    return f"(\n{_FUNCTIONS}\nlook_addresses\n)\n"
+
+
 def _fsync_probe_call(host: Host) -> str:
     """Return the command that measures syncs; it writes a file, so it runs as the data's owner."""
     limits = f"{FSYNC_PROBE_SECONDS * 100:.0f} {FSYNC_PROBE_MAX_SECONDS * 100:.0f}"
@@ -137,7 +142,7 @@ def parse_host_probe(query: ProbeQuery, stdout: bytes) -> HostProbe:
             host=query.host.name,
             root=lines.first("uid") == "0",
             sockets=parse_listening_sockets(lines, query.big_endian) if lines.first("sockets") else None,
-            addresses=_parse_addresses(lines) if lines.first("addresses") else None,
+            addresses=parse_own_addresses(lines) if lines.first("addresses") else None,
             firewalls=_parse_firewalls(lines, query.exposed_addresses),
             paths=_parse_paths(lines, query.paths),
             names=_parse_name_lookups(lines, query.names),
@@ -171,7 +176,8 @@ def parse_proc_net_address(text: str, big_endian: bool) -> str:
     return str(mapped or address)
 
 
-def _parse_addresses(lines: FactLines) -> frozenset[str]:
+def parse_own_addresses(lines: FactLines) -> frozenset[str]:
+    """The addresses of the host's network interfaces in the output."""
     addresses: list[str | bytes] = [row[0] for row in lines.rows("address", 1)]
     addresses += [bytes.fromhex(row[0]) for row in lines.rows("address6", 1)]
     return frozenset(str(ipaddress.ip_address(address)) for address in addresses)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from tasks.advice.live import advise_from_live_state
-from tasks.cluster.faults import after_failed_start, usable_timelines
+from tasks.advice.live import diagnose_cluster
+from tasks.cluster.faults import find_ended_members, find_silent_members, usable_timelines
 from tasks.cluster.fencing import check_old_members_fenced, unfenced_members_error
+from tasks.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.cluster.state import ClusterState, dead_host_args
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
@@ -15,7 +16,7 @@ from tasks.install.binaries import plan_install_etcd
 from tasks.install.identity import find_cluster_uuid
 from tasks.install.unmanaged import user_change_errors
 from tasks.messages import Command, Message, Options
-from tasks.next_steps import run_step
+from tasks.next_steps import NextStep, run_step
 from tasks.overrides import Override
 from tasks.pki.client import client_cert_paths
 from tasks.preflight.run import blocked_peer_errors
@@ -59,13 +60,26 @@ def check_restore_allowed(state: ClusterState, request: RestoreRequest) -> None:
     _check_all_hosts_accounted_for(state, request.lost_hosts)
     raise_if_errors(user_change_errors(state.cluster.with_only_hosts(state.facts), state.facts))
     if any(host.reach == "cut" for host in state.observed.hosts):
-        raise advise_from_live_state(state).to_error()
+        raise diagnose_cluster(state).to_error()
     if not request.choice.is_explicit:
         _check_restore_needed(state, has_start_failed=Override.FAILED_START in request.accept)
     if rules.has_split_brain_risk(state.observed) and Override.OLD_MEMBERS_OFF not in request.accept:
         raise unfenced_members_error(", ".join(request.lost_hosts) or "the cluster's previous machines")
     if Override.BLOCKED_PEERS not in request.accept:
         raise_if_errors(blocked_peer_errors(state.cluster, state.facts))
+        _check_peers_accept_each_other(state)
+
+
+def _check_peers_accept_each_other(state: ClusterState) -> None:
+    """A restore gives our own members new certificates if they need any; those of another tool stay as they are."""
+    if not state.cluster.is_externally_managed:
+        return
+    if refusals := describe_refused_handshakes(try_handshakes(state, state.facts.keys() - state.views.keys())):
+        remedy = Message(
+            "correct their peer certificates, or the clocks; if etcd can connect nevertheless, add ",
+            Options("--accept", Override.BLOCKED_PEERS),
+        )
+        raise Refused(f"the restored members could not form a cluster: {refusals[0]}", remedy=remedy)
 
 
 def _check_all_hosts_accounted_for(state: ClusterState, lost_hosts: Collection[str]) -> None:
@@ -77,7 +91,7 @@ def _check_all_hosts_accounted_for(state: ClusterState, lost_hosts: Collection[s
                 remedy=Message("omit ", Options("--dead", name), ", or switch it off"),
             )
     if state.blocking_errors.keys() - {*lost_hosts} or state.unmounted:
-        raise advise_from_live_state(state).to_error()
+        raise diagnose_cluster(state).to_error()
     if unreachable := [name for name in state.unreachable_hosts if name not in lost_hosts]:
         names, options = ", ".join(unreachable), Options(*dead_host_args(unreachable))
         raise Refused(
@@ -87,12 +101,18 @@ def _check_all_hosts_accounted_for(state: ClusterState, lost_hosts: Collection[s
 
 
 def _check_restore_needed(state: ClusterState, *, has_start_failed: bool) -> None:
-    usable = usable_timelines(after_failed_start(state) if has_start_failed else state)
+    failing_members = (*find_ended_members(state), *find_silent_members(state))
+    usable = usable_timelines(state, given_up=failing_members if has_start_failed else ())
     with_any_backup = usable._replace(store=((1, 1),))
     if rules.advise_recovery(with_any_backup) not in ("start", "replace", "healthy"):
         return
-    advice = advise_from_live_state(state)
+    advice = diagnose_cluster(state)
     if not state.quorum:  # the members have their data, and a backup would only be older
+        if "review" in advice.step_kinds and not has_start_failed:
+            text = Message(
+                "Only if you have found the cause in the data, add ", Options("--accept", Override.FAILED_START)
+            )
+            advice = advice.with_alternatives(NextStep("fix", text))
         raise replace(advice, headline=Message("a restore is not the next step: ", advice.headline)).to_error()
     on_purpose = run_step(
         Message("To replace all data on purpose, add ", Options("--snapshot", "latest"), ", or an id from this list"),

@@ -129,8 +129,6 @@ def compare_named_source(
         for copy in inventory.containers
         if copy.kind == "directory" and copy not in inventory.superseded
     ]
-    unread += [UnreadCopy(copy.name, "damaged") for copy in compared if copy.snapshot in state.damaged_sources]
-    compared = [copy for copy in compared if copy.snapshot not in state.damaged_sources]
     backups = []
     for backup in inventory.newest_backups:
         holders = [

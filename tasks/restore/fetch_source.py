@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tasks.cluster.failed_runs import note_damage
 from tasks.config.cluster import Cluster
 from tasks.errors import (
     ChangesUnreadable,
@@ -53,12 +52,13 @@ from tasks.snapshots.catalog.segments import (
     prepare_segment_backlog_dir,
     upload_segment_backlog,
 )
+from tasks.snapshots.catalog.sidecars import VerificationLevel, make_verification_sidecar, write_sidecar
 from tasks.snapshots.database.contents import read_database_contents
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.download.rebuild import write_edited_snapshot
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.format.manifest import ManifestMember
-from tasks.snapshots.format.signing import load_trusted_public_keys
+from tasks.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
 from tasks.snapshots.verify.temporary_member import (
     check_database_pages,
 )
@@ -115,13 +115,20 @@ class PreparedSnapshot:
 
 
 def fetch_source(
-    cluster: Cluster, choice: SnapshotChoice, accept: Collection[str], scratch: Path, uuid: str = ""
+    cluster: Cluster,
+    choice: SnapshotChoice,
+    accept: Collection[str],
+    scratch: Path,
+    uuid: str = "",
+    *,
+    marks_damage: bool = False,
 ) -> FetchedSource:
     """Find and fetch a snapshot, and check it against its manifest and etcd's own checksum.
 
     Args:
         accept: The safety checks that the operator overrides.
         uuid: Identity of the cluster; empty if no host knows it.
+        marks_damage: Whether a damaged copy is marked in its store, as verify-snapshots does. A plan writes nothing.
 
     Raises:
         InputError: There is no such snapshot.
@@ -133,11 +140,11 @@ def fetch_source(
     with open_repository(cluster, choice.store) as repository:
         repository.check_any_store_readable()
         repository, entry = _select_snapshot(repository, choice, accept, uuid)
-        return _fetch_any_copy(repository, entry, choice, scratch)
+        return _fetch_any_copy(repository, entry, choice, scratch, marks_damage=marks_damage)
 
 
 def _fetch_any_copy(
-    repository: SnapshotRepository, entry: CatalogEntry, choice: SnapshotChoice, scratch: Path
+    repository: SnapshotRepository, entry: CatalogEntry, choice: SnapshotChoice, scratch: Path, *, marks_damage: bool
 ) -> FetchedSource:
     """Fetch a snapshot; if it is damaged, from the next store that has it. If none has, name the data before it."""
     catalogs = repository.catalogs
@@ -145,29 +152,38 @@ def _fetch_any_copy(
         try:
             return _fetch_copy(repository, entry, scratch)
         except (SnapshotDamaged, StoreCorrupt) as error:
+            if marks_damage and entry.recovery_target is None:  # otherwise, the damage may be in the changes
+                _mark_as_damaged(repository, entry, error)
             catalogs = tuple(catalog for catalog in catalogs if catalog.store != entry.store)
             if other_copy := _find_other_copy(catalogs, entry):
                 emit("warning", Message(f"skipped: {entry.name} in {entry.store}: ", error.message))
                 entry = other_copy
                 (scratch / f"{entry.id}.db").unlink(missing_ok=True)
                 continue
-            fallback = _add_fallback(error, repository, entry, choice.option)
-            note_damage(repository.cluster, entry.name, error, fallback)
+            _add_fallback(error, repository, entry, choice.option)
             raise
 
 
-def _add_fallback(error: EtcdFlowsError, repository: SnapshotRepository, entry: CatalogEntry, option: str) -> str:
-    """Name the last state before the damaged data in the error's remedy, and return it; empty if there is none."""
+def _mark_as_damaged(repository: SnapshotRepository, entry: CatalogEntry, error: EtcdFlowsError) -> None:
+    """Let every machine know, so that no advice offers that copy again, and no report says that it keeps writes."""
+    level: VerificationLevel = "stored" if isinstance(error, StoreCorrupt) else "opened"
+    mark = make_verification_sidecar(entry.manifest, level, datetime.now(UTC), failure=str(error.message))
+    try:
+        write_sidecar(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
+    except EtcdFlowsError as store_error:
+        emit("warning", Message(f"{entry.id} could not be marked as damaged in {entry.store}: ", store_error.message))
+
+
+def _add_fallback(error: EtcdFlowsError, repository: SnapshotRepository, entry: CatalogEntry, option: str) -> None:
+    """Name the last state before the damaged data in the error's remedy."""
+    fallback = find_fallback(error, repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs, entry)
     if isinstance(error, ChangesUnreadable):
-        before = Options(option, error.before)
+        before = Options(option, fallback)
         error.remedy = Message(error.other, "; or restore the last state before these changes: ", before)
-        return error.before
-    fallback = _find_state_before(repository, entry)
-    if fallback:
+    elif fallback:
         error.remedy = Message("restore the backup before it: ", Options(option, fallback))
     else:
         error.remedy = Message("there is no earlier backup; to list all snapshots: ", Command("snapshots list"))
-    return fallback
 
 
 def _find_other_copy(catalogs: Sequence[Catalog], entry: CatalogEntry) -> CatalogEntry | None:
@@ -180,13 +196,20 @@ def _find_other_copy(catalogs: Sequence[Catalog], entry: CatalogEntry) -> Catalo
         return None
 
 
-def _find_state_before(repository: SnapshotRepository, entry: CatalogEntry) -> str:
-    """The name of the newest state that earlier snapshots give, up to that of the entry; empty if there is none."""
-    catalogs = [
+def find_fallback(error: EtcdFlowsError, catalogs: Sequence[Catalog], entry: CatalogEntry) -> str:
+    """Return the name of the newest state before an entry's that does not need its damaged part; empty for none.
+
+    Args:
+        error: Why the entry could not be read.
+        catalogs: With only the snapshots of its cluster.
+    """
+    if isinstance(error, ChangesUnreadable):
+        return error.before
+    earlier_catalogs = [
         catalog.without_snapshots({other.id for other in catalog.entries if other.taken_at >= entry.taken_at})
-        for catalog in repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs
+        for catalog in catalogs
     ]
-    stored = list_stored_copies(catalogs)
+    stored = list_stored_copies(earlier_catalogs)
     heads = stored.take_inventory(datetime.now(UTC)).heads
     if not heads:
         return ""

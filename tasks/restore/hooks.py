@@ -11,10 +11,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from tasks.advice.faults import bootstrap_step
-from tasks.advice.model import Advice
-from tasks.advice.prerequisites import with_last_failure
-from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
 from tasks.config.secrets import resolve_secret
 from tasks.errors import CommandFailed, EtcdFlowsError
@@ -203,11 +199,3 @@ def pending_hook_names(facts: Mapping[str, HostFacts], cluster: Cluster) -> tupl
     for host in cluster.with_only_hosts(facts).hosts:
         recorded_names.update(facts[host.name].file(pending_hooks_path(host)).text.split())
     return tuple(hook.name for hook in cluster.restore.after_verification if hook.name in recorded_names)
-
-
-def advise_on_pending_hooks(state: ClusterState) -> Advice | None:
-    """Advise to start the clients of healthy members; None if no hook still has to run after a restore. Pure."""
-    if not pending_hook_names(state.facts, state.cluster):
-        return None
-    headline = "The members are healthy, but their clients may still be stopped after a restore."
-    return with_last_failure(state, Advice("start", headline, (bootstrap_step(state, "Start the clients"),)))

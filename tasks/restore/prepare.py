@@ -68,13 +68,18 @@ def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: 
 def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> FetchedSource:
     """Fetch the snapshot for a new cluster from the stores of its owner, which may be the same cluster.
 
+    A damaged one is marked as such, except by a plan, or for a clone.
+
     Raises:
         InputError: There is no such snapshot.
         SnapshotError: It is damaged.
     """
     with use_cluster(owner):  # errors about the stores name commands for their cluster
         upload_pending_changes(owner, request.choice)
-        return fetch_source(owner, replace(request.choice, is_data_lost=True), request.accept, scratch)
+        choice = replace(request.choice, is_data_lost=True)
+        return fetch_source(
+            owner, choice, request.accept, scratch, marks_damage=not (request.plan_only or request.clone)
+        )
 
 
 def _needs_safety_snapshot(state: ClusterState, request: RestoreRequest) -> bool:

@@ -15,9 +15,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
 
-from tasks.advice.faults import bootstrap_step
-from tasks.advice.model import Advice
-from tasks.advice.prerequisites import with_last_failure
+from tasks.advice.evidence import Evidence
 from tasks.cluster.safety_snapshot import plan_final_backup
 from tasks.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.config.cluster import Host
@@ -30,6 +28,7 @@ from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Stage, Step
 from tasks.plans.phases import ClusterPhase, build_steps_task
+from tasks.restore.hooks import pending_hook_names
 from tasks.restore.model import Restore
 from tasks.restore.previous_snapshots import (
     PreviousDataDir,
@@ -69,16 +68,12 @@ def _was_switched_from(facts: HostFacts, directory: DataDir, number: int) -> boo
     return has_later_timeline and directory.path != facts.data_dir.path
 
 
-def advise_on_unstored_data(state: ClusterState) -> Advice | None:
-    """Advise to finish a restore whose members serve; None if it has stored the previous data. Pure."""
-    names = tuple(dict.fromkeys(directory.host for directory in list_unstored_data_dirs(state)))
-    if not names:
-        return None
-    headline = (
-        f"The members serve, but a restore is unfinished: the last writes before it may be only on {', '.join(names)}."
-    )
-    step = bootstrap_step(state, "Store them as a snapshot, which restarts no member")
-    return with_last_failure(state, Advice("finish", headline, (step,), names))
+def add_unfinished_restore(evidence: Evidence) -> Evidence:
+    """Add what an interrupted restore has left to do: hooks to run, and data to store. Pure."""
+    state = evidence.state
+    host_names = tuple(dict.fromkeys(directory.host for directory in list_unstored_data_dirs(state)))
+    hook_names = tuple(pending_hook_names(state.facts, state.cluster))
+    return replace(evidence, pending_hooks=hook_names, hosts_with_unstored_data=host_names)
 
 
 def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:

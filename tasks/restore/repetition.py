@@ -9,7 +9,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from tasks.advice.live import advise_from_live_state
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
+from tasks.advice.live import diagnose_cluster
 from tasks.advice.model import Advice
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.faults import usable_timelines
@@ -23,10 +25,9 @@ from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
 from tasks.output.units import format_time
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, list_revoked_leases
-from tasks.restore.hooks import advise_on_pending_hooks
 from tasks.restore.model import RestoreRequest, SnapshotChoice
 from tasks.restore.prepare import fetch_source_of
-from tasks.restore.previous_data import advise_on_unstored_data
+from tasks.restore.previous_data import add_unfinished_restore
 from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.snapshots.database.contents import DatabaseContents
@@ -128,7 +129,7 @@ def _check_no_work_remains(state: ClusterState, timeline: Timeline, command: Com
     advice = _advise_on_remaining_work(state)
     if advice is None:
         return
-    if advice.action == "wait":  # perhaps for the very run that is repeated
+    if "wait" in advice.step_kinds:  # perhaps for the very run that is repeated
         raise advice.to_error()
     advice = replace(advice, headline=Message(f"{_describe_last_restore(state, timeline)}. ", advice.headline))
     raise advice.with_alternatives(_offer_restoring_again(command)).to_error()
@@ -137,12 +138,13 @@ def _check_no_work_remains(state: ClusterState, timeline: Timeline, command: Com
 def _advise_on_remaining_work(state: ClusterState) -> Advice | None:
     """None if nothing remains to be done, or if starting members can't bring back a quorum."""
     if rules.next_start_step(usable_timelines(state)):
-        return advise_from_live_state(state)
+        return diagnose_cluster(state)
     if state.quorum is None:
         return None
     if state.quorum.alarms or state.facts.keys() - set(state.serving_members):
-        return advise_from_live_state(state)
-    return advise_on_pending_hooks(state) or advise_on_unstored_data(state)
+        return diagnose_cluster(state)
+    evidence = add_unfinished_restore(Evidence(state))
+    return diagnose(evidence) if evidence.pending_hooks or evidence.hosts_with_unstored_data else None
 
 
 def _describe_last_restore(state: ClusterState, timeline: Timeline) -> str:

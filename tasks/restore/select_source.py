@@ -8,10 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.advice.live import advise_from_live_state, summarize_backups
-from tasks.advice.restore import build_salvage_command
+from tasks.advice.live import summarize_backups
+from tasks.advice.restore import build_salvage_command, list_other_sources
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
-from tasks.cluster.failed_runs import noting_damage, read_failed_runs
 from tasks.cluster.inventory import build_restore_command, read_running_members
 from tasks.cluster.readable_snapshots import check_can_decrypt_new_snapshots
 from tasks.cluster.state import (
@@ -20,7 +19,6 @@ from tasks.cluster.state import (
 )
 from tasks.config.cluster import Cluster
 from tasks.errors import (
-    EtcdFlowsError,
     InputError,
     PkiError,
     Refused,
@@ -38,12 +36,19 @@ from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.restore.comparison import compare_only_head
-from tasks.restore.fetch_source import FetchedSource, add_store_contents, fetch_source, read_unstored_source
+from tasks.restore.fetch_source import (
+    FetchedSource,
+    add_store_contents,
+    fetch_source,
+    find_fallback,
+    read_unstored_source,
+)
 from tasks.restore.model import SnapshotChoice
 from tasks.restore.source import RestoreSource
 from tasks.restore.survey import DataSurvey, copy_named_data_dir
 from tasks.snapshots.capture.tasks import save_snapshot, take_snapshot
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
+from tasks.snapshots.catalog.inventory import list_stored_copies
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.database.contents import read_database_contents
@@ -72,7 +77,8 @@ def select_restore_source(
         return _fetch_named_data_dir(state, choice, accept, scratch, plan_only=plan_only)
     if choice.is_explicit:
         has_data = any(member.data or member.etcd for member in state.observed.hosts)
-        return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
+        choice = replace(choice, is_data_lost=not has_data)
+        return fetch_source(cluster, choice, accept, scratch, uuid, marks_damage=not plan_only)
 
     catalogs = _read_catalogs(cluster, choice.store, uuid, accept)
     reader = DataDirReader(cluster, state.facts, scratch, "before a restore")
@@ -122,9 +128,11 @@ def _fetch_head(
             if skipped.invalid_reason or skipped.manifest.alarm:
                 emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
         try:
-            return fetch_source(state.cluster, replace(choice, snapshot=head.name), accept, reader.scratch)
+            choice = replace(choice, snapshot=head.name)
+            return fetch_source(state.cluster, choice, accept, reader.scratch, marks_damage=not plan_only)
         except (SnapshotDamaged, StoreCorrupt) as error:
-            _add_other_sources(error, state, head)
+            stored_state = list_stored_copies(survey.catalogs).entries[head.name]
+            error.with_steps(*list_other_sources(state, find_fallback(error, survey.catalogs, stored_state)))
             raise
     if head.kind != "member":
         read_dir = survey.read_data_dir(head)
@@ -136,14 +144,6 @@ def _fetch_head(
         emit("warning", Message("copying its data directory instead: ", error.message), host=head.host)
         survey.members = survey.members.without(head.host)
         return None
-
-
-def _add_other_sources(error: EtcdFlowsError, state: ClusterState, head: DataCopy) -> None:
-    """Give the error about the newest snapshot the steps that check-cluster advises from now on."""
-    state = replace(state, failed_runs=read_failed_runs(state.cluster))
-    if head.name in state.damaged_sources:
-        advice = advise_from_live_state(state)
-        error.with_steps(advice.steps, advice.alternatives)
 
 
 def _read_catalogs(cluster: Cluster, store: str, uuid: str, accept: Collection[str]) -> Sequence[Catalog]:
@@ -235,8 +235,7 @@ def _fetch_named_data_dir(
             with suppress(SnapshotError):
                 return _fetch_from_member(state, members.statuses[name], choice, accept, scratch, plan_only=plan_only)
     reader = DataDirReader(state.cluster, state.facts, scratch, "for a restore of this data")
-    with noting_damage(state.cluster, choice.data_dir):
-        read_dir = copy_named_data_dir(state, choice.data_dir, reader)
+    read_dir = copy_named_data_dir(state, choice.data_dir, reader)
     return _fetch_from_copy(state, read_dir, reader, choice, accept, plan_only=plan_only)
 
 

@@ -24,7 +24,9 @@ def get_data_dir_timeline(directory: DataDir | None) -> Timeline | None:
 def confirm_records(facts: Mapping[str, HostFacts], quorum: int) -> dict[str, HostFacts]:
     """Let records count that the root of their own host has no copy of, if a majority of all hosts has that timeline.
 
-    That is so if system disks were reset to images, and the data disks were not.
+    That is so if system disks were reset to images, and the data disks were not. The record of another member that
+    still has it, too, came with a copy of its directory. It counts as this host's; the ids in the log show the rest
+    (:mod:`tasks.cluster.member_ids`).
 
     Args:
         facts: By host name.
@@ -34,15 +36,21 @@ def confirm_records(facts: Mapping[str, HostFacts], quorum: int) -> dict[str, Ho
     for host_facts in facts.values():
         votes.update({timeline.shared_part for timeline in claimed_timelines(host_facts)})
 
-    def confirm(directory: DataDir) -> DataDir:
+    def confirm(name: str, directory: DataDir) -> DataDir:
         timeline = parse_timeline(directory.unconfirmed_record)
         if timeline is None or votes[timeline.shared_part] < quorum:
             return directory
-        return replace(directory, record=directory.unconfirmed_record, unconfirmed_record="")
+        record = directory.unconfirmed_record
+        owner_facts = facts.get(timeline.member)
+        if timeline.member != name and owner_facts and get_timeline_in_use(owner_facts) == timeline:
+            record = timeline.for_member(name).to_bytes().decode()
+        return replace(directory, record=record, unconfirmed_record="")
 
     confirmed_facts = dict[str, HostFacts]()
     for name, host_facts in facts.items():
-        data_dir = replace(host_facts.data_dir, all=tuple(map(confirm, host_facts.data_dir.all)))
+        data_dir = replace(
+            host_facts.data_dir, all=tuple(confirm(name, directory) for directory in host_facts.data_dir.all)
+        )
         confirmed_facts[name] = replace(host_facts, data_dir=data_dir)
     return confirmed_facts
 

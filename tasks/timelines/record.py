@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import re
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -275,3 +276,8 @@ def timeline_data_dir(host: Host, timeline: int, joined: int = 0) -> str:
         joined: When the member joined, as a number like those of timelines: a rebuilt one gets another directory.
     """
     return f"{host.paths.data_dir}/{timeline}{f'-{joined}' if joined else ''}"
+
+
+def find_base_data_dir(path: str) -> str:
+    """The cluster file's data directory for a directory in use: adopted data may be directly in it."""
+    return re.sub(r"/\d{14}(-\d{14})?$", "", path)

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from tasks.advice.next_step import advise_next_step
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
 from tasks.cluster.facts import gather_all_facts
 from tasks.cluster.inspect import refresh_state
 from tasks.cluster.member_status import get_member_statuses
@@ -170,7 +171,7 @@ def plan_upgrade_repair(state: ClusterState, version: str = "") -> list[Phase]:
         return [plan_prepared_restart_cleanup(state.cluster, running_versions, facts)]
     version = version or min(running_versions.values(), key=parse_version)
     if any(facts[host.name].etcd_version == version for host in unhealthy_hosts):
-        raise advise_next_step(state).to_error()
+        raise diagnose(Evidence(state)).to_error()
     cluster = state.cluster.with_version(version)
     installations = plan_missing_releases(version, unhealthy_hosts, facts)
     return [

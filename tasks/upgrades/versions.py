@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from tasks.advice.next_step import advise_next_step
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -105,7 +106,7 @@ def find_version_changes(state: ClusterState) -> list[VersionChange]:
     cluster, facts, quorum = state.cluster, state.facts, state.quorum
     raise_if_errors(_unmanaged_member_errors(state))
     if quorum is None or quorum.alarms or quorum.unlisted_voters:
-        raise advise_next_step(state).to_error()
+        raise diagnose(Evidence(state)).to_error()
     running_versions = get_running_versions(state)
     if len(running_versions) < len(cluster.hosts):
         return []

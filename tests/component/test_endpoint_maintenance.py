@@ -121,7 +121,7 @@ def test_a_member_that_runs_as_a_cluster_of_its_own_is_not_healthy(cluster: Endp
     etcd.start()
     wait_until("all serve", lambda: etcd.etcdctl("endpoint", "health", check=False).returncode == 0, 60)
     report, (status,) = cluster.run("check-cluster", code=1), cluster.run("status", code=1)["clusters"]
-    assert (report["action"], status["state"], status["responding"]) == ("fix", "degraded", 3)
+    assert (report["diagnosis"], status["state"], status["responding"]) == ("member-error", "degraded", 3)
     assert report["headline"].startswith("the members form different clusters")
     assert status["attention"][0].startswith("the members form different clusters")
 
@@ -131,8 +131,8 @@ def test_a_corrupt_alarm_is_not_healthy(cluster: EndpointsCluster) -> None:
         request = import_etcd3().etcdrpc.AlarmRequest(action="ACTIVATE", alarm="CORRUPT")
         raw_client(client).maintenancestub.Alarm(request, 10)
     report, (status,) = cluster.run("check-cluster", code=1), cluster.run("status", code=1)["clusters"]
-    assert (report["action"], status["state"]) == ("fix", "degraded")
-    assert report["headline"] == "alarm:CORRUPT."
+    assert (report["diagnosis"], status["state"]) == ("member-error", "degraded")
+    assert report["headline"] == "The cluster refuses writes (alarm CORRUPT): alarm:CORRUPT."
     assert report["steps"][0]["text"].startswith("do not clear the alarm")
 
 
@@ -186,4 +186,4 @@ def test_a_running_learner_is_not_called_unreachable(cluster: EndpointsCluster) 
     report = cluster.run("check-cluster", code=1)
     assert report["headline"].endswith("still a learner: it has no vote."), report["headline"]
     change_members(etcd, *shlex.split(report["steps"][0]["text"].partition(" -- ")[2]))
-    assert cluster.run("check-cluster", code=1)["action"] == "none", "only the certificates expire soon"
+    assert cluster.run("check-cluster", code=1)["diagnosis"] == "healthy", "only the certificates expire soon"

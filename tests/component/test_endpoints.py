@@ -182,4 +182,4 @@ def test_an_emptied_cluster_does_not_become_the_latest_backup(reader: EndpointsR
     assert backup_report in reader.run("snapshots fetch", "latest", "empty.db", code=3)["errors"][0]["message"]
     reader.page.run_commands(fetch_command)
     reader.page.run_commands(confirmation)
-    assert reader.run("check-cluster", code=1)["action"] == "none", "only the certificates expire soon"
+    assert reader.run("check-cluster", code=1)["diagnosis"] == "healthy", "only the certificates expire soon"

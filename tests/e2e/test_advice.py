@@ -49,7 +49,7 @@ def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     trio = RunningCluster(product, hosts)
     assert product.run("bootstrap-cluster").code == 1
     report = check(trio)
-    assert (report["action"], "10MB" in report["details"][0]) == ("fix", True), join_advice(report)
+    assert (report["diagnosis"], "10MB" in report["details"][0]) == ("never-served", True), join_advice(report)
     trio.update_etcd_settings(extra={"ETCD_MAX_REQUEST_BYTES": "10485760"})
     assert follow_advice(trio) == ["bootstrap-cluster"]
     return trio
@@ -63,7 +63,7 @@ def check(trio: RunningCluster) -> dict[str, Any]:
 def follow_advice(trio: RunningCluster) -> list[str]:
     """Run what check-cluster advises until the cluster is healthy, and return the names of these commands."""
     names = list[str]()
-    while (report := check(trio))["action"] != "none":
+    while (report := check(trio))["diagnosis"] != "healthy":
         assert report["command"], report["headline"]
         assert len(names) < 4, names
         result = trio.product.run_printed_command(report["command"])
@@ -95,7 +95,7 @@ def test_a_member_with_a_damaged_database_is_replaced_and_its_directory_is_kept(
     host = trio.hosts[2]
     database = f"{data_dir(host)}/member/snap/db"
     host.exec(f"systemctl stop etcd; dd if=/dev/urandom of={database} bs=16K count=1 conv=notrunc")
-    assert check(trio)["action"] == "start"
+    assert check(trio)["details"] == [f"{host.name}: the first pages of its database are damaged"]
     failure = trio.product.run("bootstrap-cluster")
     assert (failure.code, "replace-member" in failure.errors[0]["remedy"]) == (1, True), failure.output
     assert follow_advice(trio) == ["replace-member"]
@@ -108,7 +108,7 @@ def test_without_a_read_there_is_no_quorum_and_the_connection_comes_first(trio: 
     lose_data(emptied_host)
     try:
         report = check(trio)
-        assert (report["action"], report["command"]) == ("connect", "")
+        assert (report["diagnosis"], report["command"]) == ("peers-unreachable", "")
         assert report["headline"].startswith("QUORUM LOST: Members are cut off from each other")
         refusal = trio.product.run("replace-member", emptied_host.name, "--confirm", "prod-a")
         assert (refusal.code, "etcd-flows replace-member" in refusal.output) == (3, False), refusal.output
@@ -145,7 +145,7 @@ def test_a_read_only_filesystem_is_named_before_etcd_is_started(trio: RunningClu
     host = trio.hosts[2]
     host.exec("systemctl stop etcd; mount -o remount,ro /var/lib/etcd")
     report = check(trio)
-    assert (report["action"], report["members"]) == ("disk", [host.name])
+    assert (report["diagnosis"], report["members"]) == ("disk-unwritable", [host.name])
     table = trio.product.run("check-cluster", as_json=False).stdout
     assert "all hosts" not in next(line for line in table.splitlines() if "etcd is inactive" in line)
     assert trio.product.run("replace-member", host.name, "--confirm", "prod-a").code == 3
@@ -153,35 +153,23 @@ def test_a_read_only_filesystem_is_named_before_etcd_is_started(trio: RunningClu
     assert follow_advice(trio) == ["bootstrap-cluster"]
 
 
-def test_a_member_that_hangs_is_waited_for_once_and_then_replaced(trio: RunningCluster) -> None:
-    host = trio.others(trio.leader())[0]
-    host.exec("kill -STOP $(pidof etcd)")
-    report = check(trio)
-    assert (report["action"], report["members"]) == ("repair", [host.name])
-    assert trio.product.run_printed_command(report["command"]).code == 1
-    assert follow_advice(trio) == ["replace-member"]
-
-
 def test_a_full_disk_is_named_before_etcd_is_started(trio: RunningCluster) -> None:
     host = trio.hosts[2]
     host.exec("systemctl stop etcd")
     host.exec("cd /var/lib/etcd; fallocate -l $(($(df -B1 --output=avail . | tail -n 1) - 1000000)) filler")
-    action = check(trio)["action"]
+    diagnosis = check(trio)["diagnosis"]
     host.exec("rm /var/lib/etcd/filler")
-    assert action == "disk"
+    assert diagnosis == "disk-unwritable"
     assert follow_advice(trio) == ["bootstrap-cluster"]
 
 
-def test_a_refused_command_is_advised_again_only_with_the_required_fix(trio: RunningCluster) -> None:
+def test_the_disk_space_that_a_command_needs_is_asked_for_first(trio: RunningCluster) -> None:
     host = trio.hosts[2]
     lose_data(host)
     host.exec("cd /var/lib/etcd; fallocate -l $(($(df -B1 --output=avail . | tail -n 1) - 200000000)) 0-filler")
     report = check(trio)
     assert [step["kind"] for step in report["steps"]] == ["space", "run"]
     assert trio.product.run_printed_command(report["command"]).code == 3
-    after_failure = check(trio)
-    assert after_failure["steps"] == report["steps"]
-    assert after_failure["details"][-1].startswith("replace-member failed at")
     host.exec("rm /var/lib/etcd/0-filler")
     assert follow_advice(trio) == ["replace-member"]
 
@@ -191,7 +179,7 @@ def test_force_new_cluster_in_a_drop_in_has_to_be_deleted_before_any_restart(tri
     host.exec(f"mkdir -p $(dirname {DROP_IN})")
     host.write(DROP_IN, "[Service]\nExecStart=\nExecStart=/opt/bin/etcd --force-new-cluster\n")
     report = check(trio)
-    assert (report["action"], DROP_IN in report["headline"]) == ("fix", True)
+    assert (report["diagnosis"], DROP_IN in report["headline"]) == ("host-blocked", True)
     assert trio.product.run("bootstrap-cluster").code == 3
     host.exec(f"rm {DROP_IN}; systemctl daemon-reload")
     assert follow_advice(trio) == []
@@ -324,5 +312,5 @@ def test_members_that_all_have_new_addresses_are_restored_from_their_own_data(tr
     assert (refusal.code, "disaster-restore" in refusal.errors[0]["remedy"]) == (3, True), refusal.output
     result = trio.product.run_printed_command(check(trio)["command"])
     assert result.code == 0, result.output
-    assert check(trio)["action"] == "none"
+    assert check(trio)["diagnosis"] == "healthy"
     assert {etcdctl(host, "get kept --print-value-only") for host in trio.hosts} == {"after-the-backup\n"}

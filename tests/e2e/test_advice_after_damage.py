@@ -76,7 +76,7 @@ def test_data_that_two_interrupted_restores_have_left_is_restored(trio: RunningC
     assert etcdctl(trio.hosts[0], "get kept --print-value-only") == "before-the-restores\n"
 
 
-def test_damaged_snapshots_are_passed_over_by_name(trio: RunningCluster) -> None:
+def test_snapshots_that_a_restore_has_found_damaged_are_passed_over(trio: RunningCluster) -> None:
     product = trio.product
     intact, *damaged = (back_up_value(trio, value) for value in ("intact", "damaged", "newest"))
     for snapshot in damaged:

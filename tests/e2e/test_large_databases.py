@@ -84,8 +84,8 @@ def write_until_stored(cluster: RunningCluster) -> None:
 
 
 def keep_current_data(cluster: RunningCluster) -> None:
-    run_printed_command(cluster, list_alternatives(check(cluster, "choose"))[-1])
-    check(cluster, "none", "--deep")
+    run_printed_command(cluster, list_alternatives(check(cluster, "data-missing"))[-1])
+    check(cluster, "healthy", "--deep")
 
 
 def test_a_changed_value_is_never_called_healthy(cluster: RunningCluster) -> None:
@@ -97,21 +97,21 @@ def test_a_changed_value_is_never_called_healthy(cluster: RunningCluster) -> Non
     assert "--deep" in output
 
     compact(hosts)
-    wait_until("all have compacted", lambda: product.run("check-cluster").json["action"] == "replace", 60)
-    report = run_printed_command(cluster, check(cluster, "replace")["command"]).json
+    wait_until("all have compacted", lambda: product.run("check-cluster").json["diagnosis"] == "data-differs", 60)
+    report = run_printed_command(cluster, check(cluster, "data-differs")["command"]).json
     assert report["previous_data_verdict"] == "different"
     keep_current_data(cluster)
     compact(hosts)
-    wait_until("all have compacted", lambda: list_levels(check(cluster, "none"), "data") == ["ok", "skipped"], 60)
+    wait_until("all have compacted", lambda: list_levels(check(cluster, "healthy"), "data") == ["ok", "skipped"], 60)
 
 
 def test_the_writes_of_a_member_that_was_rebuilt_are_reported_as_missing(cluster: RunningCluster) -> None:
     split_data(cluster.hosts, "rebuilt")
-    assert check(cluster, "replace", "--deep")["members"] == [cluster.hosts[2].name]
-    stored = run_printed_command(cluster, check(cluster, "replace")["command"]).json["previous_data"]
+    assert check(cluster, "data-differs", "--deep")["members"] == [cluster.hosts[2].name]
+    stored = run_printed_command(cluster, check(cluster, "data-differs")["command"]).json["previous_data"]
     assert len(list_keys_in_snapshot(cluster, stored, "third-rebuilt")) == 10
     compact(cluster.hosts)
-    assert stored in check(cluster, "choose")["headline"]
+    assert stored in check(cluster, "data-missing")["headline"]
     keep_current_data(cluster)
 
 
@@ -120,11 +120,11 @@ def test_a_reset_of_all_members_is_found_by_the_deep_check_and_stays_known(clust
     save_images(hosts)
     write_keys(hosts[0], "first", 2)
     backup = product.run_ok("snapshot-backup").json["snapshot"]
-    assert list_levels(check(cluster, "none", "--deep"), "backups") == ["ok"]
+    assert list_levels(check(cluster, "healthy", "--deep"), "backups") == ["ok"]
     reset_to_images(hosts)
     write_keys(hosts[0], "second", 5)
-    assert "skipped" in list_levels(check(cluster, "none"), "backups")
-    assert backup in check(cluster, "choose", "--deep")["headline"]
+    assert "skipped" in list_levels(check(cluster, "healthy"), "backups")
+    assert backup in check(cluster, "data-missing", "--deep")["headline"]
     compact(hosts)
     keep_current_data(cluster)
 
@@ -138,7 +138,7 @@ def test_a_restore_by_hand_of_the_newest_backup_is_recognized(cluster: RunningCl
     restore_by_hand(hosts, tmp_path / "backup.db")
     write_keys(hosts[0], "by-hand", 5)
     etcdctl(hosts[0], f"compact {earlier_revision} --physical")
-    assert f"has all data of {backup}" in str(check(cluster, "none")["findings"])
+    assert f"has all data of {backup}" in str(check(cluster, "healthy")["findings"])
     product.run_ok("snapshot-backup")
     product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM)
 
@@ -174,18 +174,18 @@ def test_clients_write_again_before_a_corrupt_member_is_copied(cluster: RunningC
     first_revision = split_data(hosts, "alarm")
     etcdctl(hosts[0], f"compact {first_revision + 20}")  # the third may lack the newest revision
     wait_until("etcd raises the alarm", lambda: "CORRUPT" in hosts[0].exec("etcdctl alarm list"), 60)
-    report = check(cluster, "replace")
+    report = check(cluster, "member-corrupt")
     assert report["headline"].startswith("The cluster refuses writes (alarm CORRUPT): the data on etcd-03 differs")
 
     words = shlex.split(report["command"])
     assert product.run(words[1], *words[3:], program=(*KILLED_CLI, "done/etcd-03/directory")).code < 0
     write_keys(hosts[0], "meanwhile", 1)
-    run_printed_command(cluster, check(cluster, "replace")["command"])
-    restore_command, _ = list_alternatives(check(cluster, "choose"))
+    run_printed_command(cluster, check(cluster, "not-a-member")["command"])
+    restore_command, _ = list_alternatives(check(cluster, "data-missing"))
     stored = shlex.split(restore_command)[4]
     assert len(list_keys_in_snapshot(cluster, stored, "third-alarm")) == 10
     comparison = product.run_ok("restore-keys", "--from", stored, "--prefix", "third-alarm/").json
     assert comparison["counts"]["add"]["keys"] == 10
     run_printed_command(cluster, restore_command)
     assert len(etcdctl(hosts[0], "get third-alarm/ --prefix --keys-only").split()) == 10
-    check(cluster, "none", "--deep")
+    check(cluster, "healthy", "--deep")

@@ -70,7 +70,7 @@ def test_a_reset_member_that_cannot_be_compared_with_the_newest_backup_is_stored
     assert len(list_keys_in_snapshot(cluster, not_compared["snapshot"], "uncompared")) == 2
     assert loss["statements"][0].startswith("the data of etcd-01 is not newer than the restored data, but could not")
     assert count_keys(hosts[0], "compacted") == 6
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_the_rollback_of_a_compacted_cluster_names_the_lost_revisions(cluster: RunningCluster) -> None:
@@ -109,7 +109,7 @@ def test_writes_after_the_newest_backup_are_unknown_if_most_members_were_reset(
     loss = product.run_ok("disaster-restore", "--snapshot", older, *CONFIRM).json["loss"]
     assert loss["unknown"] == [{"name": host.name, "reason": "outdated"} for host in hosts[:reset_count]], loss
     assert f"nothing shows what was written after snapshot {newest}" in str(loss["statements"])
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def start_writing(host: LabHost) -> None:
@@ -139,14 +139,14 @@ def test_the_plan_to_restore_a_member_that_accepts_writes_calls_none_of_them_los
     assert (plan["loss"]["lost"], plan["loss"]["later_writes"]) == ([], True)
     cluster.product.run_ok("disaster-restore", "--from-data-dir", source, *CONFIRM)
     cluster.hosts[0].exec("until [ -e /root/stopped ]; do sleep 0.1; done")
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster) -> None:
     start_writing(cluster.hosts[0])
     report = cluster.product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM).json
     assert_has_last_write(cluster, report["safety_snapshot"])
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 @pytest.mark.parametrize(("point", "action"), [("done/etcd-01/switch", "start"), ("done/etcd-03/gate", "finish")])
@@ -163,7 +163,7 @@ def test_the_last_writes_are_stored_although_the_restore_was_killed_after_its_co
     (stored,) = report["previous_data"]
     assert [lost["snapshot"] for lost in report["loss"]["lost"]] == [stored]
     assert_has_last_write(cluster, stored)
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_the_run_that_finishes_a_restore_says_which_host_was_reset(cluster: RunningCluster) -> None:
@@ -175,9 +175,9 @@ def test_the_run_that_finishes_a_restore_says_which_host_was_reset(cluster: Runn
     hosts[2].exec(f"systemctl kill -s KILL etcd; systemctl stop etcd; cd /; rm -rf {IMAGE_PATHS}")
     hosts[2].exec(f"cd /root/image; cp -a --parents {IMAGE_PATHS} /")
     product.run_ok("replace-member", hosts[2].name, *CONFIRM)
-    report = run_printed_command(cluster, check(cluster, "finish")["command"]).json
+    report = run_printed_command(cluster, check(cluster, "restore-unfinished")["command"]).json
     assert report["loss"]["unknown"] == [{"name": hosts[2].name, "reason": "outdated"}]
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_the_run_that_finishes_a_restore_says_that_all_members_were_reset(cluster: RunningCluster) -> None:
@@ -188,9 +188,9 @@ def test_the_run_that_finishes_a_restore_says_that_all_members_were_reset(cluste
     reset_to_images(hosts)
     killed_cli = (*KILLED_CLI, "done/etcd-01/switch")
     assert product.run("disaster-restore", "--snapshot", backup, *CONFIRM, program=killed_cli).code < 0
-    loss = run_printed_command(cluster, check(cluster, "start")["command"]).json["loss"]
+    loss = run_printed_command(cluster, check(cluster, "restore-interrupted")["command"]).json["loss"]
     assert loss["unknown"] == [{"name": host.name, "reason": "outdated"} for host in hosts], loss
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_the_data_of_a_host_that_is_lost_during_a_restore_is_unknown(cluster: RunningCluster, tmp_path: Path) -> None:
@@ -204,5 +204,5 @@ def test_the_data_of_a_host_that_is_lost_during_a_restore_is_unknown(cluster: Ru
     report = CliResult.from_process(process).json
     assert report["loss"]["unknown"] == [{"name": f"{host.name}:{directory}", "reason": "unreachable"}]
     host.boot()
-    run_printed_command(cluster, check(cluster, "start")["command"])
-    check(cluster, "none")
+    run_printed_command(cluster, check(cluster, "restore-interrupted")["command"])
+    check(cluster, "healthy")

@@ -53,6 +53,11 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("restore-backup @store-previous-data; reset 1 2", marks=pytest.mark.extended),
         # Only an older snapshot can be restored.
         pytest.param("backup; damage-snapshot; empty 1 2 3", marks=pytest.mark.extended),
+        # Causes that are not in the data come first, also while a restore is needed.
+        pytest.param("small-mtu 1; empty 2 3", marks=pytest.mark.extended),
+        pytest.param("new-address 1; empty 2", marks=pytest.mark.extended),
+        pytest.param("take-port 1; freeze 2; copy-neighbor 2", marks=pytest.mark.extended),
+        pytest.param("start-by-hand 1; add-stranger; empty 2", marks=pytest.mark.extended),
         # Members differ whose databases are too large for a full hash.
         pytest.param("large; compactions; partition 3; reset 1 2", marks=pytest.mark.extended),
         # A large cluster has all data of the newest snapshot.

@@ -57,9 +57,9 @@ def test_a_safety_snapshot_is_restored_if_only_it_has_the_newest_writes(cluster:
     lose_data(hosts[1])
     assert product.run("disaster-restore", *CONFIRM, program=(*KILLED_CLI, "done/etcd-01/unpack")).code < 0
     lose_data(hosts[2])
-    run_printed_command(cluster, check(cluster, "restore")["command"])
+    run_printed_command(cluster, check(cluster, "no-data")["command"])
     assert count_keys(hosts[0], "safety") == 5
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_without_a_store_unpacked_data_is_kept_while_only_it_has_the_newest_writes(cluster: RunningCluster) -> None:
@@ -72,12 +72,12 @@ def test_without_a_store_unpacked_data_is_kept_while_only_it_has_the_newest_writ
     lose_data(hosts[1])
     assert product.run("disaster-restore", *CONFIRM, program=(*KILLED_CLI, "done/etcd-01/unpack")).code < 0
     reset_to_images(hosts[1:])
-    run_printed_command(cluster, check(cluster, "replace")["command"])
+    run_printed_command(cluster, check(cluster, "member-without-data")["command"])
     product.bootstrap()
     product.write(content)
-    run_printed_command(cluster, list_alternatives(check(cluster, "choose"))[0])
+    run_printed_command(cluster, list_alternatives(check(cluster, "data-missing"))[0])
     assert count_keys(hosts[0], "unpacked") == 20
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_backups_count_again_after_all_hosts_were_reset_to_before_a_restore(cluster: RunningCluster) -> None:
@@ -90,12 +90,12 @@ def test_backups_count_again_after_all_hosts_were_reset_to_before_a_restore(clus
     assert "the cluster lacks writes that are in" in product.run("snapshot-backup").json["failed_afterwards"][0]
     assert "it is unclear which snapshot is the latest" in product.run("show", "latest", program=SNAPSHOTS).output
 
-    _, confirmation = list_alternatives(check(cluster, "choose"))
+    _, confirmation = list_alternatives(check(cluster, "data-missing"))
     assert run_printed_command(cluster, confirmation).json["warnings"][0].startswith("given up, but still stored")
-    check(cluster, "none")
+    check(cluster, "healthy")
     for host in hosts:
         lose_data(host)
-    run_printed_command(cluster, check(cluster, "restore")["command"])
+    run_printed_command(cluster, check(cluster, "no-data")["command"])
     assert count_keys(hosts[0], "reset") == 5
 
 
@@ -105,14 +105,14 @@ def test_the_only_host_that_was_not_reset_is_stored_before_it_is_rebuilt(cluster
     product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM)
     write_keys(hosts[2], "third", 5)
     reset_to_images(hosts[:2])
-    report = check(cluster, "replace")
+    report = check(cluster, "member-without-data")
     assert "outdated" not in report["headline"]
     assert "--from-data-dir etcd-03:" in list_alternatives(report)[-1]
     run_printed_command(cluster, report["command"])
     assert count_keys(hosts[2], "third") == 0
-    run_printed_command(cluster, list_alternatives(check(cluster, "choose"))[0])
+    run_printed_command(cluster, list_alternatives(check(cluster, "data-missing"))[0])
     assert count_keys(hosts[0], "third") == 5
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_a_member_that_was_restored_by_hand_is_not_backed_up(cluster: RunningCluster) -> None:
@@ -130,14 +130,14 @@ def test_a_member_that_was_restored_by_hand_is_not_backed_up(cluster: RunningClu
     write_keys(host, "alone", 3)
     write_keys(cluster.hosts[0], "majority", 5)
     assert product.run_ok("snapshot-backup").json["stores"]["local"]["source"] != host.name
-    stored = run_printed_command(cluster, check(cluster, "replace")["command"]).json["previous_data"]
+    stored = run_printed_command(cluster, check(cluster, "two-clusters")["command"]).json["previous_data"]
 
-    restore_command, confirmation = list_alternatives(check(cluster, "choose"))
+    restore_command, confirmation = list_alternatives(check(cluster, "data-missing"))
     assert stored in restore_command
     output = product.run_ok("etcdctl", stored, "--", "get", "alone/3", program=SNAPSHOTS, as_json=False)
     assert output.stdout.split() == ["alone/3", "x"]
     run_printed_command(cluster, confirmation)
-    check(cluster, "none")
+    check(cluster, "healthy")
     assert count_keys(host, "majority") == 5
 
 
@@ -148,10 +148,12 @@ def test_a_reset_is_noticed_although_the_revision_is_higher_again(cluster: Runni
     first = product.run_ok("snapshot-backup").json["snapshot"]
     reset_to_images(hosts)
     write_keys(hosts[0], "second", 5)
-    assert first in list_alternatives(check(cluster, "choose"))[0]
+    assert first in list_alternatives(check(cluster, "data-missing"))[0]
     assert product.run("snapshot-backup").code == 1
     etcdctl(hosts[0], "compact $(etcdctl get x -w fields | sed -n 's/^\"Revision\" : //p')")
-    assert first in list_alternatives(check(cluster, "choose"))[0], "the backup has recorded what the hash has shown"
+    assert first in list_alternatives(check(cluster, "data-missing"))[0], (
+        "the backup has recorded what the hash has shown"
+    )
     assert product.run("prune-snapshots", "--remove", first).code == 3
 
     for host in hosts:
@@ -164,7 +166,7 @@ def test_a_reset_is_noticed_although_the_revision_is_higher_again(cluster: Runni
     (lost,) = run_printed_command(cluster, commands[1]).json["loss"]["lost"]
     assert lost["snapshot"] in commands[0]
     assert (count_keys(hosts[0], "first"), count_keys(hosts[0], "second")) == (2, 0)
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 @pytest.mark.parametrize("amount", [1, 5], ids=["behind the backup", "ahead of it"])
@@ -199,11 +201,11 @@ def test_data_that_this_machine_has_no_space_to_read_is_not_taken_for_damaged(cl
     scratch.mkdir(exist_ok=True)
     run("mount", "-t", "tmpfs", "-o", "size=300M,mode=700", "tmpfs", scratch)  # enough for a snapshot, not for a log
     try:
-        failure = product.run_printed_command(check(cluster, "restore")["command"])
+        failure = product.run_printed_command(check(cluster, "majority-without-data")["command"])
     finally:
         run("umount", scratch)
     assert "the data of etcd-01 may be the newest, and could not be read" in failure.output
-    run_printed_command(cluster, check(cluster, "restore")["command"])
+    run_printed_command(cluster, check(cluster, "majority-without-data")["command"])
     assert count_keys(hosts[1], "unread") == 3
 
 
@@ -217,9 +219,9 @@ def test_a_member_is_stored_before_it_is_rebuilt_if_its_hash_cannot_be_compared(
     write_keys(hosts[0], "further", 6)
     etcdctl(hosts[0], "compact $(etcdctl get x -w fields | sed -n 's/^\"Revision\" : //p')")
     stored = product.run_ok("replace-member", hosts[2].name, *CONFIRM).json["previous_data"]
-    assert f"is pinned as {stored}" in str(check(cluster, "none")["findings"])
+    assert f"is pinned as {stored}" in str(check(cluster, "healthy")["findings"])
     product.run_ok("unpin", stored, program=SNAPSHOTS)
-    assert "is pinned as" not in str(check(cluster, "none")["findings"])
+    assert "is pinned as" not in str(check(cluster, "healthy")["findings"])
     assert (
         "passed/3"
         in product.run_ok("etcdctl", stored, "--", "get", "passed/3", program=SNAPSHOTS, as_json=False).stdout
@@ -240,7 +242,7 @@ def test_members_that_serve_together_with_different_data_are_all_stored(cluster:
     product, hosts = cluster.product, cluster.hosts
     backup = product.run_ok("snapshot-backup").json["snapshot"]
     first_revision = split_data(hosts, "all")
-    report = check(cluster, "replace")
+    report = check(cluster, "data-differs")
     assert sorted(report["details"]) == [
         f"only on etcd-01, etcd-02: writes in revisions {first_revision} to {read_revision(hosts[0])}",
         f"only on etcd-03: writes in revisions {first_revision} to {read_revision(hosts[2])}",
@@ -255,7 +257,7 @@ def test_members_that_serve_together_with_different_data_are_all_stored(cluster:
     assert len(list_keys_in_snapshot(cluster, snapshots[1], "third-all")) == 10
     assert len(list_keys_in_snapshot(cluster, snapshots[2], "others-all")) == 40
     assert snapshots[2] in result["undo"]
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 def test_each_side_is_offered_if_no_majority_has_the_same_data(cluster: RunningCluster) -> None:
@@ -264,7 +266,7 @@ def test_each_side_is_offered_if_no_majority_has_the_same_data(cluster: RunningC
     lose_data(hosts[1])
     start([], hosts[::2])
     revisions = (first_revision, read_revision(hosts[2]))
-    keep_first, keep_third = sorted(list_alternatives(check(cluster, "fix")))
+    keep_first, keep_third = sorted(list_alternatives(check(cluster, "data-differs")))
     assert "--from-data-dir etcd-03:" in keep_third
 
     (planned,) = product.run_ok("disaster-restore", *shlex.split(keep_first)[3:]).json["loss"]["lost"]
@@ -273,7 +275,7 @@ def test_each_side_is_offered_if_no_majority_has_the_same_data(cluster: RunningC
     assert (lost["first_revision"], lost["last_revision"]) == revisions
     assert len(list_keys_in_snapshot(cluster, lost["snapshot"], "third-sides")) == 10
     assert count_keys(hosts[2], "others-sides") == 40
-    check(cluster, "none")
+    check(cluster, "healthy")
 
 
 @pytest.mark.parametrize("flags", ["", "--bump-revision 1000000000 --mark-compacted"], ids=["plain", "bumped"])
@@ -289,14 +291,14 @@ def test_no_data_is_missing_after_a_restore_by_hand_of_the_newest_snapshot(
         product.run_ok("fetch", snapshot_ids[-1], str(file), program=SNAPSHOTS)
     restore_by_hand(hosts, files[0], flags)
     write_keys(hosts[0], "by-hand", 5)
-    assert snapshot_ids[1] in check(cluster, "choose")["headline"]
+    assert snapshot_ids[1] in check(cluster, "data-missing")["headline"]
 
     restore_by_hand(hosts, files[1], flags)
     write_keys(hosts[0], "by-hand", 5)
-    assert f"has all data of {snapshot_ids[1]}" in str(check(cluster, "none")["findings"])
+    assert f"has all data of {snapshot_ids[1]}" in str(check(cluster, "healthy")["findings"])
     newest = product.run_ok("snapshot-backup").json["snapshot"]
     etcdctl(hosts[0], f"compact {read_revision(hosts[0])}")
-    assert snapshot_ids[1] not in str(check(cluster, "none")["findings"]), "the backup has recorded it"
+    assert snapshot_ids[1] not in str(check(cluster, "healthy")["findings"]), "the backup has recorded it"
     assert newest in product.run_ok("show", "latest", program=SNAPSHOTS).output
     product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM)
 
@@ -311,9 +313,9 @@ def test_the_last_backup_before_a_mass_deletion_is_pinned(cluster: RunningCluste
     assert product.run_ok("snapshot-backup").json["warnings"] == []
     assert "it is pinned" in product.run("prune-snapshots", "--remove", complete_snapshot).output
     assert "many keys were deleted" in product.run("status").output
-    assert "many keys were deleted" in str(check(cluster, "none")["findings"])
+    assert "many keys were deleted" in str(check(cluster, "healthy")["findings"])
 
     compare_command = warning.partition("to see what was deleted: ")[2].partition(";")[0]
     assert product.run_ok("restore-keys", *shlex.split(compare_command)[3:]).json["counts"]["add"]["keys"] == key_count
     product.run_ok("unpin", complete_snapshot, program=SNAPSHOTS)
-    assert "many keys were deleted" not in str(check(cluster, "none")["findings"])
+    assert "many keys were deleted" not in str(check(cluster, "healthy")["findings"])

@@ -103,8 +103,18 @@ class LabHost(Machine):
                 self._rule("cut_from", tool, f"INPUT -s {address} -j DROP")
                 self._rule("cut_from", tool, f"OUTPUT -d {address} -j DROP")
 
+    def drop_large_packets_from(self, *others: Machine) -> None:
+        """Drop packets of over 1,400 bytes from some other hosts, as a tunnel may, until :meth:`reconnect`."""
+        for other in others:
+            for tool, address in self._addresses(other):
+                self._rule("cut_from", tool, f"INPUT -s {address} -m length --length 1401:65535 -j DROP")
+
+    def block_client_port(self) -> None:
+        """Drop packets to port 2379, except for the loopback address, until :meth:`reconnect`."""
+        self._rule("cut_from", "iptables", "INPUT ! -d 127.0.0.1 -p tcp --dport 2379 -j DROP")
+
     def reconnect(self) -> None:
-        """End :meth:`disconnect` and :meth:`partition_from`."""
+        """End :meth:`disconnect`, and all that drops packets of etcd."""
         for index, nic in enumerate(NICS):
             self._lab_link("set", self._switch_port(nic), "master", f"br{index}")
         self._drop_rules("cut_from")

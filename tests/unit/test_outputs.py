@@ -47,6 +47,7 @@ def test_each_schema_accepts_errors_but_not_any_document(name: str) -> None:
     error_document = {
         "ok": False,
         "error": "Refused",
+        "diagnosis": "",
         "errors": [{"message": "x", "host": None, "state": None, "remedy": "y", "command": ""}],
     }
     assert_matches_schema(name, json.dumps(error_document))
@@ -58,7 +59,7 @@ def test_each_schema_accepts_errors_but_not_any_document(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "report"),
     [
-        ("check-cluster", CheckReport.from_findings("prod-a", FINDINGS, Advice("none", "healthy"))),
+        ("check-cluster", CheckReport.from_findings("prod-a", FINDINGS, Advice("healthy", diagnosis="healthy"))),
         ("preflight-cluster", PreflightReport(cluster="prod-a", findings=())),
         ("enable-monitoring", MonitoringReport(plan=PlanModel.from_plan(PLAN), applied=False)),
         (

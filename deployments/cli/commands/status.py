@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -16,14 +16,14 @@ import click
 from deployments.cli.cluster_files import discover_cluster_files, use_cluster_file
 from deployments.cli.command_builder import CommandWithProgress, json_option
 from deployments.cli.output import print_report
+from tasks.advice.evidence import Evidence
 from tasks.checks.member_health import member_health_findings, select_health_errors
 from tasks.checks.summary import ClusterHealth, ClusterOverview
 from tasks.config.cluster import Cluster, MemberEndpoint
-from tasks.errors import EtcdFlowsError, HostUnreachable, InputError
+from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_endpoint, list_member_endpoints
 from tasks.etcd.endpoints import read_endpoint_cert_expiries
 from tasks.etcd.members import ClusterView
-from tasks.host_names import format_host_names
 from tasks.messages import NO_CLUSTER, Command, Message, join_messages
 from tasks.output.blocks import Block, CommandLine, Table, Text, Tone
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
@@ -39,6 +39,8 @@ class ClusterStatus(ReportPart):
 
     cluster: str
     state: ClusterHealth
+    diagnosis: str | None
+    """As in `check-cluster`, from what the client ports show; with SSH, that may find the cause of it."""
     members: int
     responding: int
     version: str | None
@@ -66,6 +68,7 @@ class ClusterStatus(ReportPart):
         return cls(
             cluster=overview.cluster,
             state=overview.state,
+            diagnosis=overview.diagnosis,
             members=overview.members,
             responding=overview.responding,
             version=overview.version,
@@ -162,9 +165,7 @@ def _query_members(cluster: Cluster, overview: ClusterOverview) -> None:
             views[endpoint.name] = ClusterView(client.status(), client.list_members(), alarms=())
         expiries.extend(read_endpoint_cert_expiries(endpoint).values())
 
-    problems = defaultdict[str | Message, list[str]](list)
-    for name, error in run_on_hosts(list_member_endpoints(cluster), in_thread(query)).errors.items():
-        problems["no response" if isinstance(error, HostUnreachable) else error.message].append(name)
-    overview.attention += [Message(f"{format_host_names(names)}: ", problem) for problem, names in problems.items()]
-    health_errors = select_health_errors(member_health_findings(cluster, views, errors={}, quotas={}))
-    overview.add_members(cluster, [view.status for view in views.values()], expiries, health_errors)
+    errors = run_on_hosts(list_member_endpoints(cluster), in_thread(query)).errors
+    health_errors = select_health_errors(member_health_findings(cluster, views, errors, quotas={}))
+    evidence = replace(Evidence.from_client_ports(cluster, views, errors), health_errors=health_errors)
+    overview.add_members(evidence, expiries)

@@ -22,7 +22,7 @@ import posixpath
 from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import ServiceFact
 from tasks.hosts.kinds.other_setup import OtherSetupHost
-from tasks.hosts.service_logs import explain_service_failure
+from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure, has_rejected_data
 from tasks.ssh.scripts import load_script, shell_assignments
 
 _FUNCTIONS = load_script(__file__, "static_pod.sh")
@@ -43,7 +43,7 @@ class StaticPodHost(OtherSetupHost):
 
     def report_service_script(self) -> str:
         """The state of the pod, and the manifests of etcd and Kubernetes."""
-        return "report_pod\nreport_manifests"
+        return f"{REPORT_FUNCTIONS}report_pod\nreport_manifests"
 
     def parse_service(self, lines: FactLines) -> ServiceFact:
         """Parse the state of the pod. It counts as enabled while its manifest is in place."""
@@ -52,9 +52,15 @@ class StaticPodHost(OtherSetupHost):
         active, pid, _ = lines.first_text("service_pod").split()
         if active == "absent":
             return ServiceFact(known=False)
-        log = lines.first_text("service_failure")
-        failure = explain_service_failure(log) if active == "activating" and log else ""
-        return ServiceFact(known=True, active=active, enabled=active != "inactive", main_pid=int(pid), failure=failure)
+        report = lines.first_text("service_failure")
+        return ServiceFact(
+            known=True,
+            active=active,
+            enabled=active != "inactive",
+            main_pid=int(pid),
+            failure=explain_service_failure(report) if report else "",
+            rejects_data=has_rejected_data(report),
+        )
 
     def status_script(self) -> str:
         """Derive the state from the manifest and the process; restarts are not counted."""
@@ -94,5 +100,5 @@ class StaticPodHost(OtherSetupHost):
         return f"pod_log {lines}\n"
 
     def report_failure_script(self) -> str:
-        """Print the end of the log; there are no properties of a unit before it."""
-        return "echo; echo; pod_log 40"
+        """Print the problems at the end of the log."""
+        return f"{REPORT_FUNCTIONS}pod_report"

@@ -89,6 +89,9 @@ pod_log() {
   done
 }
 
+# As unit_report of ../service_report.sh, whose functions it needs; a pod has no properties before its log.
+pod_report() { echo; echo; pod_log 400 | mark_starts | select_problems; }
+
 # Reports the facts of the pod, with the functions of ../observe.sh.
 report_pod() {
   states=$(pod_status)
@@ -98,7 +101,7 @@ report_pod() {
   report_force_new_cluster "$(etcd_manifest)"
   case $states in
     active*) report_process "${etcd_pid?}" ;;
-    activating*) blob service_failure "$(echo; echo; pod_log 40)" ;;
+    activating*) blob service_failure "$(pod_report)" ;;
   esac
 }
 

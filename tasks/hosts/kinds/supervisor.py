@@ -20,7 +20,7 @@ from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import ServiceFact
 from tasks.hosts.kinds.base import DirectorySpec
 from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER, OwnSetupHost, start_guard_script
-from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure
+from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure, has_rejected_data
 from tasks.ssh.scripts import FileWrite, load_script
 
 _REPORT_PROGRAM_FUNCTIONS = load_script(__file__, "supervisor.sh")
@@ -102,6 +102,7 @@ up() {{ ctl pid >/dev/null 2>&1; }}
             main_pid=int(pid[1]) if pid else 0,
             failure=explain_service_failure(report) if report else "",
             exits=lines.first("service_exits") == "yes",
+            rejects_data=has_rejected_data(report),
         )
 
     def status_script(self) -> str:

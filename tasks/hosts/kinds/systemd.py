@@ -10,7 +10,7 @@ from tasks.config.cluster import Cluster
 from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import ServiceFact
 from tasks.hosts.kinds.base import HostKind
-from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure
+from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure, has_rejected_data
 from tasks.hosts.static_pods import KUBE_APISERVER_CERT_PATH, KUBEADM_MANIFEST_PATH
 from tasks.hosts.systemd_units import SYSTEMCTL_STOP
 from tasks.ssh.scripts import load_script
@@ -47,8 +47,10 @@ class SystemdHost(HostKind):
         if states.get("LoadState", "not-found") == "not-found":
             return ServiceFact(known=False)
         exits = self._exits_by_itself(states)
-        failure = "etcd has ended by itself, as a member does that the others have removed" if exits else ""
-        if report := lines.first_text("service_failure"):
+        is_removed = exits and states.get("ActiveState") == "inactive"
+        failure = "etcd has ended by itself, as a member does that the others have removed" if is_removed else ""
+        report = lines.first_text("service_failure")
+        if report:
             failure = explain_service_failure(report)
         return ServiceFact(
             known=True,
@@ -60,6 +62,7 @@ class SystemdHost(HostKind):
             drop_ins=tuple(states.get("DropInPaths", "").split()),
             failure=failure,
             exits=exits,
+            rejects_data=is_removed or has_rejected_data(report),
         )
 
     def _exits_by_itself(self, states: Mapping[str, str]) -> bool:

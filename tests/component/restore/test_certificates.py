@@ -62,10 +62,10 @@ def test_unusable_certificates_are_reported_and_the_advice_repairs_them(
         os.kill(pid, signal.SIGKILL)
     wait_until("they run again", lambda: len(set(members.pids().values()) - before - {0}) == len(NAMES), 60)
     report = members.run("check-cluster", code=1)
-    assert report["headline"].startswith(f"QUORUM LOST: the certificates on {', '.join(broken_members)} {headline}")
+    assert report["headline"].startswith(f"QUORUM LOST: The certificates on {', '.join(broken_members)} {headline}")
     errors = [error for error in report["findings"] if error["check"] == "certificates" and error["level"] == "error"]
     assert {error["host"] for error in errors} == set(broken_members)
     assert all(finding in error["text"] for error in errors), errors
     verb, _, *words = shlex.split(report["command"])[1:]
     members.run(verb, *words)
-    assert members.run("check-cluster")["action"] == "none"
+    assert members.run("check-cluster")["diagnosis"] == "healthy"

@@ -42,7 +42,8 @@ Condition = Literal[
     "emptied",
     "deleted",  # the data of a running member
     "by hand",  # a running member that etcd-flows did not create
-    "damaged",  # etcd exits whenever it is started
+    "damaged",  # etcd exits whenever it is started, and says that its data is the reason
+    "exits",  # the same, for a reason that is not known
     "restarting",  # it is unknown whether etcd would stay up
     "stalled",  # it runs, but no read through it succeeds
     "alone",  # it serves with its own member list, as after --force-new-cluster
@@ -58,7 +59,7 @@ Condition = Literal[
     "foreign",  # another cluster's data
     "off",
 ]
-_VARIANTS = ("restarting", "stalled", "alone", "read-only", "full", "never started")
+_VARIANTS = ("exits", "restarting", "stalled", "alone", "read-only", "full", "never started")
 #: Without the conditions that differ from others only in their advice.
 BASIC_CONDITIONS: tuple[Condition, ...] = tuple(name for name in get_args(Condition) if name not in _VARIANTS)
 
@@ -125,7 +126,8 @@ def make_facts(host: Host, condition: Condition, cluster: Cluster = CLUSTER) -> 
         "emptied": empty,
         "deleted": replace(running, data_dir=empty.data_dir),
         "by hand": by_hand,
-        "damaged": replace(stopped, service=failing_service),
+        "damaged": replace(stopped, service=replace(failing_service, failure="invalid database", rejects_data=True)),
+        "exits": replace(stopped, service=failing_service),
         "restarting": replace(stopped, service=replace(failing_service, exits=False)),
         "stalled": running,
         "alone": running,

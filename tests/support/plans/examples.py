@@ -26,7 +26,6 @@ from flows.rotate_ca import plan_trust_stage
 from flows.snapshot_backup import plan_backup
 from flows.upgrade_cluster import plan_upgrade
 from tasks.backup.phases import Backup
-from tasks.certificates.rotation_files import prepare_rotation_stage, read_ca_rotation
 from tasks.cluster.keyspace import Keyspace
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
@@ -38,6 +37,7 @@ from tasks.maintenance.old_data_dirs import DataDirPruning, OldDataDir
 from tasks.membership.removal import prepare_removal
 from tasks.monitoring.member_metrics import plan_member_metrics
 from tasks.pki.authority import create_ca
+from tasks.pki.rotation_files import prepare_rotation_stage, read_ca_rotation
 from tasks.plans.model import Plan, concatenate_plans
 from tasks.shared_steps.first_timeline import ClusterIdentity
 from tasks.snapshots.catalog.prune import plan_prune, review_retention

@@ -18,11 +18,19 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from tests.lab.hosts import LabHost
 from tests.lab.system import run
 from tests.support.cli.cluster_cli import STATE_FILE
-from tests.support.robustness.site import DATA_DISK, Repair, Site, boot_in_sequence, is_serving, run_on_hosts
+from tests.support.robustness.site import (
+    BY_HAND_UNIT,
+    DATA_DISK,
+    Repair,
+    Site,
+    boot_in_sequence,
+    is_serving,
+    run_on_hosts,
+)
 
 _DROP_IN = "/etc/systemd/system/etcd.service.d/by-hand.conf"
 _REMOVE_DROP_IN = f"rm -f {_DROP_IN}; systemctl daemon-reload"
-#: The phrases in the advice that ask the operator to repair unreachable hosts.
+#: The phrases in errors that ask the operator to repair unreachable hosts.
 UNREACHABLE = r"unreachable|bring .* back|no host responds"
 
 
@@ -55,7 +63,9 @@ def power_cycle(site: Site, hosts: list[LabHost]) -> None:
 def power_off(site: Site, hosts: list[LabHost]) -> None:
     """Cut the power; the hosts stay off."""
     run_on_hosts(hosts, LabHost.power_cut)
-    site.repairs.append(Repair("switch the hosts on", UNREACHABLE, partial(run_on_hosts, hosts, site.switch_on)))
+    site.repairs.append(
+        Repair("switch the hosts on", ("bring-back",), UNREACHABLE, partial(run_on_hosts, hosts, site.switch_on))
+    )
 
 
 def partition(site: Site, hosts: list[LabHost]) -> None:
@@ -64,14 +74,52 @@ def partition(site: Site, hosts: list[LabHost]) -> None:
         site.switch_on(host)
         host.partition_from(*(other for other in site.hosts if other is not host))
     cue = r"firewall|network|cut off|(reach|connect).* (peer|other member)"
-    site.repairs.append(Repair("end the partition", cue, partial(_reconnect, site, hosts)))
+    site.repairs.append(Repair("end the partition", ("connect",), cue, partial(_reconnect, site, hosts)))
+
+
+def lower_mtu(site: Site, hosts: list[LabHost]) -> None:
+    """Let the network lose large packets between each host and its peers, and restart etcd there."""
+    run_on_hosts(site.hosts, site.switch_on)
+    for host in hosts:
+        for other in (other for other in site.hosts if other is not host):
+            host.drop_large_packets_from(other)
+            other.drop_large_packets_from(host)
+    _while_stopped(site, hosts, "true")
+    site.repairs.append(Repair("correct the MTU", ("connect",), r"\bMTU\b", partial(_reconnect, site, site.hosts)))
+
+
+def freeze(site: Site, hosts: list[LabHost]) -> None:
+    """Stop the process of etcd with a signal."""
+    run_on_hosts(hosts, partial(site.try_script, script="pkill -STOP -x etcd"))
+    _repair_by_script(site, hosts, "let etcd continue", "process-frozen", "pkill -CONT -x etcd")
+
+
+def take_peer_port(site: Site, hosts: list[LabHost]) -> None:
+    """Let another program listen on the peer port, until the next boot."""
+    listener = "systemd-run --collect --unit=squatter systemd-socket-activate --accept -l 2380 true"
+    _while_stopped(site, hosts, f"{listener}; sleep 1")
+    _repair_by_script(site, hosts, "stop the other program", "port-taken", "systemctl stop squatter")
+
+
+def start_by_hand(site: Site, hosts: list[LabHost]) -> None:
+    """Where etcd runs, stop its unit, and run it as root outside of that."""
+    start = f"set -a; . /etc/etcd/etcd.env; . {STATE_FILE}; exec /opt/bin/etcd"
+    script = f"systemctl -q is-active etcd; systemctl stop etcd; systemd-run -G -u {BY_HAND_UNIT} sh -c '{start}'"
+    run_on_hosts(hosts, partial(site.try_script, script=f"{script}; sleep 2"))
+    _repair_by_script(site, hosts, "stop that etcd", "started-by-hand", f"systemctl stop {BY_HAND_UNIT}")
+
+
+def _repair_by_script(site: Site, hosts: list[LabHost], description: str, diagnosis: str, script: str) -> None:
+    """Register a repair that only this diagnosis asks for."""
+    run_script = partial(site.try_script, script=script)
+    site.repairs.append(Repair(description, (diagnosis,), "", partial(run_on_hosts, hosts, run_script)))
 
 
 def unplug(site: Site, hosts: list[LabHost]) -> None:
     """Disconnect the hosts from the network."""
     run_on_hosts(hosts, LabHost.disconnect)
     site.unplugged.update(host.name for host in hosts)
-    site.repairs.append(Repair("plug the hosts in", UNREACHABLE, partial(_reconnect, site, hosts)))
+    site.repairs.append(Repair("plug the hosts in", ("bring-back",), UNREACHABLE, partial(_reconnect, site, hosts)))
 
 
 def _reconnect(site: Site, hosts: list[LabHost]) -> None:
@@ -122,7 +170,7 @@ def make_read_only(site: Site, hosts: list[LabHost]) -> None:
     """Make the data disk read-only, as the kernel does after an error."""
     _while_stopped(site, hosts, f"mount -o remount,ro {DATA_DISK}")
     remount = partial(site.try_script, script=f"mount -o remount,rw {DATA_DISK}")
-    repair = Repair("make the disks writable", "read-only", partial(run_on_hosts, hosts, remount))
+    repair = Repair("make the disks writable", ("disk",), "read-only", partial(run_on_hosts, hosts, remount))
     site.repairs.insert(0, repair)  # before any repair that frees up space
 
 
@@ -132,7 +180,7 @@ def fill_disk(site: Site, hosts: list[LabHost]) -> None:
     run_on_hosts(hosts, partial(site.try_script, script=f"fallocate -l 1T {filler} || [ -s {filler} ]"))
     remove = partial(site.try_script, script=f"rm -f {filler}")
     cue = r"\bfree\b|no space|disk (is )?full|full disk"
-    site.repairs.append(Repair("free space", cue, partial(run_on_hosts, hosts, remove)))
+    site.repairs.append(Repair("free space", ("space",), cue, partial(run_on_hosts, hosts, remove)))
 
 
 def take_images(site: Site, hosts: list[LabHost]) -> None:
@@ -157,7 +205,7 @@ def unmount_store(site: Site, hosts: list[LabHost]) -> None:
         shutil.rmtree(site.product.store_dir, ignore_errors=True)  # a mount hides what was written meanwhile
         site.unmounted_store.rename(site.product.store_dir)
 
-    site.repairs.append(Repair("mount the store", rf"\bstores?\b.* back|{site.product.store_dir}", mount))
+    site.repairs.append(Repair("mount the store", ("store",), rf"\bstores?\b.* back|{site.product.store_dir}", mount))
 
 
 def damage_snapshot(site: Site, hosts: list[LabHost]) -> None:
@@ -214,13 +262,30 @@ def restore_by_hand(site: Site, hosts: list[LabHost]) -> None:
     _while_stopped(site, hosts, script)
 
 
+def copy_from_neighbor(site: Site, hosts: list[LabHost]) -> None:
+    """Replace a member's files with those of the next host, if that serves."""
+    (host,) = hosts
+    neighbor = site.hosts[(site.hosts.index(host) + 1) % len(site.hosts)]
+    if not neighbor.running or not is_serving(neighbor):
+        site.note("  the neighbor does not serve")
+        return
+    _while_stopped(site, [neighbor], f"tar -chzf /root/copy.tgz -C {_get_data_dir(site)} member")
+    site.switch_on(host)
+    shutil.copy(neighbor.root / "root/copy.tgz", host.root / "root")
+    _while_stopped(
+        site, hosts, f"cd {_get_data_dir(site)}; rm -rf member/*; tar -xzf /root/copy.tgz --keep-directory-symlink"
+    )
+
+
 def leave_force_new_cluster(site: Site, hosts: list[LabHost]) -> None:
     """Restart etcd with ``--force-new-cluster`` in a drop-in of its unit, and leave the drop-in there."""
     drop_in = "[Service]\\nEnvironment=ETCD_FORCE_NEW_CLUSTER=true\\n"
     script = f"mkdir -p $(dirname {_DROP_IN}); printf '{drop_in}' >{_DROP_IN}; systemctl daemon-reload"
     _while_stopped(site, hosts, script)
     remove = partial(site.try_script, script=_REMOVE_DROP_IN)
-    site.repairs.append(Repair("remove the drop-in", f"drop-in|{_DROP_IN}", partial(run_on_hosts, hosts, remove)))
+    site.repairs.append(
+        Repair("remove the drop-in", ("host-blocked",), f"drop-in|{_DROP_IN}", partial(run_on_hosts, hosts, remove))
+    )
 
 
 def force_new_cluster(site: Site, hosts: list[LabHost]) -> None:

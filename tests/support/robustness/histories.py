@@ -81,6 +81,11 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "power-off": FaultKind(faults.power_off, _ANY_HOSTS, 3, is_power_cut=True),
     "partition": FaultKind(faults.partition, (1, 1, 2), 4),
     "unplug": FaultKind(faults.unplug, (1, 1, 2), 1),
+    "small-mtu": FaultKind(faults.lower_mtu, _ANY_HOSTS, 2),
+    "freeze": FaultKind(faults.freeze, _ANY_HOSTS, 1),
+    "take-port": FaultKind(faults.take_peer_port, _ANY_HOSTS, 1),
+    "start-by-hand": FaultKind(faults.start_by_hand, (1, 1, 3), 1),
+    "copy-neighbor": FaultKind(faults.copy_from_neighbor, (1,), 1, is_traceless=True),
     "new-address": FaultKind(faults.change_addresses, (1, 2, 3, 3), 2, is_power_cut=True),
     "empty": FaultKind(faults.empty_data_disk, _ANY_HOSTS, 6),
     "damage-database": FaultKind(faults.damage_database, _ANY_HOSTS, 2),
@@ -114,7 +119,7 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "prune": FlowKind(("prune-data-dirs", "--keep", "0"), 11, 1),
 }
 #: The events that don't happen to an existing cluster: addresses, certificates and programs belong to the other tool.
-_ONLY_IN_OWN_CLUSTERS = frozenset({"new-address", "expire", "remove", "upgrade", "renew", "rotate-ca"})
+_ONLY_IN_OWN_CLUSTERS = frozenset({"start-by-hand", "new-address", "expire", "remove", "upgrade", "renew", "rotate-ca"})
 
 
 @dataclass(frozen=True)

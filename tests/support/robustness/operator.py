@@ -43,14 +43,16 @@ class ReportedAdvice:
     """The advice of ``check-cluster --json``.
 
     Args:
-        text: The sentences to act on: the headline, and the errors unless it has a command for them.
+        text: The errors to act on; only those that the advice has no command for.
         commands: The advised commands, of which the operator runs one.
+        requests: The name of the diagnosis, and the kinds of its steps and alternatives.
         patience: For how many seconds the operator checks again if there is nothing to do.
     """
 
     is_healthy: bool
     text: str
     commands: list[Words]
+    requests: frozenset[str] = frozenset()
     patience: int = _PATIENCE_SECONDS
 
 
@@ -104,14 +106,17 @@ class Operator:
             if commands is None:
                 self._client.wait_for_writes()
             elif commands:
-                command, pending_fault = self._chance.choice(commands), self._late_fault
+                untried_commands = [words for words in commands if words not in self._failed_commands]
+                command, pending_fault = self._chance.choice(untried_commands or commands), self._late_fault
                 if not self._run_with_choices(command) and self._late_fault is pending_fault:
                     refused_command = command
             elif time.monotonic() < idle_since + advice.patience:
                 time.sleep(3)
                 continue
             else:
-                raise Violation(Rule.ADVICE_ENDS, f"there is nothing to do about: {advice.text}")
+                raise Violation(
+                    Rule.ADVICE_ENDS, f"there is nothing to do about: {sorted(advice.requests)} {advice.text}"
+                )
             idle_since = time.monotonic()
 
     def check(self) -> ReportedAdvice:
@@ -133,39 +138,45 @@ class Operator:
             text = _join_errors(result)
             return ReportedAdvice(False, text, find_commands(text))
         report = result.json
-        text = f"{join_advice(report)}\n"
-        if any(step["kind"] == "wait" for step in report["steps"]):
-            self._site.note(f"  {report['headline']}")
+        self._site.note(f"  {report['diagnosis']}: {' | '.join(join_advice(report).splitlines())}")
+        if report["diagnosis"] == "locked":
             time.sleep(10)
-            return ReportedAdvice(False, "", [], _PATIENCE_SECONDS + _LOCK_SECONDS)
+            return ReportedAdvice(False, "", [], patience=_PATIENCE_SECONDS + _LOCK_SECONDS)
+        text = ""
         if not report["command"]:
             errors = [finding for finding in report["findings"] if finding["level"] == "error"]
-            text += "".join(f"{finding['text']}: {finding['remedy']}\n" for finding in errors)
-        self._site.note(f"  {' | '.join(text.splitlines())}")
+            text = "".join(f"{finding['text']}: {finding['remedy']}\n" for finding in errors)
+            self._site.note(f"  {' | '.join(text.splitlines())}")
         # A missing store is only a warning, but only its backups show whether the cluster has all data.
         warnings = "\n".join(finding["text"] for finding in report["findings"] if finding["check"] == "backups")
         if report["ok"] and self._find_repairs(warnings):
             return ReportedAdvice(False, warnings, [])
         # Other findings have their command only in their remedy.
         commands = find_commands("\n".join([report["command"], *list_alternatives(report)])) or find_commands(text)
-        return ReportedAdvice(report["ok"], text, [words for words in commands if words[0] != "check-cluster"])
+        requests = {report["diagnosis"], *(step["kind"] for step in (*report["steps"], *report["alternatives"]))}
+        commands = [words for words in commands if words[0] != "check-cluster"]
+        return ReportedAdvice(report["ok"], text, commands, frozenset(requests))
 
     def _repair_or_give_up(self, advice: ReportedAdvice) -> list[Words] | None:
         """Apply the manual repairs in the advice, and return None; if there are none, return its commands."""
-        repairs = self._find_repairs(advice.text)
+        repairs = self._find_repairs(advice.text, advice.requests)
         if not repairs:
             return advice.commands
         hosts_are_lost = any(repair.cue == UNREACHABLE for repair in repairs) and self._chance.random() < 1 / 3
         if hosts_are_lost and (commands := [words for words in advice.commands if "--dead" in words]):
             self._apply([repair for repair in repairs if repair.cue != UNREACHABLE])
             return commands
-        if hosts_are_lost and "new machine" in advice.text:
+        if hosts_are_lost and "new-machine" in advice.requests:
             self._replace_unreachable_hosts()
         self._apply(repairs)
         return None
 
-    def _find_repairs(self, text: str) -> list[Repair]:
-        return [repair for repair in self._site.repairs if re.search(repair.cue, text, re.IGNORECASE)]
+    def _find_repairs(self, text: str, requests: frozenset[str] = frozenset()) -> list[Repair]:
+        return [
+            repair
+            for repair in self._site.repairs
+            if requests.intersection(repair.asked_by) or (repair.cue and re.search(repair.cue, text, re.IGNORECASE))
+        ]
 
     def _apply(self, repairs: list[Repair]) -> None:
         for repair in repairs:

@@ -352,7 +352,14 @@ def follow_advice(site: Simulation, *, needed_commands: int = 5, exit_code: int 
             commands.append(command)
             return CliResult(exit_code, "", "")
         step = {"kind": "run", "text": "Start", "command": "etcd-flows bootstrap-cluster /a.yaml", "members": []}
-        report = {"headline": "", "details": [], "steps": [step], "alternatives": [], "findings": []}
+        report = {
+            "diagnosis": "member-stopped",
+            "headline": "",
+            "details": [],
+            "steps": [step],
+            "alternatives": [],
+            "findings": [],
+        }
         return CliResult(
             0, json.dumps(report | {"command": step["command"], "ok": len(commands) >= needed_commands}), ""
         )

@@ -31,7 +31,9 @@ DATA_DISK = "/var/lib/etcd"
 _DATA_DISK_MIB = 2048
 #: Port 2381 in /proc/net/tcp, which etcd opens last.
 _METRICS_LISTENER = ":094D 00000000:0000 0A"
-_STOP_ETCD = "systemctl kill -s KILL etcd || true; systemctl stop etcd"
+#: The unit in which someone has started etcd by hand.
+BY_HAND_UNIT = "tmux"
+_STOP_ETCD = f"systemctl kill -s KILL etcd || true; systemctl kill -s KILL {BY_HAND_UNIT} || true; systemctl stop etcd"
 _OBSERVED_RUN = "tests.support.robustness.observed_run"
 
 Words = tuple[str, ...]
@@ -42,10 +44,12 @@ class Repair:
     """The manual repair of a lasting fault; the operator applies it only when the advice asks for it.
 
     Args:
-        cue: A case-insensitive regular expression for that advice.
+        asked_by: The names of the diagnoses, and the kinds of steps, that ask for it.
+        cue: A case-insensitive regular expression for the errors and findings that do.
     """
 
     description: str
+    asked_by: tuple[str, ...]
     cue: str
     apply: Callable[[], object]
 

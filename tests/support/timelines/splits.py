@@ -71,10 +71,10 @@ def run_printed_command(cluster: RunningCluster, command: str) -> CliResult:
     return result
 
 
-def check(cluster: RunningCluster, action: str, *options: str) -> dict[str, Any]:
-    """Run check-cluster, which has to advise this action; returns its report."""
+def check(cluster: RunningCluster, diagnosis: str, *options: str) -> dict[str, Any]:
+    """Run check-cluster, which has to make this diagnosis; returns its report."""
     result = cluster.product.run("check-cluster", *options)
-    assert (result.json["action"], result.code) == (action, int(action != "none")), result.output
+    assert (result.json["diagnosis"], result.code) == (diagnosis, int(diagnosis != "healthy")), result.output
     return result.json
 
 

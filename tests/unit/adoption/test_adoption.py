@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from flows.destroy_cluster import plan_destroy
-from tasks.advice.next_step import advise_next_step
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
 from tasks.config.cluster import Host
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.facts import DataDirProcess, ServiceFact
@@ -206,7 +207,7 @@ def save_setup_records(hosts: SimulatedHosts, **changes: Any) -> None:
 
 def test_an_unfinished_adoption_is_finished_or_undone_first(hosts: SimulatedHosts) -> None:
     save_setup_records(hosts)
-    assert "adopt-cluster" in advise_next_step(hosts.inspect()).command
+    assert "adopt-cluster" in diagnose(Evidence(hosts.inspect())).command
     assert "is unfinished" in get_refusal(hosts.plan)
     assert "is running with this data" in get_refusal(lambda: plan_destroy(hosts.inspect(), delete_data=True))
     assert "stop" not in {step.name for step in plan_destroy(hosts.inspect(), delete_data=False).steps}
@@ -219,7 +220,7 @@ def test_a_host_that_was_replaced_during_an_adoption_blocks_all_but_the_return(h
     bare_facts = bare_host_facts(hosts.cluster, host)
     change_facts(hosts, host, data_dir=bare_facts.data_dir, service=bare_facts.service)
     state = hosts.inspect()
-    assert advise_next_step(state).flow == "destroy-cluster"
+    assert diagnose(Evidence(state)).flow == "destroy-cluster"
     assert host.name in state.blocking_errors, "replace-member refuses such a host"
     assert "set `existing`" not in get_refusal(lambda: plan_adoption_of(hosts))
 

@@ -4,27 +4,22 @@ from __future__ import annotations
 
 import itertools
 import re
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast, get_args
 
 import pytest
 
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
-from tasks.advice.next_step import advise_next_step
-from tasks.advice.prerequisites import with_required_store, without_damaged_sources
-from tasks.advice.restore import NewestBackup
-from tasks.bootstrap.checks import can_only_start_members
+from tasks.advice.restore import list_other_sources
 from tasks.bootstrap.phases import plan_start_stopped_members
-from tasks.cluster.failed_runs import FailedRun
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import InputError, StoreError
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
 from tasks.install.unmanaged import required_data_owner
-from tasks.messages import Command
-from tasks.next_steps import run_step
 from tasks.restore import checks
 from tasks.restore.model import RestoreRequest, SnapshotChoice
 from tasks.timelines import rules
@@ -47,76 +42,51 @@ UNREAD, NONE = (
     NewestBackup(problems=(InputError("no snapshot yet"),), stores_empty=True),
 )
 BOOTSTRAP, RESTORE = "bootstrap-cluster prod-a", "disaster-restore prod-a --plan"
-RESTORE_AFTER_START = "disaster-restore prod-a --accept failed-start --plan"
 REPLACE = "replace-member prod-a etcd-03 --confirm prod-a"
 
 
-@pytest.mark.parametrize(
-    ("conditions", "backup", "action", "command"),
-    [
-        ("runs runs runs", None, "none", ""),
-        ("runs runs foreign", None, "fix", ""),
-        ("runs off denied", None, "fix", ""),
-        ("runs runs unmounted", None, "mount", BOOTSTRAP),
-        ("runs runs reinstalled", None, "start", BOOTSTRAP),
-        ("reinstalled reinstalled off", None, "start", BOOTSTRAP),
-        ("runs prepared prepared", None, "start", BOOTSTRAP),
-        ("runs runs held", None, "start", BOOTSTRAP),
-        ("runs stopped emptied", None, "start", BOOTSTRAP),
-        ("runs runs old", None, "replace", REPLACE),
-        ("runs runs emptied", None, "replace", REPLACE),
-        ("runs runs deleted", None, "replace", REPLACE),
-        ("runs runs damaged", None, "replace", REPLACE),
-        ("runs runs corrupt", None, "replace", REPLACE),
-        ("runs runs alone", None, "replace", REPLACE),
-        ("alone alone stopped", None, "choose", ""),
-        ("runs runs restarting", None, "start", BOOTSTRAP),
-        ("runs runs read-only", None, "disk", BOOTSTRAP),
-        ("runs runs full", None, "disk", BOOTSTRAP),
-        ("runs runs stalled", None, "repair", BOOTSTRAP),
-        ("stalled stalled emptied", None, "repair", BOOTSTRAP),
-        ("stalled stalled off", None, "repair", BOOTSTRAP),
-        ("stalled damaged damaged", BACKUP, "restore", RESTORE),
-        ("runs runs new", None, "replace", REPLACE),
-        ("runs runs removed", None, "replace", "add-member prod-a etcd-03 --confirm prod-a"),
-        ("runs runs off", None, "respond", ""),
-        ("runs emptied off", None, "respond", ""),
-        ("off off off", BACKUP, "respond", ""),
-        ("runs emptied new", BACKUP, "restore", RESTORE),
-        ("held held held", BACKUP, "restore", RESTORE),
-        ("damaged damaged damaged", BACKUP, "restore", RESTORE),
-        ("emptied emptied emptied", BACKUP, "restore", RESTORE),
-        ("emptied emptied emptied", UNREAD, "restore", "snapshots list prod-a"),
-        ("new new new", UNREAD, "restore", "snapshots list prod-a"),
-        ("new new new", BACKUP, "restore", "bootstrap-cluster prod-a --from-snapshot latest --plan"),
-        ("new new new", NONE, "bootstrap", "bootstrap-cluster prod-a --plan"),
-    ],
-)
-def test_each_cluster_state_gets_the_expected_action_and_command(
-    conditions: str, backup: NewestBackup | None, action: str, command: str
-) -> None:
-    next_step = advise_next_step(make_cluster_state(*conditions.split()), backup)  # type: ignore[arg-type]
-    assert (next_step.action, str(next_step.command)) == (action, f"etcd-flows {command}" if command else ""), (
-        next_step.headline
-    )
+def advise(state: ClusterState, backup: NewestBackup | None = None) -> Advice:
+    return diagnose(Evidence(state, backup=backup))
 
 
 @pytest.mark.parametrize(
-    ("conditions", "action", "command"),
+    ("conditions", "backup", "diagnosis", "command"),
     [
-        ("runs runs restarting", "replace", REPLACE),
-        ("runs runs stalled", "replace", REPLACE),
-        ("stalled stalled stalled", "restore", RESTORE_AFTER_START),
-        ("stalled stalled emptied", "restore", RESTORE_AFTER_START),
-        ("stalled stalled off", "respond", ""),
-        ("restarting restarting restarting", "restore", RESTORE_AFTER_START),
+        ("runs off denied", None, "host-blocked", ""),
+        ("runs runs reinstalled", None, "member-stopped", BOOTSTRAP),
+        ("reinstalled reinstalled off", None, "not-installed", BOOTSTRAP),
+        ("runs runs held", None, "restore-interrupted", BOOTSTRAP),
+        ("runs runs old", None, "member-without-data", REPLACE),
+        ("runs runs emptied", None, "member-without-data", REPLACE),
+        ("runs runs deleted", None, "member-without-data", REPLACE),
+        ("runs runs new", None, "member-without-data", REPLACE),
+        ("runs runs corrupt", None, "member-corrupt", REPLACE),
+        ("runs runs alone", None, "two-clusters", REPLACE),
+        ("alone alone stopped", None, "two-clusters", ""),
+        ("runs runs restarting", None, "member-exits", BOOTSTRAP),
+        ("runs runs full", None, "disk-unwritable", BOOTSTRAP),
+        ("stalled stalled emptied", None, "member-silent", ""),
+        ("stalled stalled off", None, "member-silent", ""),
+        ("stalled damaged damaged", BACKUP, "majority-without-data", RESTORE),
+        ("exits held held", BACKUP, "members-held", RESTORE),
+        ("exits emptied emptied", BACKUP, "majority-without-data", RESTORE),
+        ("runs runs removed", None, "not-a-member", "add-member prod-a etcd-03 --confirm prod-a"),
+        ("runs emptied off", None, "majority-unreachable", ""),
+        ("runs emptied new", BACKUP, "majority-without-data", RESTORE),
+        ("held held held", BACKUP, "members-held", RESTORE),
+        ("damaged damaged damaged", BACKUP, "no-usable-data", RESTORE),
+        ("emptied emptied emptied", BACKUP, "no-data", RESTORE),
+        ("emptied emptied emptied", UNREAD, "no-data", "snapshots list prod-a"),
+        ("new new new", UNREAD, "no-data", "snapshots list prod-a"),
+        ("new new new", BACKUP, "no-data", "bootstrap-cluster prod-a --from-snapshot latest --plan"),
+        ("new new new", NONE, "no-cluster", "bootstrap-cluster prod-a --plan"),
     ],
 )
-def test_members_that_a_bootstrap_has_waited_for_in_vain_get_the_next_remedy(
-    conditions: str, action: str, command: str
+def test_each_cluster_state_gets_the_expected_diagnosis_and_command(
+    conditions: str, backup: NewestBackup | None, diagnosis: str, command: str
 ) -> None:
-    next_step = advise_next_step(after_failed_bootstrap(make_cluster_state(*conditions.split())), BACKUP)  # type: ignore[arg-type]
-    assert (next_step.action, str(next_step.command)) == (action, f"etcd-flows {command}" if command else "")
+    advice = advise(make_cluster_state(*conditions.split()), backup)  # type: ignore[arg-type]
+    assert (advice.diagnosis, str(advice.command)) == (diagnosis, f"etcd-flows {command}" if command else "")
 
 
 def list_step_kinds(advice: Advice) -> list[str]:
@@ -125,22 +95,6 @@ def list_step_kinds(advice: Advice) -> list[str]:
 
 def list_alternatives(advice: Advice) -> list[str]:
     return [str(step.command) for step in advice.alternatives]
-
-
-def after_failed_bootstrap(state: ClusterState) -> ClusterState:
-    """The same state, after a run of bootstrap-cluster in which no member became ready."""
-    return replace(
-        state, failed_runs=(FailedRun("bootstrap-cluster", time.time(), "it failed", "", tuple(state.facts)),)
-    )
-
-
-@pytest.mark.parametrize("condition", ["stalled", "restarting"])
-def test_a_restore_that_is_advised_after_a_failed_start_is_accepted_by_a_machine_without_the_note(
-    condition: Condition,
-) -> None:
-    state = make_cluster_state(condition, condition, condition)
-    next_step = advise_next_step(after_failed_bootstrap(state), BACKUP)
-    check_advised_flow_accepts(state, next_step)
 
 
 def with_data_dirs(state: ClusterState, **changes_by_host: dict[str, Any]) -> dict[str, HostFacts]:
@@ -197,32 +151,14 @@ def test_the_disk_space_that_the_advised_command_lacks_is_named(
 ) -> None:
     state = make_cluster_state(*cast(list[Condition], conditions.split()))
     facts = with_data_dirs(state, first={"database_bytes": database_mib << 20}, third={"free_bytes": free_mib << 20})
-    assert ("space" in list_step_kinds(advise_next_step(replace(state, facts=facts), BACKUP))) == is_named
+    assert ("space" in list_step_kinds(advise(replace(state, facts=facts), BACKUP))) == is_named
 
 
 def test_a_store_that_may_have_newer_data_is_named_before_the_restore() -> None:
     backup = replace(UNREAD, unreadable=UNREAD.problems)
-    next_step = advise_next_step(make_cluster_state("runs", "emptied", "emptied"), backup)
+    next_step = advise(make_cluster_state("runs", "emptied", "emptied"), backup)
     assert list_step_kinds(next_step) == ["store", "run"]
     assert list_alternatives(next_step) == ["etcd-flows disaster-restore prod-a --accept older-data --plan"]
-
-
-def test_a_command_that_has_just_failed_is_advised_only_with_the_required_fix() -> None:
-    failed_run = FailedRun("replace-member", time.time(), "etcd-03: its unit is masked", "unmask it")
-    next_step = advise_next_step(replace(make_cluster_state("runs", "runs", "emptied"), failed_runs=(failed_run,)))
-    assert str(next_step.details[-1]).endswith("UTC: etcd-03: its unit is masked")
-    assert [step.text for step in next_step.steps] == [
-        "Correct what made replace-member fail: unmask it",
-        "Rebuild etcd-03",
-    ]
-
-
-def test_a_restore_that_has_asked_for_a_choice_is_not_advised_again_without_one() -> None:
-    choices = (run_step("revision 5", Command("disaster-restore", "--snapshot", "a")),)
-    failed_run = FailedRun("disaster-restore", time.time(), "it is not certain", choices=choices)
-    state = replace(make_cluster_state("runs", "emptied", "emptied"), failed_runs=(failed_run,))
-    advice = advise_next_step(state, BACKUP)
-    assert (list_step_kinds(advice), advice.alternatives) == (["choose"], choices)
 
 
 @pytest.mark.parametrize(
@@ -236,7 +172,7 @@ def test_a_restore_that_has_asked_for_a_choice_is_not_advised_again_without_one(
 )
 def test_a_missing_store_is_named_first_if_the_advised_command_stores_data(conditions: str, needs_store: bool) -> None:
     state = make_cluster_state(*conditions.split())  # type: ignore[arg-type]
-    advice = with_required_store(state, advise_next_step(state), [StoreError("/backups does not exist")])
+    advice = advise(state, NewestBackup(problems=(StoreError("/backups does not exist"),), stores_missing=True))
     assert ("store" in list_step_kinds(advice)) == needs_store
 
 
@@ -250,13 +186,13 @@ def test_a_member_that_was_restored_alone_is_not_taken_for_a_second_cluster(
             HOSTS[0], timeline=replace(CURRENT_TIMELINE, members=CURRENT_TIMELINE.members[:recorded_count])
         )
     }
-    advice = advise_next_step(build_cluster_state(CLUSTER, facts, state.host_errors, state.views))
+    advice = advise(build_cluster_state(CLUSTER, facts, state.host_errors, state.views))
     assert ("TWO CLUSTERS" in advice.headline) == is_split
     assert advice.command == ("" if is_split else "etcd-flows add-member prod-a etcd-02 --confirm prod-a")
 
 
 def test_an_offered_restore_gives_up_hosts_that_are_off_and_says_to_bring_them_back_first() -> None:
-    advice = advise_next_step(make_cluster_state("alone", "stopped", "off"))
+    advice = advise(make_cluster_state("alone", "stopped", "off"))
     assert (advice.steps[0].kind, advice.steps[0].members) == ("bring-back", ("etcd-03",))
     assert [command.endswith("--dead etcd-03 --plan") for command in list_alternatives(advice)] == [True]
 
@@ -265,79 +201,68 @@ def test_an_offered_restore_gives_up_hosts_that_are_off_and_says_to_bring_them_b
     ("damaged_names", "offered_names"),
     [(["etcd-02"], ["etcd-03"]), (["etcd-03"], ["etcd-02"]), (["etcd-02", "etcd-03"], [])],
 )
-def test_only_directories_that_were_not_found_damaged_are_offered(
+def test_only_directories_whose_database_is_not_damaged_are_offered(
     damaged_names: list[str], offered_names: list[str]
 ) -> None:
     state = make_cluster_state("alone", "stopped", "stopped")
     sources = {name: f"{name}:{facts.data_dir.path}" for name, facts in state.facts.items()}
-    runs = [FailedRun("disaster-restore", time.time(), "no db", damaged_source=sources[name]) for name in damaged_names]
-    state = replace(state, failed_runs=tuple(runs))
-    advice = without_damaged_sources(state, advise_next_step(state))
+    first, second, third = ({"database_header": b"garbage" * (name in damaged_names)} for name in state.facts)
+    advice = advise(replace(state, facts=with_data_dirs(state, first=first, second=second, third=third)))
     assert list_alternatives(advice) == [
         state.restore_command("--from-data-dir", sources[name]) for name in offered_names
     ]
 
 
 @pytest.mark.parametrize(
-    ("conditions", "fallbacks", "commands"),
+    ("conditions", "fallback", "commands"),
     [
-        ("emptied emptied emptied", {"other": "a"}, [RESTORE]),
-        ("emptied emptied emptied", {"c": "b"}, ["disaster-restore prod-a --snapshot b --plan"]),
-        ("emptied emptied emptied", {"c": "b", "b": "a"}, ["disaster-restore prod-a --snapshot a --plan"]),
-        ("emptied emptied emptied", {"c": ""}, []),
-        ("new new new", {"c": "b"}, ["bootstrap-cluster prod-a --from-snapshot b --plan"]),
-        ("runs emptied emptied", {"c": "b"}, ["--from-data-dir etcd-01:", "--snapshot b"]),
+        ("emptied emptied emptied", "b", ["disaster-restore prod-a --snapshot b --plan"]),
+        ("emptied emptied emptied", "", []),
+        ("runs emptied emptied", "b", ["--from-data-dir etcd-01:", "--snapshot b"]),
     ],
 )
-def test_a_snapshot_that_was_found_damaged_is_not_offered_again(
-    conditions: str, fallbacks: dict[str, str], commands: list[str]
+def test_a_restore_that_finds_its_snapshot_damaged_offers_all_other_data(
+    conditions: str, fallback: str, commands: list[str]
 ) -> None:
-    runs = tuple(
-        FailedRun("disaster-restore", time.time(), "it is damaged", damaged_source=name, fallback=fallback)
-        for name, fallback in fallbacks.items()
-    )
-    state = replace(make_cluster_state(*cast(list[Condition], conditions.split())), failed_runs=runs)
-    advice = advise_next_step(state, replace(BACKUP, head_name="c"))
-    offered = [str(advice.command)] if advice.command else list_alternatives(advice)
+    steps, alternatives = list_other_sources(make_cluster_state(*cast(list[Condition], conditions.split())), fallback)
+    offered = [str(step.command) for step in (*steps, *alternatives) if step.command]
     assert [part in command for part, command in zip(commands, offered, strict=True)] == [True] * len(commands)
 
 
 @pytest.mark.parametrize(
-    ("conditions", "backup", "damaged_source", "is_offered"),
+    ("conditions", "backup", "is_offered"),
     [
-        ("damaged emptied emptied", None, "", True),
-        ("damaged emptied emptied", NONE, "", True),
-        ("damaged emptied emptied", replace(BACKUP, as_of=999), "", True),
-        ("damaged emptied emptied", replace(BACKUP, as_of=1000.5), "", True),
-        ("damaged emptied emptied", replace(BACKUP, as_of=1001), "", False),
-        ("damaged emptied emptied", replace(BACKUP, as_of=1001, head_name="c"), "c", True),
-        ("damaged emptied stopped", None, "", False),
-        ("damaged emptied off", None, "", False),
-        ("damaged runs runs", None, "", False),
-        ("stopped emptied emptied", None, "", False),
+        ("damaged emptied emptied", None, True),
+        ("damaged emptied emptied", NONE, True),
+        ("damaged emptied emptied", replace(BACKUP, as_of=999), True),
+        ("damaged emptied emptied", replace(BACKUP, as_of=1000.5), True),
+        ("damaged emptied emptied", replace(BACKUP, as_of=1001), False),
+        ("damaged emptied stopped", None, False),
+        ("damaged emptied off", None, False),
+        ("damaged runs runs", None, False),
+        ("stopped emptied emptied", None, False),
     ],
 )
 def test_a_salvage_is_offered_only_if_no_intact_copy_is_as_new_and_never_as_a_step(
-    conditions: str, backup: NewestBackup | None, damaged_source: str, is_offered: bool
+    conditions: str, backup: NewestBackup | None, is_offered: bool
 ) -> None:
     state = make_cluster_state(*cast(list[Condition], conditions.split()))
     data_dir = replace(state.facts["etcd-01"].data_dir, database_bytes=1 << 20, database_written=1000)
     facts = {**state.facts, "etcd-01": replace(state.facts["etcd-01"], data_dir=data_dir)}
-    runs = [FailedRun("disaster-restore", time.time(), "damaged", damaged_source=damaged_source)] * bool(damaged_source)
-    advice = advise_next_step(replace(state, facts=facts, failed_runs=tuple(runs)), backup)
+    advice = advise(replace(state, facts=facts), backup)
     assert ("salvage" in advice.flows) == is_offered
     assert "salvage" not in [step.command.name for step in advice.steps]
 
 
 def test_hosts_with_data_from_before_a_restore_are_not_called_empty() -> None:
-    advice = advise_next_step(make_cluster_state("emptied", "old", "old"), BACKUP)
+    advice = advise(make_cluster_state("emptied", "old", "old"), BACKUP)
     assert advice.headline == "QUORUM LOST: No member has current data."
 
 
 def test_data_that_a_second_restore_has_prepared_is_not_overlooked() -> None:
     state = make_cluster_state("emptied", "old", "old")
     hosts = tuple(host._replace(ready=(CURRENT_TIMELINE.number + 1, 5, 1)) for host in state.observed.hosts)
-    advice = advise_next_step(replace(state, observed=state.observed._replace(hosts=hosts)), NONE)
+    advice = advise(replace(state, observed=state.observed._replace(hosts=hosts)), NONE)
     assert (str(advice.headline).startswith("QUORUM LOST: A restore was interrupted"), advice.flow) == (
         True,
         "disaster-restore",
@@ -345,11 +270,11 @@ def test_data_that_a_second_restore_has_prepared_is_not_overlooked() -> None:
 
 
 def test_a_database_of_root_is_given_back_before_anything_is_restored() -> None:
-    state = make_cluster_state("damaged", "damaged", "damaged")
+    state = make_cluster_state("exits", "exits", "exits")
     owners = {"owner": "etcd", "file_owners": ("etcd", "root")}
     facts = with_data_dirs(state, first=owners, second=owners, third=owners)
     assert required_data_owner(CLUSTER, HOSTS[0], facts["etcd-01"]) == "etcd:etcd"
-    advice = advise_next_step(replace(state, facts=facts), BACKUP)
+    advice = advise(replace(state, facts=facts), BACKUP)
     assert (list_step_kinds(advice), str(advice.command)) == (["fix", "fix", "fix", "run"], f"etcd-flows {BOOTSTRAP}")
     assert advice.details == ("etcd-01, etcd-02, etcd-03: a reason that nobody has seen before",)
 
@@ -358,7 +283,7 @@ def test_a_learner_without_a_host_is_removed_before_a_member_joins() -> None:
     state = make_cluster_state("runs", "runs", "emptied")
     learner = MemberListEntry("beef", "", ("https://192.0.2.99:2380",), (), learner=True)
     views = {name: replace(view, members=(*view.members, learner)) for name, view in state.views.items()}
-    advice = advise_next_step(build_cluster_state(CLUSTER, state.facts, views=views))
+    advice = advise(build_cluster_state(CLUSTER, state.facts, views=views))
     assert advice.command == "etcd-flows etcdctl prod-a -- member remove beef"
 
 
@@ -369,7 +294,7 @@ def test_a_learner_is_finished_before_another_member_joins(last: Condition, comm
     learner = MemberListEntry("a2", HOSTS[2].name, (HOSTS[2].peer_url,), (), learner=True)
     views = {"etcd-01": replace(view, members=(*view.members, learner))}
     state = build_cluster_state(CLUSTER, state.facts, state.host_errors, views)
-    advice = advise_next_step(state)
+    advice = advise(state)
     assert (str(advice.command), advice.members) == (command, ("etcd-03",))
     check_advised_flow_accepts(state, advice)
 
@@ -379,27 +304,22 @@ def test_a_joining_member_leaves_another_new_machine_alone() -> None:
     assert "etcd-03" not in plan.hosts
 
 
-def test_a_host_that_differs_from_the_cluster_file_is_repaired_before_its_data_is_blamed() -> None:
-    state = replace(make_cluster_state("runs", "runs", "damaged"), hosts_with_drift=frozenset({"etcd-03"}))
-    assert advise_next_step(state).command == f"etcd-flows {BOOTSTRAP}"
-
-
 def test_a_new_cluster_that_does_not_start_has_lost_no_quorum() -> None:
     state = make_cluster_state("never started", "never started", "never started")
     state_with_drift = replace(state, hosts_with_drift=frozenset(state.facts))
-    for next_step, action in ((advise_next_step(state), "fix"), (advise_next_step(state_with_drift), "start")):
-        assert (next_step.action, str(next_step.command)) == (action, f"etcd-flows {BOOTSTRAP}")
-        assert str(next_step.headline).startswith("The cluster was created, but etcd has never served")
+    for advice, step_kinds in ((advise(state), ["fix", "run"]), (advise(state_with_drift), ["run"])):
+        assert (list_step_kinds(advice), str(advice.command)) == (step_kinds, f"etcd-flows {BOOTSTRAP}")
+        assert str(advice.headline).startswith("The cluster was created, but etcd has never served")
 
 
-@pytest.mark.parametrize(("moved", "command"), [(3, RESTORE), (2, BOOTSTRAP)])
+@pytest.mark.parametrize(("moved", "command"), [(3, f"etcd-flows {RESTORE}"), (2, "")])
 def test_only_members_that_all_have_new_addresses_are_restored_for_that(moved: int, command: str) -> None:
     previous_urls = [f"https://192.0.2.{n}:2380" if n < moved else host.peer_url for n, host in enumerate(HOSTS)]
     member_list = tuple(
         MemberListEntry(f"a{n}", host.name, (previous_urls[n],), (), False) for n, host in enumerate(HOSTS)
     )
     state = replace(make_cluster_state("stalled", "stalled", "stalled"), member_list=member_list)
-    assert advise_next_step(state, BACKUP).command == f"etcd-flows {command}"
+    assert advise(state, BACKUP).command == command
 
 
 def test_a_member_that_votes_and_serves_is_healthy_although_its_files_name_an_older_timeline() -> None:
@@ -408,21 +328,21 @@ def test_a_member_that_votes_and_serves_is_healthy_although_its_files_name_an_ol
         "etcd-03": make_member_facts(HOSTS[2], timeline=OLD_TIMELINE),
     }
     state = build_cluster_state(CLUSTER, facts, views=make_cluster_views(["runs"] * 3))
-    assert advise_next_step(state).action == "none"
+    assert advise(state).is_healthy
 
 
 def test_a_login_that_all_hosts_refuse_is_explained_once() -> None:
-    advice = advise_next_step(make_cluster_state("denied", "denied", "denied"))
+    advice = advise(make_cluster_state("denied", "denied", "denied"))
     assert advice.text == "etcd-01, etcd-02, etcd-03: login as ops was refused. What to do: check ssh.user"
 
 
 def test_members_that_the_cluster_file_lacks_are_added_to_it_first() -> None:
-    next_step = advise_next_step(make_cluster_state("runs", "runs", "runs", member_count=4))
-    assert (next_step.action, "etcd-09" in next_step.headline) == ("fix", True), next_step
+    next_step = advise(make_cluster_state("runs", "runs", "runs", member_count=4))
+    assert (next_step.diagnosis, "etcd-09" in next_step.headline) == ("voters-not-in-file", True), next_step
 
 
 def test_a_restore_without_unreachable_hosts_is_advised_only_as_a_last_resort() -> None:
-    advice = advise_next_step(make_cluster_state("runs", "off", "off"))
+    advice = advise(make_cluster_state("runs", "off", "off"))
     assert (advice.headline, list_step_kinds(advice)) == ("QUORUM LOST: 2 of 3 hosts unreachable.", ["bring-back"])
     assert list_alternatives(advice) == ["etcd-flows disaster-restore prod-a --dead etcd-02 --dead etcd-03 --plan"]
 
@@ -437,19 +357,15 @@ def test_a_restore_without_unreachable_hosts_is_advised_only_as_a_last_resort() 
 )
 def test_an_alarm_gets_the_command_that_clears_it(last: Condition, alarm: str, command: str) -> None:
     assert (
-        advise_next_step(make_cluster_state("runs", "runs", last, alarms=[f"memberID:{0xA0} alarm:{alarm}"])).command
-        == command
+        advise(make_cluster_state("runs", "runs", last, alarms=[f"memberID:{0xA0} alarm:{alarm}"])).command == command
     )
 
 
 def check_advised_flow_accepts(state: ClusterState, next_step: Advice) -> None:
     """Raise the error of the flow that the advice names, if it refuses this."""
-    if next_step.action == "repair":
-        _, after_start = rules.sequence(state.observed, rules.next_start_step)
-        assert can_only_start_members(state) or rules.advise_recovery(after_start) == "healthy"
-    elif next_step.action == "start":
+    if next_step.diagnosis in ("restore-interrupted", "not-installed", "member-stopped", "member-exits"):
         assert not plan_start_stopped_members(state).empty
-    elif next_step.action == "replace":
+    elif next_step.steps and next_step.steps[-1].kind == "run" and next_step.flow in ("add-member", "replace-member"):
         flow, _, name, *_ = str(next_step.command).split()[1:]
         assert not plan_join_of(state, name, flow).empty
     elif "disaster-restore" in next_step.text:
@@ -470,13 +386,11 @@ def test_no_command_refuses_what_is_advised(choices: Sequence[Condition]) -> Non
     for conditions in itertools.combinations_with_replacement(choices, len(HOSTS)):
         state = make_cluster_state(*conditions)
         check_advice(state, conditions)
-        if {"stalled", "restarting"} & set(conditions):
-            check_advice(after_failed_bootstrap(state), conditions)
 
 
 def check_advice(state: ClusterState, conditions: Sequence[str]) -> None:
     """Assert that the advice has a command that is accepted, or says what a person has to do."""
-    next_step = advise_next_step(state, BACKUP)
+    next_step = advise(state, BACKUP)
     try:
         check_advised_flow_accepts(state, next_step)
     except Exception as error:
@@ -485,7 +399,7 @@ def check_advice(state: ClusterState, conditions: Sequence[str]) -> None:
         assert "disaster-restore" not in next_step.command, (conditions, next_step.text)
     if not state.views:
         assert "still serve" not in next_step.text, (conditions, next_step.text)
-    assert next_step.command or next_step.action in ("none", "fix", "respond", "choose"), (conditions, next_step)
+    assert next_step.diagnosis != "unknown", conditions
     check_shape(next_step)
 
 
@@ -494,5 +408,5 @@ def check_shape(advice: Advice) -> None:
     texts = [advice.headline, *advice.details, *(step.text for step in advice.steps)]
     assert len(str(advice.headline)) <= 140, advice.headline
     assert not [text for text in texts if "etcd-flows " in text and "prod-a" in text]
-    assert bool(advice.steps) == (advice.action != "none"), advice
+    assert bool(advice.steps) != advice.is_healthy, advice
     assert not [step for step in advice.steps[:-1] if step.command], advice

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
 from tasks.advice.live import find_newest_backup
-from tasks.advice.next_step import advise_next_step
 from tasks.checks.backups import newest_backup_finding
 from tasks.snapshots.format.signing import ensure_signing_key
 from tasks.snapshots.stores.directory import DirectoryStore
@@ -40,7 +41,8 @@ def test_missing_credentials_are_reported_once_with_their_variables(
         add_stored_snapshot(DirectoryStore("local", tmp_path, cluster.name), key=key)
     backup = find_newest_backup(cluster)
 
-    advice = advise_next_step(make_cluster_state(condition, condition, condition), backup)  # type: ignore[arg-type]
+    state = make_cluster_state(condition, condition, condition)  # type: ignore[arg-type]
+    advice = diagnose(Evidence(state, backup=backup))
     finding = newest_backup_finding(cluster, backup)
 
     for text in (str(advice.text), f"{finding.text}: {finding.remedy}"):

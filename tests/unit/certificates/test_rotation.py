@@ -12,10 +12,9 @@ import pytest
 from flows.renew_certificates import plan_renewal
 from flows.reports.common import PlanModel, PlannedReport
 from flows.rotate_ca import plan_issue_stage, plan_retire_stage, plan_trust_stage
-from tasks.certificates import rotation_files
+from tasks.advice.renewal import read_next_rotation_stage
 from tasks.certificates.rotation import ca_stage_order_errors, select_hosts_for_ca_stage
 from tasks.checks.certificates import first_expiry_finding
-from tasks.checks.renewal import read_next_rotation_stage
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import EtcdFlowsError, PkiError, Refused
@@ -24,6 +23,7 @@ from tasks.install.actions import WaitUntilReady
 from tasks.install.unmanaged import user_change_errors
 from tasks.output.plain import format_state_message
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.pki import rotation_files
 from tasks.pki.authority import create_ca, load_ca
 from tasks.pki.certificates import certificate_to_pem
 from tasks.pki.plan import VerifyServedCertificates, WriteCertificates, plan_certificates

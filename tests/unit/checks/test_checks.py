@@ -10,24 +10,29 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.advice.model import Advice
-from tasks.advice.restore import NewestBackup
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.checks.backups import newest_backup_finding
 from tasks.checks.certificates import first_expiry_finding
-from tasks.checks.data import DATA_NOT_COMPARED, check_data
-from tasks.checks.inspection import HealthInspection, advise_on_refused_status
+from tasks.checks.data import check_data, has_uncompared_data
+from tasks.checks.inspection import HealthInspection
 from tasks.checks.member_health import member_health_findings
 from tasks.cluster.state import build_cluster_state
-from tasks.errors import AccessDenied, CommandFailed, Refused, StoreError
+from tasks.errors import AccessDenied, Refused, StoreError
 from tasks.etcd.errors import auth_remedy
 from tasks.etcd.etcdctl import EtcdctlConnection
-from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
+from tasks.etcd.members import ClusterView, MemberStatus
 from tasks.output.units import format_time
 from tasks.ssh.shell import ScriptOutput
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.local_cluster import make_local_cluster
 from tests.support.hosts.stub_member import install_program
-from tests.support.members.member_facts import CURRENT_TIMELINE, make_cluster_views, make_member_facts
+from tests.support.members.member_facts import (
+    CURRENT_TIMELINE,
+    make_cluster_state,
+    make_cluster_views,
+    make_member_facts,
+)
 
 MIB = 1 << 20
 CLUSTER = replace(specs.make_cluster(), source=None)
@@ -88,29 +93,27 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -
         install_program(host, "etcdctl", "echo 'Error: etcdserver: user name not found' >&2; exit 1")
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     views = {host.name: ClusterView(status, (), ()) for host in cluster.hosts}
-    inspection = HealthInspection(cluster, None, views, {}, {}, Advice("none", "healthy"))
-    (finding,), advice = check_data(inspection, deep=False)
-    assert (advice.action, advice.headline) == ("none", DATA_NOT_COMPARED)
+    inspection = HealthInspection(Evidence.from_client_ports(cluster, views, {}))
+    (finding,), difference = check_data(inspection, deep=False)
+    assert (difference, has_uncompared_data([finding])) == (None, True)
     assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", auth_remedy())
     assert "user name not found" in finding.text
 
 
 @pytest.mark.parametrize(
-    ("hashes", "action", "flow"),
-    [((7, 7, 7), "none", ""), ((8, 7, 7), "replace", "replace-member"), ((9, 8, 7), "fix", "")],
+    ("hashes", "diagnosis", "flow"),
+    [((7, 7, 7), "healthy", ""), ((8, 7, 7), "data-differs", "replace-member"), ((9, 8, 7), "data-differs", "")],
 )
 def test_members_with_different_data_are_not_healthy(
-    tmp_path: Path, hashes: tuple[int, ...], action: str, flow: str
+    tmp_path: Path, hashes: tuple[int, ...], diagnosis: str, flow: str
 ) -> None:
     cluster = make_local_cluster(tmp_path)
     for host, data_hash in zip(cluster.hosts, hashes, strict=True):
         install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}, "hash_revision": 1}}}}]'""")
-    status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
-    members = tuple(MemberListEntry("1", host.name, (), (), learner=False) for host in cluster.hosts)
-    views = {host.name: ClusterView(status, members, ()) for host in cluster.hosts}
-    state = build_cluster_state(cluster, {host.name: make_member_facts(host) for host in cluster.hosts}, views=views)
-    advice = check_data(HealthInspection(cluster, state, views, {}, {}, Advice("none", "healthy")), deep=False).advice
-    assert (advice.action, advice.flow, advice.members) == (action, flow, ("etcd-01",) if flow else ())
+    state = make_cluster_state("runs", "runs", "runs", cluster=cluster)
+    difference = check_data(HealthInspection(Evidence(state)), deep=False).difference
+    advice = diagnose(Evidence(state, data_difference=difference))
+    assert (advice.diagnosis, advice.flow, advice.members) == (diagnosis, flow, ("etcd-01",) if flow else ())
 
 
 def test_a_member_of_another_cluster_is_not_compared(tmp_path: Path) -> None:
@@ -119,7 +122,7 @@ def test_a_member_of_another_cluster_is_not_compared(tmp_path: Path) -> None:
         install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}, "hash_revision": 1}}}}]'""")
     views = make_cluster_views(("alone", "runs", "runs"), cluster=cluster)
     state = build_cluster_state(cluster, {host.name: make_member_facts(host) for host in cluster.hosts}, views=views)
-    findings, _ = check_data(HealthInspection(cluster, state, views, {}, {}, Advice("replace", "two")), deep=False)
+    findings, _ = check_data(HealthInspection(Evidence(state)), deep=False)
     assert [finding.level for finding in findings] == ["ok"]
 
 
@@ -130,10 +133,9 @@ def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
     with pytest.raises(AccessDenied) as excinfo:
         EtcdctlConnection(shell).view()
     assert "create users with the role root" in (excinfo.value.remedy or "")
-    advice = advise_on_refused_status(CLUSTER, {"etcd-01": excinfo.value})
-    assert advice
+    state = make_cluster_state("stalled", "stalled", "stalled")
+    advice = diagnose(Evidence(replace(state, member_errors={"etcd-01": excinfo.value})))
     assert str(advice.headline).startswith("etcd's authentication refuses etcd-flows")
-    assert advise_on_refused_status(CLUSTER, {"etcd-01": CommandFailed("no response")}) is None
 
 
 def test_a_corrupt_alarm_takes_precedence_over_a_full_database() -> None:

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from flows.declarations import FLOWS
-from tasks.advice.model import Advice
-from tasks.checks.member_health import advise_on_health_errors, member_health_findings, select_health_errors
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
+from tasks.checks.member_health import member_health_findings, select_health_errors
 from tasks.checks.summary import ClusterOverview
 from tasks.config.cluster import Cluster, MemberEndpoint
 from tasks.errors import HostUnreachable
@@ -51,6 +52,15 @@ class Observation:
 
     def judge(self, cluster: Cluster) -> list[Finding]:
         """Return the findings, if these are the members of ``cluster``."""
+        state = self._ask_members(cluster).state
+        return member_health_findings(cluster, state.views, state.member_errors, {cluster.members[0].name: self.quota})
+
+    def gather(self, cluster: Cluster) -> Evidence:
+        """Return the evidence for a diagnosis; an error about something else than the members is not a part of it."""
+        findings = [Finding("error", "certificates", "they expire tomorrow"), *self.judge(cluster)]
+        return replace(self._ask_members(cluster), health_errors=select_health_errors(findings))
+
+    def _ask_members(self, cluster: Cluster) -> Evidence:
         names = [member.name for member in cluster.members]
         views = {
             name: ClusterView(replace(STATUS, name=name, member_id=f"a{number}"), self.entries, ())
@@ -59,7 +69,7 @@ class Observation:
         if first := views.get(names[0]):
             views[names[0]] = replace(first, status=replace(first.status, **self.first_status), **self.first_view)
         errors = {name: HostUnreachable("no response", remedy="start it") for name in names[self.responding :]}
-        return member_health_findings(cluster, views, errors, {names[0]: self.quota})
+        return Evidence.from_client_ports(cluster, views, errors)
 
 
 def with_database(size_mib: int, used_mib: int, **changes: Any) -> dict[str, Any]:
@@ -148,20 +158,16 @@ def test_each_problem_has_a_remedy_that_the_cluster_supports(cluster: Cluster) -
 
 
 def test_each_step_for_a_member_that_refuses_our_user_has_one_command() -> None:
-    findings = Observation(first_view={"refused": "etcdserver: permission denied"}).judge(MANAGED)
-    advice = advise_on_health_errors(Advice("none", "healthy"), findings)
+    advice = diagnose(Observation(first_view={"refused": "etcdserver: permission denied"}).gather(MANAGED))
     assert [str(step.text).count("`") for step in (*advice.steps, *advice.alternatives)] == [2, 2]
 
 
 @pytest.mark.parametrize(("observation", "expected"), CASES.values(), ids=list(CASES))
 def test_advice_and_overview_say_healthy_only_without_an_error(observation: Observation, expected: list[str]) -> None:
-    findings = [Finding("error", "certificates", "they expire tomorrow"), *observation.judge(ENDPOINTS)]
     is_healthy = not any(problem.startswith("error") for problem in expected)
-    assert (advise_on_health_errors(Advice("none", "healthy"), findings).action == "none") is is_healthy
-    assert advise_on_health_errors(Advice("respond", "bring it back"), findings).action == "respond"
     overview = ClusterOverview("prod-a", "prod-a")
-    overview.add_members(ENDPOINTS, [STATUS] * 3, (), select_health_errors(findings))
-    assert overview.state == ("healthy" if is_healthy else "degraded")
+    overview.add_members(observation.gather(ENDPOINTS), ())
+    assert (overview.state == "healthy", overview.diagnosis == "healthy") == (is_healthy, is_healthy)
 
 
 @pytest.mark.parametrize(

@@ -6,18 +6,18 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.advice.model import Advice
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence, Membership
 from tasks.checks.inspection import HealthInspection
-from tasks.checks.voters import Membership, advise_on_wrong_voters, check_voters, voters_finding
+from tasks.checks.voters import check_voters, voters_finding
 from tasks.config.cluster import Cluster, MemberEndpoint
-from tasks.errors import CommandFailed
+from tasks.errors import CommandFailed, HostUnreachable
 from tasks.etcd.raft_status import parse_raft_member_ids
-from tests.support.members.member_facts import CLUSTER, make_cluster_state
+from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.ports import free_port
 
 STATE = make_cluster_state("runs", "runs", "runs")
 ENTRIES = STATE.views["etcd-01"].members
-HEALTHY = Advice("none", "healthy")
 ENDPOINTS = replace(
     CLUSTER,
     hosts=(),
@@ -29,9 +29,15 @@ def make_membership(raft_ids: str, member_count: int = 3) -> Membership:
     return Membership(ENTRIES[:member_count], frozenset(raft_ids.split()))
 
 
-def make_inspection(cluster: Cluster, version: str = "3.6.17", advice: Advice = HEALTHY) -> HealthInspection:
-    views = {name: replace(view, status=replace(view.status, version=version)) for name, view in STATE.views.items()}
-    return HealthInspection(cluster, STATE if cluster.hosts else None, views, {}, {}, advice)
+def observe(cluster: Cluster, raft_ids: str, version: str = "3.6.17", third: Condition = "runs") -> Evidence:
+    """Return the evidence about two members that serve, and a third one in that condition."""
+    state = make_cluster_state("runs", "runs", third)
+    views = {name: replace(view, status=replace(view.status, version=version)) for name, view in state.views.items()}
+    errors = {name: HostUnreachable("no response") for name in STATE.views.keys() - views.keys()}
+    evidence = Evidence.from_client_ports(cluster, views, errors)
+    if cluster.hosts:
+        evidence = Evidence(replace(state, cluster=cluster, views=views))
+    return replace(evidence, wrong_voters=make_membership(raft_ids))
 
 
 @pytest.mark.parametrize(
@@ -69,35 +75,33 @@ def test_a_member_list_that_has_changed_between_the_readings_is_no_error() -> No
 def test_a_removed_voter_is_advised_a_start_with_etcd_3_7(
     cluster: Cluster, version: str, first_step: str, command: str
 ) -> None:
-    advice = advise_on_wrong_voters(make_inspection(cluster, version), make_membership("a0 a1 a2 f"))
-    assert advice
+    advice = diagnose(observe(cluster, "a0 a1 a2 f", version))
     assert str(advice.steps[0].text).startswith(first_step)
     assert str(advice.command).split()[:2] == command.split()
 
 
 @pytest.mark.parametrize(
-    ("cluster", "other_advice", "first_step"),
+    ("cluster", "raft_ids", "third", "diagnosis"),
     [
-        (CLUSTER, Advice("repair", "", members=("etcd-03",)), "Rebuild etcd-03"),
-        (ENDPOINTS, Advice("respond", "", members=("etcd-03",)), "Remove etcd-03"),
-        (CLUSTER, Advice("repair", "", members=("etcd-02",)), None),
-        (CLUSTER, Advice("respond", "", members=("etcd-03",)), None),
-        (CLUSTER, Advice("disk", "", members=("etcd-03",)), None),
+        (CLUSTER, "a0 a1 f", "stalled", "voter-missing"),
+        (ENDPOINTS, "a0 a1 f", "stalled", "voter-missing"),
+        (CLUSTER, "a0 a2 f", "stalled", "member-silent"),
+        (CLUSTER, "a0 a1 f", "off", "host-unreachable"),
+        (CLUSTER, "a0 a1 f", "read-only", "disk-unwritable"),
     ],
 )
 def test_a_member_that_raft_lacks_is_rebuilt_unless_there_is_another_problem(
-    cluster: Cluster, other_advice: Advice, first_step: str | None
+    cluster: Cluster, raft_ids: str, third: Condition, diagnosis: str
 ) -> None:
-    advice = advise_on_wrong_voters(make_inspection(cluster, advice=other_advice), make_membership("a0 a1 f"))
-    assert (advice and " ".join(str(advice.steps[0].text).split()[:2]).rstrip(",")) == first_step
+    assert diagnose(observe(cluster, raft_ids, third=third)).diagnosis == diagnosis
 
 
 def test_voters_that_cannot_be_read_are_reported_as_not_compared() -> None:
     url = f"http://127.0.0.1:{free_port()}"
-    inspection = make_inspection(replace(ENDPOINTS, endpoints=(MemberEndpoint(url, None, url, "etcd-01"),)))
-    for views, reason in ((inspection.views, f"could not read {url}/debug/vars"), ({}, "no leader responds")):
-        (finding,), advice = check_voters(replace(inspection, views=views))
-        assert (finding.level, advice) == ("warning", HEALTHY)
+    cluster = replace(ENDPOINTS, endpoints=(MemberEndpoint(url, None, url, "etcd-01"),))
+    for views, reason in ((STATE.views, f"could not read {url}/debug/vars"), ({}, "no leader responds")):
+        (finding,), wrong_voters = check_voters(HealthInspection(Evidence.from_client_ports(cluster, views, {})))
+        assert (finding.level, wrong_voters) == ("warning", None)
         assert f"not compared with the member list: {reason}" in finding.text
 
 

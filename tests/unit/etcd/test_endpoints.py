@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from tasks.advice.next_step import advise_from_endpoints
+from tasks.advice.diagnoses import diagnose
+from tasks.advice.evidence import Evidence
 from tasks.config.cluster import MemberEndpoint
 from tasks.errors import HostUnreachable
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
@@ -28,20 +29,20 @@ def make_view(number: int, **changes: Any) -> ClusterView:
 
 
 @pytest.mark.parametrize(
-    ("leaders", "action", "headline"),
+    ("leaders", "diagnosis", "headline"),
     [
-        ("111", "none", "healthy (3/3 members)"),
-        ("11", "respond", "10.0.0.13:2379 unreachable; the other members still serve clients."),
-        ("0", "respond", "QUORUM LOST: 10.0.0.11:2379 can only be read."),
-        ("", "respond", "No member responds on its client port"),
+        ("111", "healthy", "healthy (3/3 members)"),
+        ("11", "member-unreachable", "10.0.0.13:2379 unreachable; the other members still serve clients."),
+        ("0", "no-leader", "QUORUM LOST: 10.0.0.11:2379 can only be read."),
+        ("", "no-response", "No member responds on its client port"),
     ],
 )
 def test_the_advice_depends_on_which_members_respond_and_have_a_leader(
-    leaders: str, action: str, headline: str
+    leaders: str, diagnosis: str, headline: str
 ) -> None:
     views = {NAMES[number]: make_view(number + 1, leader_id=leader) for number, leader in enumerate(leaders)}
     unreachable_errors = {name: HostUnreachable("no response", host=name) for name in NAMES if name not in views}
-    advice = advise_from_endpoints(CLUSTER, views, unreachable_errors)
-    assert advice.action == action
+    advice = diagnose(Evidence.from_client_ports(CLUSTER, views, unreachable_errors))
+    assert advice.diagnosis == diagnosis
     assert str(advice.headline).startswith(headline)
     assert bool(advice.command) is (leaders == "0"), "the newest data may be lost with that member"

@@ -21,8 +21,8 @@ from tests.support.config import etcd_specs as specs
 STOPPED = Finding("error", "service", "etcd is inactive", "etcd-02", "read the log")
 OVERDUE = Finding("warning", "backups", "the backup is overdue", None, "take one")
 FULL = Finding("error", "disk", "1 MiB free", "etcd-02", "free up disk space")
-START = Advice("start", "etcd-02 stopped.", (run_step("Start etcd", Command("bootstrap-cluster", cluster="prod-a")),))
-BRING_BACK = Advice("respond", "etcd-02 unreachable.", (NextStep("bring-back", "Bring it back"),))
+START = Advice("etcd-02 stopped.", (run_step("Start etcd", Command("bootstrap-cluster", cluster="prod-a")),))
+BRING_BACK = Advice("etcd-02 unreachable.", (NextStep("bring-back", "Bring it back"),))
 CLOCKS = Finding("ok", "clock", "clocks agree")
 
 
@@ -31,7 +31,7 @@ CLOCKS = Finding("ok", "clock", "clocks agree")
     [
         (START, "prod-a: etcd-02 stopped.", [FULL]),
         (BRING_BACK, "prod-a: etcd-02 unreachable.", [STOPPED, OVERDUE, FULL]),
-        (Advice("none", "healthy"), "prod-a: etcd-02: etcd is inactive", [STOPPED, OVERDUE, FULL]),
+        (Advice("healthy", diagnosis="healthy"), "prod-a: etcd-02: etcd is inactive", [STOPPED, OVERDUE, FULL]),
     ],
 )
 def test_no_remedy_contradicts_the_advised_command(advice: Advice, first: str, remedies: list[Finding]) -> None:

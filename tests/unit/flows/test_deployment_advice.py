@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,6 @@ from flows.declarations import FLOWS
 from flows.declarations.deployments import deployment_name
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.suspend import _described
-from tasks.cluster.failed_runs import note_damage, read_failed_runs
 from tasks.errors import SnapshotDamaged
 from tasks.findings import Finding
 from tasks.messages import Command, Message, Options
@@ -136,14 +134,6 @@ def test_artifacts_and_events_name_deployments(monkeypatch: pytest.MonkeyPatch) 
     advice = f"run: deployment {deployment_name('snapshot-backup', 'prod-a')} with cluster=prod-a"
     assert str(run.artifacts["prod-a-report"]).count(advice) == len(("error", "table"))
     assert run.payloads["cluster.unhealthy"] == {"advice": advice, "errors": [advice]}
-
-
-def test_the_remedy_of_an_earlier_run_names_parameters(tmp_path: Path) -> None:
-    cluster = load_cluster_text(MINIMAL)
-    cluster = replace(cluster, pki=cluster.pki.replace(state_dir=tmp_path / "state"))
-    note_damage(cluster, "a", SnapshotDamaged("damaged", remedy=Message("add ", Options("--store", "nas"))))
-    (failed_run,) = read_failed_runs(cluster)
-    assert PROD.format_message(failed_run.remedy) == "add store=nas"
 
 
 def test_text_that_only_looks_like_a_command_is_unchanged() -> None:

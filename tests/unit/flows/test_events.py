@@ -15,7 +15,7 @@ from flows.declarations.options import FlowOptions
 from flows.disaster_restore import plan_restore
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.verify_snapshots import verify_snapshots
-from tasks.advice.model import Advice
+from tasks.advice.evidence import Evidence
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.publishing import publish_health
 from tasks.errors import InputError
@@ -23,6 +23,7 @@ from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, EventName
 from tasks.plans.model import NoLock, Outcome, RunContext
 from tasks.restore.events import publish_completion, publish_start_and_failure
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
+from tests.support.members.member_facts import make_cluster_state
 from tests.support.prefect.recording_run import RecordingRun
 from tests.support.restore.restores import make_restore, make_state
 
@@ -50,7 +51,9 @@ def complete_restore(_directory: Path) -> None:
 
 
 def check_healthy_cluster(_directory: Path) -> None:
-    inspection = HealthInspection(load_cluster_text(MINIMAL), None, {}, {}, {}, Advice("none", "healthy"))
+    inspection = HealthInspection(
+        Evidence(make_cluster_state("runs", "runs", "runs", cluster=load_cluster_text(MINIMAL)))
+    )
     publish_health(inspection.cluster, inspection, [])
 
 

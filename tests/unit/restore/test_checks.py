@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tasks.cluster.state import ClusterState
+from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster, RestoreHooks
 from tasks.config.secrets import SecretRef
 from tasks.errors import EtcdFlowsError, Refused
@@ -24,7 +24,12 @@ from tasks.restore.source import RestoreSource
 from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease
 from tasks.snapshots.format.manifest import ManifestMember
 from tasks.timelines.record import TimelineSource
-from tests.support.members.member_facts import CURRENT_TIMELINE, make_cluster_state, make_member_facts
+from tests.support.members.member_facts import (
+    CURRENT_TIMELINE,
+    make_cluster_state,
+    make_cluster_views,
+    make_member_facts,
+)
 from tests.support.restore.restores import SNAPSHOT, make_cluster, make_restore, make_state
 
 NEWEST, NAMED = SnapshotChoice(), SnapshotChoice(SNAPSHOT)
@@ -182,8 +187,8 @@ def make_state_with_pending_hook() -> ClusterState:
 
 def make_state_with_alarm() -> ClusterState:
     state = make_restored_state("runs runs runs", FROM_SNAPSHOT)
-    assert state.quorum
-    return replace(state, quorum=replace(state.quorum, alarms=(("NOSPACE", "a0"),)))
+    views = make_cluster_views(["runs"] * 3, alarms=[f"memberID:{0xA0} alarm:NOSPACE"])
+    return build_cluster_state(state.cluster, state.facts, views=views)
 
 
 @pytest.mark.parametrize(
@@ -195,7 +200,10 @@ def make_state_with_alarm() -> ClusterState:
         (make_state_with_alarm(), "DATABASE FULL", "bootstrap-cluster"),
     ],
 )
-def test_a_repeated_restore_offers_both_ways_while_work_remains(state: ClusterState, finding: str, repair: str) -> None:
+def test_a_repeated_restore_offers_both_ways_while_work_remains(
+    state: ClusterState, finding: str, repair: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tasks.advice.live.probe_members", lambda *_: {})  # these hosts exist only as facts
     with pytest.raises(Refused, match=f"was last restored from {SNAPSHOT} .*{finding}") as refusal:
         repetition.find_completed_restore(state, NAMED, make_fetched_source(), AGAIN)
     assert "interrupted" not in str(refusal.value)

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.cluster.failed_runs import read_failed_runs
 from tasks.config.cluster import Cluster
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import S3Settings, SigningSettings, StoreSettings
@@ -201,7 +200,10 @@ def test_a_damaged_snapshot_is_read_from_another_store_or_the_one_before_it_is_n
     with pytest.raises(StoreCorrupt) as damage:
         fetch_choice(cluster, SnapshotChoice("latest"), tmp_path / "second")
     assert damage.value.remedy == f"restore the backup before it: --snapshot {old}"
-    assert [(run.damaged_source, run.fallback) for run in read_failed_runs(cluster)] == [(new, old)]
+
+    with pytest.raises(StoreCorrupt):
+        fetch_source(cluster, SnapshotChoice("latest"), (), tmp_path, marks_damage=True)
+    assert fetch_choice(cluster, SnapshotChoice("latest"), tmp_path / "third").source.name == old
 
 
 def test_an_unreadable_manifest_is_ignored_unless_all_are_unreadable(stores: Stores) -> None:

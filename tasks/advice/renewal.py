@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import NamedTuple
 
-from tasks.certificates.rotation_files import read_ca_rotation
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.messages import Command, Message
+from tasks.pki.rotation_files import read_ca_rotation
 
 #: How to continue a replacement of the CA, by its next stage.
 _ROTATION_INSTRUCTIONS = {

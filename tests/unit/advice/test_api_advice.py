@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
-from tasks.checks.kubernetes import advise_on_api_servers
+from tasks.advice.data import advise_on_api_servers
+from tasks.advice.evidence import Evidence
 from tasks.kubernetes.api_server import ApiServerStatus
-from tests.support.members.member_facts import CLUSTER
+from tests.support.members.member_facts import CLUSTER, make_cluster_state
 
 
 @pytest.mark.parametrize(
@@ -22,5 +23,5 @@ from tests.support.members.member_facts import CLUSTER
 )
 def test_a_restart_is_advised_only_where_it_can_help(states: tuple[Any, ...], expected: object) -> None:
     statuses = {host.name: ApiServerStatus(state) for host, state in zip(CLUSTER.hosts, states, strict=True)}
-    advice = advise_on_api_servers(CLUSTER, statuses)
+    advice = advise_on_api_servers(Evidence(make_cluster_state("runs", "runs", "runs"), api_servers=statuses))
     assert (advice and (str(advice.headline).startswith("KUBERNETES IS DOWN"), advice.flow, advice.members)) == expected

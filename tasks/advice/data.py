@@ -1,0 +1,161 @@
+"""The advice for members that serve: about their alarms, their data and their clients. Pure.
+
+:mod:`tasks.advice.diagnoses` has the conditions.
+"""
+
+from __future__ import annotations
+
+from tasks.advice.evidence import Evidence, MissingData
+from tasks.advice.model import Advice
+from tasks.advice.steps import (
+    CHOOSE_DATA_STEP,
+    bootstrap_step,
+    describe_reasons,
+    join_names,
+    member_restore_step,
+    rebuild_step,
+    remedy_steps,
+    remove_member_step,
+)
+from tasks.cluster.inventory import build_restore_command
+from tasks.etcd.errors import is_auth_error, list_auth_steps
+from tasks.kubernetes.api_server import API_SERVER_LOG
+from tasks.messages import Command, Message
+from tasks.next_steps import NextStep, run_step
+from tasks.output.units import plural
+from tasks.overrides import Override
+from tasks.snapshots.capture.comparison import build_confirmation_command, describe_missing_heads
+from tasks.snapshots.verify.continuation import may_continue
+
+COMPARE_KEYS = "on each member, read keys whose correct values you know (with `etcdctl get`)"
+
+
+def advise_on_corrupt_alarm(evidence: Evidence) -> Advice | None:
+    """Advise on a CORRUPT alarm of members without a majority; one about unreachable hosts has to wait for those."""
+    state, quorum = evidence.state, evidence.state.quorum
+    if quorum is None or not quorum.has_any_corrupt_alarm or evidence.member_to_rebuild:
+        return None
+    if quorum.corrupt_members and set(quorum.corrupt_members) <= set(state.unreachable_hosts):
+        return None
+    names = quorum.healthy
+    source = next((name for name in names if name not in state.damaged), names[0])
+    comparison = NextStep("fix", COMPARE_KEYS.capitalize(), members=names)
+    restore = member_restore_step(state, source, "--accept", Override.CORRUPT)
+    return Advice("no majority of its members agrees.", (comparison, restore), names)
+
+
+def advise_on_full_database(evidence: Evidence) -> Advice | None:
+    """Advise on a NOSPACE alarm. A higher quota needs all members."""
+    state, cluster, alarms = evidence.state, evidence.cluster, evidence.alarms
+    if {alarm.kind for alarm in alarms} != {"NOSPACE"} or evidence.member_to_rebuild:
+        return None
+    if evidence.has_hosts and state.quorum is None:
+        return None
+    full_ids = {alarm.member_id for alarm in alarms}
+    names = tuple(name for name, status in state.statuses.items() if status.member_id in full_ids) or tuple(state.views)
+    steps: tuple[NextStep, ...] = (run_step("Free up space", Command("maintain-cluster", cluster=cluster)),)
+    if len(state.views) == len(cluster.members) and not cluster.is_externally_managed:
+        quota = NextStep("fix", "Raise etcd.quota in the cluster file")
+        steps = (quota, bootstrap_step(cluster, "Apply the new quota"))
+    return Advice(f"DATABASE FULL on {join_names(names)}: the cluster refuses writes.", steps, names)
+
+
+def advise_on_different_data(evidence: Evidence) -> Advice | None:
+    """Advise on members whose hashes differ, although etcd has raised no alarm about them."""
+    if evidence.data_difference is None:
+        return None
+    state, (finding, sides) = evidence.state, evidence.data_difference
+    headline = Message("DATA DIFFERS: ", finding.text, ".")
+    if state.quorum is None:
+        return Advice(headline, remedy_steps(finding.remedy))
+    details = tuple(side.description for side in sides)
+    if not finding.host:
+        steps = (NextStep("fix", COMPARE_KEYS.capitalize(), members=state.serving_members), CHOOSE_DATA_STEP)
+        restores = tuple(member_restore_step(state, side.names[0]) for side in sides)
+        return Advice(headline, steps, alternatives=restores, details=details)
+    # etcd allows only one learner, and that can't be finished while the others disagree.
+    learner = next((member for member in state.quorum.members if member.learner), None)
+    if learner and learner != state.quorum.membership_by_host.get(finding.host):
+        text = f"Remove the learner, since {finding.host} can't be rebuilt while one is listed"
+        return Advice(headline, (remove_member_step(state.cluster, learner.member_id, text),), (finding.host,))
+    rebuild = rebuild_step(state.cluster, finding.host, f"Rebuild {finding.host}; its data stays on its host")
+    minorities = [side for side in sides if len(side.names) < state.quorum.majority]
+    restores = tuple(member_restore_step(state, side.names[0]) for side in minorities)
+    return Advice(headline, (rebuild,), (finding.host,), restores, details)
+
+
+def advise_on_missing_data(evidence: Evidence) -> Advice | None:
+    """Offer both ways out: to restore the writes that the cluster lacks, or to keep its data."""
+    missing = evidence.missing_data
+    if missing is None or not (restores := list_missing_data_restores(evidence, missing)):
+        return None
+    cluster, (heads, serving) = evidence.cluster, missing
+    confirmation = run_step("If the cluster's data is right, confirm that", build_confirmation_command(cluster))
+    is_certain = serving is None or not all(may_continue(serving, head) for head in heads)
+    headline = f"{'DATA MISSING' if is_certain else 'DATA NOT VERIFIED'}: {describe_missing_heads(heads, serving)}."
+    comparisons = tuple(
+        f"to see which keys of {head.name} the cluster lacks, without changing any: "
+        + Command("restore-keys", "--from", head.name, "--prefix", "", cluster=cluster)
+        for head in heads
+        if head.is_stored
+    )
+    return Advice(headline, (CHOOSE_DATA_STEP,), alternatives=(*restores, confirmation), details=comparisons)
+
+
+def list_missing_data_restores(evidence: Evidence, missing: MissingData) -> list[NextStep]:
+    """Return one step for each copy with writes that the cluster lacks."""
+    if evidence.has_hosts:
+        text = "To restore the missing data (the cluster's is stored first)"
+        return [run_step(text, build_restore_command(evidence.state, head)) for head in missing.heads]
+    text = "To fetch the missing data, which you then restore on all members with etcdutl"
+    stored_heads = [head for head in missing.heads if head.is_stored]
+    return [run_step(text, Command("snapshots fetch", head.name, cluster=evidence.cluster)) for head in stored_heads]
+
+
+def advise_on_api_servers(evidence: Evidence) -> Advice | None:
+    """Advise on the API servers of a healthy etcd that are known not to work."""
+    cluster, statuses = evidence.cluster, evidence.api_servers
+    missing = tuple(name for name, status in statuses.items() if status.state == "missing")
+    failing = tuple(name for name, status in statuses.items() if status.state == "failing")
+    if not (names := failing or missing):
+        return None
+    prefix = "KUBERNETES IS DOWN: " if len(failing) + len(missing) == len(cluster.hosts) else ""
+    headline = f"{prefix}etcd is healthy, but the API server does not work on {join_names(names)}."
+    steps: tuple[NextStep, ...] = (NextStep("fix", "Put that file back", members=names),)
+    if failing:
+        review = f"If its log ({API_SERVER_LOG}) shows a cause on the host, correct that"
+        steps = (NextStep("review", review, members=names), bootstrap_step(cluster, "Restart it"))
+    details = describe_reasons({name: statuses[name].reason for name in names})
+    return Advice(headline, steps, names, details=details)
+
+
+def advise_on_health_errors(evidence: Evidence) -> Advice | None:
+    """Advise the first remedy of the errors about members that no other diagnosis explains."""
+    errors = evidence.health_errors
+    if not errors:
+        return None
+    first = next((error for error in errors if error.remedy), errors[0])
+    names = (first.host,) if first.host else ()
+    headline = Message(first.summary, ".")
+    view = evidence.state.views.get(first.host or "")
+    if first.check == "access" and view and is_auth_error(view.refused):
+        step, *alternatives = list_auth_steps(names)
+        return Advice(headline, (step,), names, tuple(alternatives))
+    return Advice(headline, remedy_steps(first.remedy, names), names)
+
+
+def advise_on_unknown_state(evidence: Evidence) -> Advice | None:
+    """Say that the cluster is not healthy, if nothing explains why."""
+    state = evidence.state
+    names = tuple(host.name for host in state.observed.hosts if host.name not in state.serving_members)
+    if not evidence.has_hosts or (state.quorum and evidence.recovery == "healthy"):
+        return None
+    details = describe_reasons({name: error.message for name, error in state.member_errors.items()})
+    step = NextStep("review", "Check again; if it stays so, find the cause in the logs of the members", members=names)
+    return Advice("The members are no healthy cluster, and nothing shows why.", (step,), names, details=details)
+
+
+def describe_healthy_cluster(evidence: Evidence) -> Advice:
+    """Say that nothing has to be done."""
+    count = len(evidence.cluster.members)
+    return Advice(f"healthy ({len(evidence.state.views)}/{plural(count, 'member')})")

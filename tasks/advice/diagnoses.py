@@ -1,0 +1,464 @@
+"""The one table of diagnoses. A cluster gets the advice of the first row that applies to it. Pure.
+
+It reads like the triage page of a runbook: this machine, the hosts, the network, the processes, the members, the data.
+So a cause comes before its symptoms, and nothing that replaces data is advised while an earlier row applies. A restore
+is advised only where data was seen to be gone or damaged, or where only a restore can change the member list. It is
+offered, as an alternative, to an operator who gives up hosts (rule 57).
+
+Each row has a stable name, its condition, its remedy, and the function that tests the condition and words the advice.
+``docs/diagnoses.md`` is generated from the table, and ``tests/unit/advice/test_diagnoses.py`` has a state for each row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from tasks.advice import access, data, hosts, membership, network, processes, restore
+from tasks.advice.evidence import Evidence
+from tasks.advice.model import HEALTHY, Advice
+from tasks.advice.steps import add_prerequisites, describe_reasons
+from tasks.messages import Message
+from tasks.snapshots.capture.comparison import describe_missing_heads
+
+
+@dataclass(frozen=True)
+class Diagnosis:
+    """A row of the table.
+
+    Args:
+        name: For ``--json``, events and the documentation; it does not change.
+        condition: What has to be observed, in Markdown.
+        remedy: What is advised, in Markdown. It names each flow that the advice may run.
+        advise: Returns the advice, or None unless the condition is met.
+    """
+
+    name: str
+    condition: str
+    remedy: str
+    advise: Callable[[Evidence], Advice | None]
+
+
+_THIS_MACHINE = (
+    Diagnosis(
+        "locked",
+        "Something is wrong, and another run is changing the hosts.",
+        "Wait until it has ended.",
+        access.advise_on_lock,
+    ),
+    Diagnosis(
+        "login-failed",
+        "etcd requires a user and a password, and rejects ours.",
+        "Correct `client_login` in the cluster file.",
+        access.advise_on_failed_login,
+    ),
+    Diagnosis(
+        "auth-refused",
+        "Enough members run for a quorum, but etcd's authentication refuses even the request for their status.",
+        "Create our users in etcd.",
+        access.advise_on_refused_status,
+    ),
+    Diagnosis(
+        "members-not-asked",
+        "etcdctl can't be run on a host; or, without SSH, all members refuse our requests.",
+        "Correct what the error names. Nothing is concluded about such a member.",
+        access.advise_on_unasked_members,
+    ),
+    Diagnosis(
+        "no-response",
+        "No host responds; or, without SSH, no member.",
+        "Check the network of this machine first, and then the hosts.",
+        access.advise_on_no_response,
+    ),
+)
+
+_HOSTS = (
+    Diagnosis(
+        "started-by-hand",
+        "An etcd outside of our unit has a member's data open.",
+        "Stop that process, and start the unit with `bootstrap-cluster`.",
+        hosts.advise_on_etcd_started_by_hand,
+    ),
+    Diagnosis(
+        "data-dir-changed",
+        "The cluster file has another `data_dir` than the one that has a member's data.",
+        "Set it back.",
+        hosts.advise_on_changed_data_dir,
+    ),
+    Diagnosis(
+        "host-blocked",
+        "A host refuses our login, belongs to another cluster or tool, has `--force-new-cluster` in its settings, or "
+        "is in the middle of an adoption.",
+        "Correct what the error names; finish an adoption with `adopt-cluster`, or undo it with `destroy-cluster`.",
+        hosts.advise_on_blocked_hosts,
+    ),
+    Diagnosis(
+        "disk-not-mounted",
+        "A host has no data, and a disk that `/etc/fstab` has for it is not mounted.",
+        "Mount it, and run `bootstrap-cluster`.",
+        hosts.advise_on_unmounted_disks,
+    ),
+    Diagnosis(
+        "disk-unwritable",
+        "A member does not serve, and its disk is read-only or full.",
+        "Make it writable, and run `bootstrap-cluster`.",
+        hosts.advise_on_unwritable_disks,
+    ),
+    Diagnosis(
+        "address-missing",
+        "A member does not serve, and its host lacks the address that it has to listen on.",
+        "Give the host that address, or the cluster file the new one, and run `bootstrap-cluster`.",
+        hosts.advise_on_missing_addresses,
+    ),
+    Diagnosis(
+        "port-taken",
+        "A member does not serve, and another process listens on one of its ports.",
+        "Stop that process, and run `bootstrap-cluster`.",
+        hosts.advise_on_taken_ports,
+    ),
+    Diagnosis(
+        "files-of-another-user",
+        "A member has ended, its files belong to another user, and no flow would change that.",
+        "Run the printed `chown`, and `bootstrap-cluster`.",
+        hosts.advise_on_file_owners,
+    ),
+    Diagnosis(
+        "process-frozen",
+        "A member does not answer, and a signal or a debugger has stopped its process.",
+        "Let it continue.",
+        processes.advise_on_frozen_processes,
+    ),
+    Diagnosis(
+        "disk-stalled",
+        "A member does not answer, and waits for one request to its disk for seconds.",
+        "Repair the disk, or thaw its filesystem.",
+        processes.advise_on_stalled_disks,
+    ),
+    Diagnosis(
+        "connections-exhausted",
+        "A member does not answer, and has as many connections or open files as its limit allows.",
+        "Restart the client that has the most, or raise the limit. Backups use the loopback port meanwhile.",
+        processes.advise_on_exhausted_connections,
+    ),
+)
+
+_NETWORK = (
+    Diagnosis(
+        "member-copied",
+        "A member has a copy of another member's data directory, and runs, or the others have a quorum.",
+        "Stop it, and rebuild it with `replace-member` or `add-member`.",
+        membership.advise_on_copied_members,
+    ),
+    Diagnosis(
+        "two-clusters",
+        "Members serve clients as separate clusters. They must not be connected while both run.",
+        "Choose a side: rebuild the other one with `replace-member` or `add-member`, or restore the data of one member "
+        "with `disaster-restore`.",
+        membership.advise_on_two_clusters,
+    ),
+    Diagnosis(
+        "certificates-invalid",
+        "There is no quorum, and too many members run with certificates that have expired, or are for other hosts.",
+        "`renew-certificates`; `rotate-ca` if the CA has expired; or the tool that manages the cluster.",
+        network.advise_on_invalid_certificates,
+    ),
+    Diagnosis(
+        "peers-unreachable",
+        "A member does not serve, and a host does not reach the peer port of another one, or only with small packets.",
+        "Repair the network; then start stopped members with `bootstrap-cluster`.",
+        network.advise_on_blocked_connections,
+    ),
+    Diagnosis(
+        "addresses-changed",
+        "There is no quorum, and all members have other addresses in the cluster file than in the member list.",
+        "`disaster-restore`, from the members' own data.",
+        restore.advise_on_changed_addresses,
+    ),
+    Diagnosis(
+        "voters-not-in-file",
+        "The member list has voters that the cluster file lacks.",
+        "Add them to the file, or remove them with `remove-member`; one that has never started with `etcdctl`.",
+        membership.advise_on_unlisted_voters,
+    ),
+    Diagnosis(
+        "voter-never-started",
+        "A voter was added by hand and has never started, and the members that can run are no quorum without it.",
+        "Start it, if its address is right. Otherwise `disaster-restore`, from the members' own data.",
+        restore.advise_on_blocking_voters,
+    ),
+)
+
+_PROCESSES = (
+    Diagnosis(
+        "never-served",
+        "A bootstrap has created the cluster, but a member has never become ready.",
+        "Correct what its log shows, and run `bootstrap-cluster` again.",
+        processes.advise_on_first_start,
+    ),
+    Diagnosis(
+        "restore-interrupted",
+        "A restore has switched some members to its data; or it has held some, and the others still have a quorum.",
+        "`bootstrap-cluster` starts them on the data that is current.",
+        processes.advise_on_interrupted_restore,
+    ),
+    Diagnosis(
+        "state-file-missing",
+        "A member serves, but lacks the state file that it needs for its next start.",
+        "`bootstrap-cluster`.",
+        processes.advise_on_missing_state_files,
+    ),
+    Diagnosis(
+        "not-installed",
+        "The hosts have the current data, but none has etcd installed.",
+        "`bootstrap-cluster`.",
+        processes.advise_on_missing_installation,
+    ),
+    Diagnosis(
+        "setup-differs",
+        "A member exits or does not answer, and its user, programs, settings or certificates differ from the file.",
+        "`bootstrap-cluster`.",
+        processes.advise_on_drift,
+    ),
+    Diagnosis(
+        "member-stopped",
+        "A member has the current data, in which no damage was seen, and was stopped.",
+        "`bootstrap-cluster`.",
+        processes.advise_on_stopped_members,
+    ),
+    Diagnosis(
+        "member-exits",
+        "A member ends whenever it is started, and neither its files nor its errors show damaged data. If there would "
+        "be no quorum even with it, the rows about the other members apply instead.",
+        "The cause is unknown: its last error is shown, with what was looked at. Correct it, and run "
+        "`bootstrap-cluster`. If the others serve, you can choose `replace-member`.",
+        processes.advise_on_exiting_members,
+    ),
+    Diagnosis(
+        "voter-missing",
+        "The leader's raft lacks a member of the member list, and all others serve.",
+        "`replace-member`.",
+        membership.advise_on_missing_voter,
+    ),
+    Diagnosis(
+        "client-port-blocked",
+        "A member serves on its loopback address, but not on the one for clients.",
+        "Correct the firewall of its host, or its certificate.",
+        processes.advise_on_blocked_client_ports,
+    ),
+    Diagnosis(
+        "peers-refuse",
+        "A member does not answer, and a real TLS handshake between it and a peer fails.",
+        "Correct the clocks or the peer certificates.",
+        network.advise_on_refused_handshakes,
+    ),
+    Diagnosis(
+        "member-busy",
+        "Enough members run for a quorum; one has just been started, defragments, or copies the leader's database.",
+        "`bootstrap-cluster` waits for it.",
+        processes.advise_on_busy_members,
+    ),
+    Diagnosis(
+        "member-silent",
+        "Enough members run for a quorum, one does not answer, and no row above explains it.",
+        "The cause is unknown: its last error is shown, with what was looked at. If the others serve, you can choose "
+        "`replace-member`.",
+        processes.advise_on_silent_members,
+    ),
+    Diagnosis(
+        "no-leader",
+        "Without SSH: the members that respond have no leader.",
+        "Store their data with `snapshot-backup`, and start the others.",
+        processes.advise_on_missing_leader,
+    ),
+)
+
+_MEMBERS = (
+    Diagnosis(
+        "member-corrupt",
+        "etcd has raised a CORRUPT alarm, and a majority agrees against one member.",
+        "`replace-member`.",
+        membership.advise_on_corrupt_members,
+    ),
+    Diagnosis(
+        "corrupt-without-majority",
+        "etcd has raised a CORRUPT alarm, no majority of the members agrees, and none has to be rebuilt.",
+        "Find the member with the right data, and restore that with `disaster-restore`.",
+        data.advise_on_corrupt_alarm,
+    ),
+    Diagnosis(
+        "database-full",
+        "etcd has raised a NOSPACE alarm, and no member has to be rebuilt.",
+        "Raise the quota, and run `bootstrap-cluster`; if a member is down, or another tool manages the cluster, "
+        "`maintain-cluster`.",
+        data.advise_on_full_database,
+    ),
+    Diagnosis(
+        "data-differs",
+        "The hashes of the members that serve differ.",
+        "`replace-member` for one that differs from a majority, after `etcdctl` has removed a learner; or keep the "
+        "data of one side with `disaster-restore`.",
+        data.advise_on_different_data,
+    ),
+    Diagnosis(
+        "cut-off-from-here",
+        "Hosts do not respond, but a member has a quorum that needs them.",
+        "Restore the connection from this machine.",
+        hosts.advise_on_hosts_cut_off_from_here,
+    ),
+    Diagnosis(
+        "majority-unreachable",
+        "Hosts do not respond, and there is no quorum without them.",
+        "Bring them back. Only if you give them up, `disaster-restore` without them.",
+        hosts.advise_on_unreachable_majority,
+    ),
+    Diagnosis(
+        "host-unreachable",
+        "A host does not respond, the others have a quorum, and none of them has to be rebuilt.",
+        "Bring it back; or put a new machine in its place, and run `replace-member` or `add-member`.",
+        hosts.advise_on_unreachable_minority,
+    ),
+    Diagnosis(
+        "member-unreachable",
+        "Without SSH: a member does not respond, and the others have a leader.",
+        "Bring it back.",
+        processes.advise_on_unreachable_members,
+    ),
+    Diagnosis(
+        "learner-not-in-file",
+        "A member has to join, but the one learner that etcd allows is not in the cluster file.",
+        "Remove the learner with `etcdctl`.",
+        membership.advise_on_unknown_learner,
+    ),
+    Diagnosis(
+        "not-a-member",
+        "The members have a quorum, and do not list a host of the cluster file.",
+        "`add-member`. After `--force-new-cluster`, you can keep the data of the others with `disaster-restore`.",
+        membership.advise_on_unlisted_host,
+    ),
+    Diagnosis(
+        "member-without-data",
+        "The others have a quorum, and a member's data is gone, outdated, of another cluster, or seen to be damaged; "
+        "or it is still a learner.",
+        "`replace-member`.",
+        membership.advise_on_member_without_data,
+    ),
+)
+
+_DATA = (
+    Diagnosis(
+        "control-plane-unfinished",
+        "The restore of a kubeadm control plane on new hosts was interrupted.",
+        "`bootstrap-cluster` resumes it.",
+        restore.advise_on_unfinished_control_plane,
+    ),
+    Diagnosis(
+        "members-held",
+        "A restore has stopped the members, and was interrupted before any served its data.",
+        "`disaster-restore` again.",
+        restore.advise_on_held_members,
+    ),
+    Diagnosis(
+        "majority-without-data",
+        "All hosts respond. Some members have their data, but that of too many is gone or seen to be damaged.",
+        "`disaster-restore`, which takes the newest data of members and backups.",
+        restore.advise_on_lost_majority,
+    ),
+    Diagnosis(
+        "no-usable-data",
+        "All hosts respond, and all data on them is seen to be damaged, or is from before the last restore.",
+        "`disaster-restore`. As the last resort, `salvage` a database that is newer than the newest backup.",
+        restore.advise_on_unusable_data,
+    ),
+    Diagnosis(
+        "no-cluster",
+        "No host has ever been a member, and there are no backups.",
+        "`bootstrap-cluster`.",
+        restore.advise_on_new_hosts,
+    ),
+    Diagnosis(
+        "no-data",
+        "All hosts respond, and none has data.",
+        "`disaster-restore`; on new machines, `bootstrap-cluster` from a snapshot. If no store can be read, bring one "
+        "back, and run `snapshots list`.",
+        restore.advise_on_empty_hosts,
+    ),
+    Diagnosis(
+        "restore-unfinished",
+        "All members serve, but a restore has not run its last hooks, or has not stored the data that it replaced.",
+        "`bootstrap-cluster`.",
+        restore.advise_on_unfinished_restore,
+    ),
+    Diagnosis(
+        "data-missing",
+        "All members serve, but a backup or a data directory has writes that they lack.",
+        "Restore those with `disaster-restore` (without SSH: `snapshots fetch`), or confirm the cluster's data with "
+        "`snapshot-backup`.",
+        data.advise_on_missing_data,
+    ),
+    Diagnosis(
+        "voter-left-over",
+        "The leader's raft still has a member that was removed.",
+        "Restart all members with etcd 3.7: `maintain-cluster`, or `upgrade-cluster`. To keep 3.6, `disaster-restore`.",
+        membership.advise_on_removed_voter,
+    ),
+    Diagnosis(
+        "member-misnamed",
+        "The member list has one member under the name of another one, which has run on a copy of its data.",
+        "Restart the members with `maintain-cluster`.",
+        membership.advise_on_misnamed_members,
+    ),
+    Diagnosis(
+        "api-server-down",
+        "etcd is healthy, but an API server of kubeadm does not work.",
+        "Correct what its log shows, and restart it with `bootstrap-cluster`.",
+        data.advise_on_api_servers,
+    ),
+    Diagnosis(
+        "member-error",
+        "Any other error about the members: their list, their leader, the size of their database, or our access.",
+        "The remedy of that finding.",
+        data.advise_on_health_errors,
+    ),
+    Diagnosis(
+        "unknown",
+        "The members are no healthy cluster, and no row above applies.",
+        "Check again, and read their logs.",
+        data.advise_on_unknown_state,
+    ),
+    Diagnosis(HEALTHY, "No row above applies.", "Nothing.", data.describe_healthy_cluster),
+)
+
+#: The rows by their subject, in the order in which they are tried.
+DIAGNOSES_BY_SUBJECT = {
+    "This machine": _THIS_MACHINE,
+    "The hosts": _HOSTS,
+    "The network and the member list": _NETWORK,
+    "The processes": _PROCESSES,
+    "The members": _MEMBERS,
+    "The data": _DATA,
+}
+DIAGNOSES = tuple(diagnosis for diagnoses in DIAGNOSES_BY_SUBJECT.values() for diagnosis in diagnoses)
+
+
+def diagnose(evidence: Evidence) -> Advice:
+    """Return the advice of the first row that applies, with what clients see, and with what its commands need."""
+    for diagnosis in DIAGNOSES:
+        if advice := diagnosis.advise(evidence):
+            advice = replace(advice, diagnosis=diagnosis.name)
+            return advice if advice.is_healthy or evidence.lock_owner else _complete(evidence, advice)
+    raise AssertionError("the last row always applies")
+
+
+def _complete(evidence: Evidence, advice: Advice) -> Advice:
+    """Add what is the same for all rows."""
+    headline = advice.headline
+    if evidence.is_quorum_lost:
+        headline = Message("QUORUM LOST: ", headline)
+    elif any(alarm.kind == "CORRUPT" for alarm in evidence.alarms):
+        headline = Message("The cluster refuses writes (alarm CORRUPT): ", headline)
+    advice = replace(advice, headline=headline).with_details(*describe_reasons(evidence.failures))
+    # Rebuilding a member loses nothing, so it comes first; but it must not hide that the others lack writes.
+    if (missing := evidence.missing_data) and advice.flows & {"add-member", "replace-member"}:
+        advice = advice.with_details(describe_missing_heads(missing.heads, missing.serving))
+        advice = advice.with_alternatives(*data.list_missing_data_restores(evidence, missing))
+    return add_prerequisites(evidence, advice)

@@ -1,0 +1,239 @@
+"""The advice for causes on the hosts. Pure; :mod:`tasks.advice.diagnoses` has the conditions."""
+
+from __future__ import annotations
+
+import ipaddress
+import shlex
+from collections.abc import Iterable, Mapping
+
+from tasks.advice.evidence import Evidence
+from tasks.advice.membership import advise_on_split_cluster
+from tasks.advice.model import Advice
+from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, remedy_steps, start_steps
+from tasks.cluster import faults
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import bracket_ipv6
+from tasks.errors import EtcdFlowsError
+from tasks.hosts.kinds import get_host_kind
+from tasks.install.host_steps import DataDirChanged
+from tasks.install.unmanaged import StartedByHand
+from tasks.messages import Message
+from tasks.next_steps import NextStep, run_step
+from tasks.output.units import plural
+from tasks.preflight.network import find_missing_addresses, find_taken_ports
+from tasks.timelines import rules
+
+
+def advise_on_etcd_started_by_hand(evidence: Evidence) -> Advice | None:
+    """Advise to stop each etcd that has a member's data open outside of our unit, and then to start the unit."""
+    errors = _select_errors(evidence, StartedByHand)
+    if not errors:
+        return None
+    details = describe_reasons({name: error.message for name, error in errors.items()})
+    advice = Advice(f"etcd was started by hand on {join_names(errors)}.", members=tuple(errors), details=details)
+    return advice.with_steps(*(step for error in errors.values() for step in error.steps))
+
+
+def advise_on_changed_data_dir(evidence: Evidence) -> Advice | None:
+    """Advise to name the directory that has the data in the cluster file again."""
+    return _advise_on_errors(evidence.state, _select_errors(evidence, DataDirChanged))
+
+
+def advise_on_blocked_hosts(evidence: Evidence) -> Advice | None:
+    """Advise on all other hosts that no flow may change, with the remedies of their errors."""
+    return _advise_on_errors(evidence.state, evidence.state.blocking_errors)
+
+
+def _select_errors(evidence: Evidence, error_class: type[EtcdFlowsError]) -> dict[str, EtcdFlowsError]:
+    return {name: error for name, error in evidence.state.blocking_errors.items() if isinstance(error, error_class)}
+
+
+def _advise_on_errors(state: ClusterState, errors: Mapping[str, EtcdFlowsError]) -> Advice | None:
+    if not errors:
+        return None
+    problems = describe_reasons({name: error.message for name, error in errors.items()})
+    if len(problems) == 1:
+        advice = Advice(Message(problems[0], "."), members=tuple(errors))
+    else:
+        advice = Advice(f"{join_names(errors)} can't be managed now.", members=tuple(errors), details=problems)
+    names_by_remedy = dict[str | Message, list[str]]()
+    for name, error in errors.items():
+        if error.remedy and not error.steps:
+            names_by_remedy.setdefault(error.remedy, []).append(name)
+    steps = list[NextStep]()
+    for remedy, names in names_by_remedy.items():
+        steps += remedy_steps(Message(f"for {join_names(names)}: ", remedy) if len(problems) > 1 else remedy, names)
+    advice = advice.with_steps(*steps)
+    if error_with_steps := _select_error_with_steps(state, errors):
+        return advice.with_steps(*error_with_steps.steps).with_alternatives(*error_with_steps.alternatives)
+    return advice
+
+
+def _select_error_with_steps(state: ClusterState, errors: Mapping[str, EtcdFlowsError]) -> EtcdFlowsError | None:
+    """Their commands are for the whole cluster. A host without data decides: it keeps the others from continuing."""
+    names = [name for name, error in errors.items() if error.steps]
+    names.sort(key=lambda name: name in state.facts and state.facts[name].data_dir.has_wal)
+    return errors[names[0]] if names else None
+
+
+def advise_on_unmounted_disks(evidence: Evidence) -> Advice | None:
+    """Advise to mount data disks."""
+    unmounted = evidence.state.unmounted
+    if not unmounted:
+        return None
+    names, mount_points = tuple(unmounted), ", ".join(dict.fromkeys(unmounted.values()))
+    text = "Mount it: its data may be the newest. If the disk is broken, mount a new, empty one there"
+    steps = (NextStep("mount", text, members=names), bootstrap_step(evidence.cluster, "Start etcd"))
+    return Advice(f"DATA DISK NOT MOUNTED on {join_names(names)} ({mount_points}).", steps, names)
+
+
+def advise_on_unwritable_disks(evidence: Evidence) -> Advice | None:
+    """Advise on data disks that are read-only or full."""
+    disk_faults = faults.find_disk_faults(evidence.state)
+    if not disk_faults:
+        return None
+    steps = []
+    if read_only := tuple(name for name, fault in disk_faults.items() if fault == "read-only"):
+        text = (
+            f"On {join_names(read_only)}, check the disk (`dmesg` shows why), and mount it read-write, "
+            "or mount a new, empty one there"
+        )
+        steps.append(NextStep("disk", text, members=read_only))
+    if full := tuple(name for name, fault in disk_faults.items() if fault == "full"):
+        steps.append(NextStep("space", f"Free up disk space on {join_names(full)}", members=full))
+    problems = {
+        name: f"the filesystem of {evidence.cluster.host(name).paths.data_dir} is {fault}"
+        for name, fault in disk_faults.items()
+    }
+    return Advice(
+        f"etcd can't write to its disk on {join_names(disk_faults)}.",
+        (*steps, *start_steps(evidence)),
+        tuple(disk_faults),
+        details=describe_reasons(problems),
+    )
+
+
+def advise_on_missing_addresses(evidence: Evidence) -> Advice | None:
+    """Advise on hosts that lack the address that their member has to listen on."""
+    address_by_name = {name: address for name in evidence.probes if (address := _find_missing_address(evidence, name))}
+    if not address_by_name:
+        return None
+    steps = []
+    for name, address in address_by_name.items():
+        text = f"Give {name} the address {address} again; if it has a new one for good, put that into the cluster file"
+        steps.append(NextStep("fix", text, members=(name,)))
+    details = []
+    for name in address_by_name:
+        addresses = sorted(filter(_is_routable, evidence.probes[name].addresses or ()))
+        details.append(f"{name} has {', '.join(addresses[:6]) or 'no address'}")
+    hosts = "; ".join(f"{name} lacks its address {address}" for name, address in address_by_name.items())
+    steps += start_steps(evidence)
+    return Advice(f"{hosts}.", tuple(steps), tuple(address_by_name), details=tuple(details))
+
+
+def _is_routable(text: str) -> bool:
+    address = ipaddress.ip_address(text)
+    return not (address.is_loopback or address.is_link_local)
+
+
+def _find_missing_address(evidence: Evidence, name: str) -> str:
+    host, host_addresses = evidence.cluster.host(name), evidence.probes[name].addresses
+    if host_addresses is None:
+        return ""
+    # Another tool's member may listen elsewhere than the cluster file says, behind NAT; its error names the address.
+    failure = evidence.state.facts[name].service.failure
+    for address in find_missing_addresses(host, host_addresses):
+        if get_host_kind(host).permits_setup_changes or f"{bracket_ipv6(address)}:" in failure:
+            return address
+    return ""
+
+
+def advise_on_taken_ports(evidence: Evidence) -> Advice | None:
+    """Advise to stop the processes that listen on the ports of members."""
+    details, steps = list[str](), list[NextStep]()
+    for name, probe in evidence.probes.items():
+        facts = evidence.state.facts[name]
+        sockets = find_taken_ports(evidence.cluster.host(name), facts, probe.sockets) if facts.service.known else []
+        for holder in dict.fromkeys(socket.holder for socket in sockets):
+            ports = ", ".join(dict.fromkeys(str(socket.port) for socket in sockets if socket.holder == holder))
+            details.append(f"{name}: {holder} listens on {ports}")
+            text = f"On {name}, stop {holder} if nobody needs it, or move it to another port"
+            steps.append(NextStep("stop", text, members=(name,)))
+    if not steps:
+        return None
+    names = tuple(dict.fromkeys(name for step in steps for name in step.members))
+    steps += start_steps(evidence)
+    headline = f"Another process has taken a port of etcd on {join_names(names)}."
+    return Advice(headline, tuple(steps), names, details=tuple(details))
+
+
+def advise_on_file_owners(evidence: Evidence) -> Advice | None:
+    """Advise on members that do not start on files of another user, where bootstrap-cluster changes no owner."""
+    state = evidence.state
+    names = {*faults.find_ended_members(state)} - state.hosts_with_drift
+    owners = {name: users for name, users in faults.find_files_of_other_users(state).items() if name in names}
+    if not owners:
+        return None
+    steps = []
+    for name in owners:
+        path = state.facts[name].data_dir.path
+        chown = shlex.join(["chown", "-R", "-h", f"--reference={path}", path])
+        steps.append(NextStep("fix", f"On {name}, give the data back to its user: `{chown}`", members=(name,)))
+    users = ", ".join(sorted({user for users in owners.values() for user in users}))
+    headline = f"etcd does not start on {join_names(owners)}: its files belong to {users}."
+    return Advice(headline, (*steps, bootstrap_step(state.cluster, "Start etcd")), tuple(owners))
+
+
+def advise_on_hosts_cut_off_from_here(evidence: Evidence) -> Advice | None:
+    """Advise on hosts that do not respond, although the quorum of the others shows that their members run."""
+    names = evidence.state.unreachable_hosts
+    if evidence.state.quorum or not any(host.reach == "cut" for host in evidence.timelines.hosts):
+        return None
+    headline = f"{join_names(names)} unreachable from here, but the cluster has a quorum and serves clients."
+    step = NextStep("bring-back", "Restore the connection. Do not restore the cluster", members=names)
+    return Advice(headline, (step,), names)
+
+
+def advise_on_unreachable_majority(evidence: Evidence) -> Advice | None:
+    """Advise on hosts that do not respond, without which there is no quorum."""
+    state, names = evidence.state, evidence.state.unreachable_hosts
+    if not names or state.quorum:
+        return None
+    step = NextStep("bring-back", f"Bring {join_names(names)} back: the newest data may be there", members=names)
+    advice = Advice(f"{len(names)} of {plural(len(state.cluster.hosts), 'host')} unreachable.", (step,), names)
+    with_any_backup = evidence.timelines._replace(store=((1, 1),), store_up=True)  # the restore looks for one
+    if not rules.can_skip_unreachable_hosts(with_any_backup):
+        return advice
+    restore = run_step("Only if that is impossible, restore the cluster without them", state.restore_command())
+    return advice.with_alternatives(restore)
+
+
+def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
+    """Advise on hosts that do not respond, while the others have a quorum."""
+    state, cluster, names = evidence.state, evidence.cluster, evidence.state.unreachable_hosts
+    if not names or state.quorum is None or evidence.member_to_rebuild:
+        return None
+    if _were_never_listed(state, names):
+        text = f"Put a new machine in the place of {names[0]}, and add it"
+        addition = NextStep("new-machine", text, cluster.member_change_command("add-member", names[0]), names[:1])
+        fencing = NextStep("fix", "Keep machines that were members before wiped or fenced", members=names)
+        headline = (
+            f"{join_names(names)} unreachable; the cluster was created or restored without them, and serves clients."
+        )
+        return Advice(headline, (fencing, addition), names)
+    if split_cluster := advise_on_split_cluster(state, names):
+        text = f"Bring {join_names(names)} back, but stop their etcd before they can reach the others, and check again"
+        return split_cluster.with_steps(NextStep("bring-back", text, members=names))
+    text = f"If {names[0]} is permanently lost, put a new machine in its place, and rebuild the member"
+    replacement = NextStep("new-machine", text, cluster.member_change_command("replace-member", names[0]), names[:1])
+    others = "" if evidence.alarms else "; the other members still serve clients"
+    step = NextStep("bring-back", f"Bring {join_names(names)} back", members=names)
+    return Advice(f"{join_names(names)} unreachable{others}.", (step,), names, (replacement,))
+
+
+def _were_never_listed(state: ClusterState, names: Iterable[str]) -> bool:
+    """Whether a quorum serves, and neither its member list nor the record of its timeline has any of these hosts."""
+    timeline = state.find_timeline(state.current_timeline_number)
+    if state.quorum is None or timeline is None:
+        return False
+    return {*state.quorum.membership_by_host, *dict(timeline.members)}.isdisjoint(names)

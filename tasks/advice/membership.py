@@ -1,0 +1,286 @@
+"""The advice for members that have to be added, rebuilt or removed. Pure; see :mod:`tasks.advice.diagnoses`."""
+
+from __future__ import annotations
+
+from tasks.advice.evidence import Evidence, Membership
+from tasks.advice.model import Advice
+from tasks.advice.network import describe_blocked_connections
+from tasks.advice.steps import CHOOSE_DATA_STEP, join_names, member_restore_step, rebuild_step, remove_member_step
+from tasks.cluster import faults
+from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
+from tasks.config.cluster import Cluster
+from tasks.etcd.members import match_hosts_to_members
+from tasks.messages import Command, Message
+from tasks.next_steps import NextStep, run_step
+from tasks.output.units import plural
+from tasks.overrides import Override
+from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, rebuilds_voters_at_start
+from tasks.timelines import rules
+from tasks.timelines.record import timeline_start_time
+
+_RESTART_NOTE = "no data is lost, but writes can fail during each restart"
+
+
+def advise_on_copied_members(evidence: Evidence) -> Advice | None:
+    """Advise on a member that acts as another one, whose data directory it has a copy of."""
+    state = evidence.state
+    for name, original in state.copies.items():
+        advice = Advice(
+            f"{name} has a copy of the data directory of {original}, so both are one member.", members=(name,)
+        )
+        if state.facts[name].service.running:
+            text = f"Stop etcd on {name}, which takes the connections of {original}"
+            advice = advice.with_steps(NextStep("stop", text, members=(name,)))
+        if state.quorum:
+            flow = "replace-member" if name in state.quorum.membership_by_host else "add-member"
+            command = state.cluster.member_change_command(flow, name)
+            advice = advice.with_steps(run_step(f"Rebuild {name}; the copy stays on its host", command))
+        if advice.steps:
+            return advice
+    return None
+
+
+def advise_on_two_clusters(evidence: Evidence) -> Advice | None:
+    """Advise on members that serve clients as separate clusters."""
+    state = evidence.state
+    names = faults.find_separate_members(state)
+    if not names or state.quorum is None:
+        return None
+    name, others = names[0], state.quorum.healthy
+    sides = "; and ".join(
+        f"{join_names(side)} (revision {state.statuses[side[0]].revision})" for side in (others, names)
+    )
+    headline, details = f"TWO CLUSTERS serve clients: {sides}.", ("each may have writes that the other lacks",)
+    if 2 * len({*others} - {*state.damaged}) <= len(state.cluster.hosts):  # too few to rebuild a member from
+        restores = tuple(member_restore_step(state, source) for source in _list_restorable_members(state))
+        advice = Advice(headline, (CHOOSE_DATA_STEP,), (*others, *names), restores, details)
+    else:
+        flow = "replace-member" if name in state.quorum.membership_by_host else "add-member"
+        text = f"To keep the data of {join_names(others)}, rebuild {name}; its data stays on its host"
+        rebuild = run_step(text, state.cluster.member_change_command(flow, name))
+        advice = Advice(headline, (rebuild,), names, (member_restore_step(state, name),), details)
+    if not evidence.blocked_connections:
+        return advice
+    # After --force-new-cluster, one side makes the members of the other exit.
+    stop = NextStep("stop", "Stop etcd on the side whose data you give up; the sides must not meet while both run")
+    connect, lines = describe_blocked_connections(evidence.blocked_connections)
+    return advice.with_steps(stop, connect).with_details(*lines)
+
+
+def _list_restorable_members(state: ClusterState) -> list[str]:
+    """Those with data in whose files no damage was seen. One that the others have removed does not start on it."""
+    return [
+        name
+        for name, facts in state.facts.items()
+        if facts.data_dir.has_wal and name not in state.damaged and not faults.describe_database_damage(facts)
+    ]
+
+
+def advise_on_unlisted_voters(evidence: Evidence) -> Advice | None:
+    """Advise on voters that the cluster file lacks."""
+    cluster, quorum = evidence.cluster, evidence.state.quorum
+    voters = quorum.unlisted_voters if quorum else faults.find_blocking_voters(evidence.state)
+    never_started = [voter.member_id for voter in voters if not voter.client_urls]
+    if quorum and never_started:
+        tolerated_failures = max(0, len(quorum.voters) - len(never_started) - quorum.majority)
+        headline = (
+            f"{', '.join(never_started)} has a vote, but has never started: the cluster tolerates "
+            f"{plural(tolerated_failures, 'failure')} now."
+        )
+        keeping = NextStep("fix", "To keep it, add its host to the cluster file, and replace it")
+        return Advice(headline, (remove_member_step(cluster, never_started[0], "Remove it"),), (), (keeping,))
+    if not any(voter.client_urls for voter in voters):  # without a quorum, those have a row of their own
+        return None
+    others = ", ".join(voter.name or voter.member_id for voter in voters)
+    headline = f"The cluster has members that are not in the cluster file: {others}."
+    advice = Advice(headline, (NextStep("fix", "Add them to the file"),))
+    if quorum and (name := voters[0].name):
+        command = cluster.member_change_command("remove-member", name)
+        return advice.with_alternatives(NextStep("fix", f"To remove {name}, add it to the file, then run", command))
+    return advice
+
+
+def advise_on_corrupt_members(evidence: Evidence) -> Advice | None:
+    """Advise to rebuild a member that a CORRUPT alarm is about, unless a learner has to be finished first."""
+    state, quorum = evidence.state, evidence.state.quorum
+    if quorum is None or not evidence.member_to_rebuild or any(entry.learner for entry in quorum.members):
+        return None
+    names = [name for name in quorum.corrupt_members if name in state.facts]
+    # One that did not answer was not compared. It is rebuilt only from members that agree.
+    if not names or (evidence.data_difference and names[0] not in state.views):
+        return None
+    result = "which clears the alarm" if len(quorum.corrupt_members) == 1 else "and check again"
+    rebuild = rebuild_step(state.cluster, names[0], f"Rebuild {names[0]}, {result}; its data is kept")
+    return Advice(f"the data on {join_names(names)} differs from the majority.", (rebuild,), (names[0],))
+
+
+def advise_on_unknown_learner(evidence: Evidence) -> Advice | None:
+    """Advise to remove a learner that keeps a member from joining: etcd allows only one."""
+    name, quorum = evidence.member_to_rebuild, evidence.state.quorum
+    if not name or quorum is None:
+        return None
+    for entry in quorum.members:
+        if entry.learner and entry not in quorum.membership_by_host.values():
+            text = f"Remove the learner at {', '.join(entry.peer_urls)}"
+            headline = f"{name} can't join while a learner is listed that is not in the cluster file."
+            return Advice(headline, (remove_member_step(evidence.cluster, entry.member_id, text),), (name,))
+    return None
+
+
+def advise_on_unlisted_host(evidence: Evidence) -> Advice | None:
+    """Advise to add a host that the serving members do not list."""
+    state, name = evidence.state, evidence.member_to_rebuild
+    if not name or state.quorum is None or name in state.quorum.membership_by_host:
+        return None
+    command = state.cluster.member_change_command("add-member", name)
+    if advice := advise_on_split_cluster(state, (name,)):
+        addition = run_step(f"To keep the data that is served, add {name}; its data stays on its host", command)
+        sources = [source for source in _list_unlisted_hosts(state) if source in _list_restorable_members(state)]
+        return advice.with_steps(addition).with_alternatives(
+            *(member_restore_step(state, source) for source in sources)
+        )
+    if state.quorum.has_any_corrupt_alarm:
+        addition = run_step(f"Add {name}, which clears the alarm if the others have the same data", command)
+        return Advice(f"{name} is not a member.", (addition,), (name,))
+    deletion = NextStep("fix", "If that is intended, delete it from the cluster file")
+    headline = f"{name} is not a member; the others serve clients."
+    return Advice(headline, (run_step(f"Add {name}", command),), (name,), (deletion,))
+
+
+def _list_unlisted_hosts(state: ClusterState) -> list[str]:
+    """The hosts that a serving quorum does not have in its member list."""
+    quorum = state.quorum
+    return [host.name for host in state.cluster.hosts if quorum and host.name not in quorum.membership_by_host]
+
+
+def advise_on_split_cluster(state: ClusterState, names: tuple[str, ...]) -> Advice | None:
+    """Advice without steps if hosts that are not in the member list may have formed a cluster of their own.
+
+    ``--force-new-cluster`` removes all other members from the list of the member that starts with it. If it runs while
+    the others are only unreachable, both halves accept writes.
+    """
+    hosts, unlisted = state.cluster.hosts, _list_unlisted_hosts(state)
+    with_data = [
+        name
+        for name in unlisted
+        if name in state.unreachable_hosts or dict(state.member(name).data).get(state.current_timeline_number)
+    ]
+    if len(with_data) <= len(hosts) // 2:
+        return None
+    serving = join_names(host.name for host in hosts if host.name not in unlisted)
+    headline = f"TWO CLUSTERS: {serving} serves alone, as after --force-new-cluster."
+    warning = f"{join_names(with_data)}, which it does not list, may have accepted writes of their own"
+    return Advice(headline, members=names, details=(warning,))
+
+
+def advise_on_member_without_data(evidence: Evidence) -> Advice | None:
+    """Advise to replace a member while the others serve."""
+    state, name = evidence.state, evidence.member_to_rebuild
+    if not name or state.quorum is None:
+        return None
+    member, text = state.member(name), f"Rebuild {name}"
+    if name in evidence.damaged_members:
+        headline = f"{name} can't serve its data"
+        if state.facts[name].data_dir.has_wal:
+            text += "; its data stays on its host"
+    elif member.unsaved:
+        headline = f"{name} has deleted data, which is only in the running etcd"
+    elif state.quorum.membership_by_host[name].learner:
+        headline = f"{name} is only a learner: adding or replacing it was interrupted"
+    else:
+        headline = f"{name} has {_describe_other_data(member, state.current_timeline_number)}"
+    if not evidence.alarms:
+        headline += "; the other members still serve clients"
+    return Advice(f"{headline}.", (rebuild_step(state.cluster, name, text),), (name,))
+
+
+def _describe_other_data(member: rules.HostTimelineState, current: int) -> str:
+    """What a member has instead of the data of the current timeline."""
+    if member.runs == current:
+        return "lost its data"
+    if not (member.data or member.ready):
+        return "no data"
+    if member.runs > current:
+        return f"the data of a later restore, at {timeline_start_time(member.runs):%Y-%m-%d %H:%M:%S} UTC"
+    if current > UNMANAGED_TIMELINE:
+        return f"outdated data, from before {timeline_start_time(current):%Y-%m-%d %H:%M:%S} UTC"
+    return "outdated data"
+
+
+def advise_on_misnamed_members(evidence: Evidence) -> Advice | None:
+    """Advise to restart members that are listed with the name of another one, which has run on a copy of their data."""
+    state, cluster = evidence.state, evidence.cluster
+    entries = state.quorum.membership_by_host if state.quorum else {}
+    names = tuple(name for name, entry in entries.items() if entry.name != name and entry.name in entries)
+    if not names:
+        return None
+    headline = f"The member list has the name and the client address of another member for {join_names(names)}."
+    return Advice(headline, (_restart_step(cluster),), names, details=("a member enters both when it starts",))
+
+
+def advise_on_missing_voter(evidence: Evidence) -> Advice | None:
+    """Advise to replace a member that raft lacks: it runs, but does not serve until then."""
+    state, cluster, membership = evidence.state, evidence.cluster, evidence.wrong_voters
+    if membership is None:
+        return None
+    names = tuple(match_hosts_to_members(cluster.members, membership.missing_entries, ids={}))
+    # Without its host, such a member looks the same as one that is unreachable.
+    failing = {member.name for member in cluster.members} - state.views.keys()
+    if not names or state.unreachable_hosts or not failing <= set(names):
+        return None
+    if evidence.has_hosts:
+        step = rebuild_step(cluster, names[0], f"Rebuild {names[0]}, and then check again")
+    else:
+        text = f"Remove {names[0]} (`etcdctl member remove`), add it again without data, and check again"
+        step = NextStep("fix", text, members=names[:1])
+    return Advice(_describe_wrong_voters(membership), (step,), names)
+
+
+def advise_on_removed_voter(evidence: Evidence) -> Advice | None:
+    """Advise to start each member with etcd 3.7, or else to restore.
+
+    With etcd 3.6, neither a restart nor a replacement removes a voter: a new member gets those of the leader (rule 9).
+    """
+    if evidence.wrong_voters is None:
+        return None
+    headline = _describe_wrong_voters(evidence.wrong_voters)
+    if all(rebuilds_voters_at_start(view.status.version) for view in evidence.state.views.values()):
+        return Advice(headline, (_restart_step(evidence.cluster),))
+    return Advice(headline, _upgrade_steps(evidence.cluster), alternatives=(_restore_step(evidence),))
+
+
+def _describe_wrong_voters(membership: Membership) -> str:
+    return f"WRONG VOTERS: {membership.difference}. The cluster may not survive the loss of a member."
+
+
+def _restart_step(cluster: Cluster) -> NextStep:
+    text = f"Restart the members one by one; {_RESTART_NOTE}"
+    if cluster.is_externally_managed:
+        return NextStep("fix", text)
+    return run_step(text, Command("maintain-cluster", "--all", cluster=cluster))
+
+
+def _upgrade_steps(cluster: Cluster) -> tuple[NextStep, ...]:
+    version = NEWEST_ETCD_VERSIONS["3.7"]
+    if cluster.is_externally_managed:
+        return (NextStep("fix", f"Upgrade to etcd {version} with the tool that manages the cluster; {_RESTART_NOTE}"),)
+    # A rehearsal first starts a majority of the listed members, which is no quorum with these voters (seen).
+    command = Command("upgrade-cluster", "--accept", Override.NO_REHEARSAL, cluster=cluster)
+    upgrade = run_step(f"Upgrade etcd without the rehearsal, which fails with these voters; {_RESTART_NOTE}", command)
+    if cluster.release.version_set and rebuilds_voters_at_start(cluster.release.version):
+        return (upgrade,)
+    return NextStep("fix", f'Set `version: "{version}"` below `etcd` in the cluster file'), upgrade
+
+
+def _restore_step(evidence: Evidence) -> NextStep:
+    """From a backup: the copy of a data directory with these voters gets no leader (rule 9)."""
+    backup_command = Command("snapshot-backup", cluster=evidence.cluster)
+    text = Message(
+        "To keep this version of etcd, stop all clients that write, run ",
+        backup_command.in_backticks,
+        ", and restore that backup",
+    )
+    if not evidence.has_hosts:
+        return NextStep("fix", Message(text, " by hand"))
+    # No write is undone, so the leases and their keys are still valid.
+    return run_step(text, evidence.state.restore_command("--snapshot", "latest", "--leases", "keep"))

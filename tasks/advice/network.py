@@ -1,0 +1,79 @@
+"""The advice for members that can't talk to each other. Pure; :mod:`tasks.advice.diagnoses` has the conditions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from statistics import mode
+
+from tasks.advice.evidence import Evidence
+from tasks.advice.model import Advice
+from tasks.advice.renewal import advise_renewal, describe_external_renewal
+from tasks.advice.steps import join_names, start_steps
+from tasks.cluster.member_probe import describe_refused_handshakes
+from tasks.findings import Finding
+from tasks.messages import Message
+from tasks.next_steps import NextStep, run_step
+from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
+
+
+def advise_on_invalid_certificates(evidence: Evidence) -> Advice | None:
+    """Advise on members that run without a quorum because their certificates have expired, or are of other hosts."""
+    cluster, now = evidence.cluster, datetime.now(UTC)
+    if evidence.state.quorum or not evidence.has_hosts:
+        return None
+    reasons = dict[str, str]()
+    is_ca_expired = False
+    running = {name: facts for name, facts in evidence.state.facts.items() if facts.service.running}
+    for name, facts in running.items():
+        expiries = host_cert_expiries(cluster.host(name), facts)
+        expired_certs = [cert for cert in ("ca", "server", "peer") if (expiry := expiries.get(cert)) and expiry <= now]
+        if expired_certs:
+            is_ca_expired |= "ca" in expired_certs
+            reasons[name] = "have expired"
+        elif missing_sans_by_cert(cluster.host(name), facts):
+            reasons[name] = "are for other hosts"
+    # If those that run would be a quorum, they need no other member for it, which may be permanently lost.
+    candidate_count = len(running) if len(running) >= cluster.quorum else len(cluster.hosts)
+    if candidate_count - len(reasons) >= cluster.quorum:
+        return None
+    why = " or ".join(dict.fromkeys(reasons.values()))
+    headline = f"The certificates on {join_names(reasons)} {why}, so the members refuse each other."
+    if cluster.is_externally_managed:
+        step = NextStep("fix", describe_external_renewal(cluster, is_ca_expired=is_ca_expired), members=tuple(reasons))
+    else:
+        renewal = advise_renewal(cluster, "ca" if is_ca_expired else "peer", evidence.rotation_stage)
+        step = run_step("Replace the CA" if is_ca_expired else "Renew them", renewal.command)
+    return Advice(headline, (step,), tuple(reasons))
+
+
+def advise_on_blocked_connections(evidence: Evidence) -> Advice | None:
+    """Advise to restore the connections between members, without which no command can succeed."""
+    if not evidence.blocked_connections:
+        return None
+    step, details = describe_blocked_connections(evidence.blocked_connections)
+    return Advice("Members are cut off from each other.", (step, *start_steps(evidence)), step.members, details=details)
+
+
+def describe_blocked_connections(findings: Sequence[Finding]) -> tuple[NextStep, tuple[Message, ...]]:
+    """Return the step that restores these connections, and one line for each one of the most isolated host."""
+    names = tuple(dict.fromkeys(finding.host for finding in findings if finding.host))
+    most_isolated = mode(finding.host for finding in findings if finding.host)
+    own_findings = [finding for finding in findings if finding.host == most_isolated]
+    text = Message(f"Repair the connections from {join_names(names)}; to begin with, ", own_findings[0].remedy)
+    details = tuple(Message(f"{most_isolated} ", finding.text) for finding in own_findings)
+    return NextStep("connect", text, members=names), details
+
+
+def advise_on_refused_handshakes(evidence: Evidence) -> Advice | None:
+    """Advise on members that reach each other, but do not accept each other's certificates."""
+    details = describe_refused_handshakes(evidence.handshakes)
+    if not details:
+        return None
+    names = evidence.silent_members
+    text = (
+        "Correct what the error names: the clocks of the hosts, the peer certificates and their CA, or the address "
+        "from which a host connects, which has to be in its certificate"
+    )
+    headline = f"{join_names(names)} and its peers reach each other, but their TLS handshake fails."
+    return Advice(headline, (NextStep("fix", text, members=names),), names, details=tuple(details))

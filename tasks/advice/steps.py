@@ -1,0 +1,127 @@
+"""The steps that several diagnoses have in common, and what has to be done before a command can succeed. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from tasks.advice.evidence import Evidence
+from tasks.advice.model import Advice
+from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
+from tasks.cluster.state import ClusterState, from_data_dir_args
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, join_remedies
+from tasks.messages import Command, Message
+from tasks.next_steps import NextStep, run_step
+from tasks.output.units import format_size
+
+CHOOSE_DATA_STEP = NextStep("choose", "Choose the data to keep")
+_JOIN_FLOWS = frozenset({"add-member", "replace-member"})
+#: They need all hosts, or give up those that do not respond.
+_FLOWS_ON_ALL_HOSTS = frozenset({"adopt-cluster", "destroy-cluster", "disaster-restore"})
+
+
+def join_names(names: Iterable[str]) -> str:
+    """Return the names of members, for a sentence."""
+    return ", ".join(names)
+
+
+def describe_reasons(reasons: Mapping[str, str | Message]) -> tuple[str | Message, ...]:
+    """Return one line for each different reason, after the names of the members that it applies to."""
+    names_by_reason = dict[str | Message, list[str]]()
+    for name, reason in reasons.items():
+        names_by_reason.setdefault(reason.rstrip("."), []).append(name)
+    return tuple(Message(f"{join_names(names)}: ", reason) for reason, names in names_by_reason.items())
+
+
+def remedy_steps(remedy: str | Message | None, names: Iterable[str] = ()) -> tuple[NextStep, ...]:
+    """Return the remedy of an error or a finding as a manual step for these members; none if there is no remedy."""
+    return (NextStep("fix", remedy, members=tuple(names)),) if remedy else ()
+
+
+def bootstrap_step(cluster: Cluster, text: str) -> NextStep:
+    """Return a step that runs bootstrap-cluster, which repairs hosts and starts their members."""
+    return run_step(text, Command("bootstrap-cluster", cluster=cluster))
+
+
+def start_steps(evidence: Evidence) -> tuple[NextStep, ...]:
+    """Return the step that follows a manual repair; none unless a member can be started on its data."""
+    return (bootstrap_step(evidence.cluster, "Start etcd"),) if evidence.members_to_start else ()
+
+
+def rebuild_step(cluster: Cluster, name: str, text: str) -> NextStep:
+    """Return the step that replaces a member with a new one, which copies the data of the others."""
+    return run_step(text, cluster.member_change_command("replace-member", name))
+
+
+def remove_member_step(cluster: Cluster, member_id: str, text: str) -> NextStep:
+    """Return the step that removes an entry from the member list, given by its hexadecimal id."""
+    return run_step(text, Command("etcdctl", "--", "member", "remove", member_id, cluster=cluster))
+
+
+def member_restore_step(state: ClusterState, name: str, *options: str) -> NextStep:
+    """Return the step that keeps the data of one member; ``options`` are further ones of disaster-restore."""
+    command = state.restore_command(*from_data_dir_args(name, state.facts[name].data_dir.path), *options)
+    return run_step(f"To keep the data of {name}, restore it on all members", command)
+
+
+def bring_back_steps(state: ClusterState) -> tuple[NextStep, ...]:
+    """Return the step that brings the unreachable hosts back before a command; none if all respond."""
+    if not state.unreachable_hosts:
+        return ()
+    text = f"Bring {join_names(state.unreachable_hosts)} back, if possible, and check again"
+    return (NextStep("bring-back", text, members=state.unreachable_hosts),)
+
+
+def require_store(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str = "") -> Advice:
+    """Return the advice, with the errors of stores as details, and a step with their remedies.
+
+    Args:
+        purpose: Why the store is needed; it follows the word "since".
+    """
+    task = f"Bring the store back, since {purpose}" if purpose else "Bring the store back"
+    remedies = join_remedies(errors)
+    step = NextStep("store", Message(f"{task}: ", remedies) if remedies else task)
+    return advice.with_details(*(error.message for error in errors)).with_steps(step)
+
+
+def add_prerequisites(evidence: Evidence, advice: Advice) -> Advice:
+    """Return the advice, with the hosts, the store and the disk space without which its commands would be refused."""
+    if advice.flows & _FLOWS_ON_ALL_HOSTS and "bring-back" not in advice.step_kinds:
+        advice = advice.with_steps(*bring_back_steps(evidence.state))
+    backup = evidence.backup
+    if backup and backup.stores_missing and "store" not in advice.step_kinds and _stores_data(evidence, advice):
+        advice = require_store(advice, backup.problems, "the data that is replaced is stored there")
+    for flow in sorted(advice.flows):
+        advice = _require_disk_space(evidence, advice, flow)
+    return advice
+
+
+def _stores_data(evidence: Evidence, advice: Advice) -> bool:
+    if "disaster-restore" in advice.flows:
+        return True
+    if advice.flow == "bootstrap-cluster":
+        return bool(evidence.hosts_with_unstored_data) and advice.members == evidence.hosts_with_unstored_data
+    facts = evidence.state.facts
+    return advice.flow in _JOIN_FLOWS and any(facts[name].data_dir.has_wal for name in advice.members if name in facts)
+
+
+def _require_disk_space(evidence: Evidence, advice: Advice, flow: str) -> Advice:
+    state = evidence.state
+    if flow == "disaster-restore":
+        backup_bytes = evidence.backup.db_bytes if evidence.backup else 0
+        db_bytes = max([backup_bytes, *(facts.data_dir.database_bytes for facts in state.facts.values())])
+        names, required_bytes = set(state.facts), required_bytes_to_restore(db_bytes)
+    elif flow in _JOIN_FLOWS and state.quorum:
+        names, required_bytes = set(advice.members[:1]), required_bytes_to_join(state.quorum.db_bytes)
+    else:
+        return advice
+    shortages = {
+        name: f"{state.cluster.host(name).paths.data_dir} has {format_size(free_bytes)} free"
+        for name, facts in state.facts.items()
+        if name in names and (free_bytes := facts.data_dir.free_bytes) is not None and free_bytes < required_bytes
+    }
+    if not shortages:
+        return advice
+    text = f"Free up disk space on {join_names(shortages)}: {flow} needs {format_size(required_bytes)}"
+    step = NextStep("space", text, members=tuple(shortages))
+    return advice.with_details(*describe_reasons(shortages)).with_steps(step)

@@ -1,0 +1,244 @@
+"""A closer look at members that do not serve: their ports, their process, their metrics, and a handshake with peers.
+
+Nothing is changed. What can't be looked at is None, and is named as such in the advice.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Literal, NamedTuple
+
+from tasks.bounded_http import read_response
+from tasks.cluster.member_status import hosts_with_running_member
+from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Host
+from tasks.errors import EtcdFlowsError
+from tasks.etcd.connect import connect_member
+from tasks.etcd.errors import LoginTimedOut, QuorumMissing
+from tasks.etcd.health import MemberMetrics, open_peer_port
+from tasks.etcd.members import find_loopback_address, with_running_settings
+from tasks.etcd.tasks import read_host_metrics
+from tasks.hosts.fact_lines import FactLines
+from tasks.hosts.facts import HostFacts
+from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.service_logs import find_failure_in_log
+from tasks.parallel import ContextThreadPool, run_on_hosts
+from tasks.preflight.probe import (
+    ListeningSocket,
+    listening_sockets_script,
+    own_addresses_script,
+    parse_listening_sockets,
+    parse_own_addresses,
+    parse_proc_net_address,
+)
+from tasks.run import Pending, task
+from tasks.ssh.scripts import load_script
+from tasks.ssh.shell import open_shell
+from tasks.untrusted_input import defuse_foreign_text, translate_parse_errors
+
+_FUNCTIONS = load_script(__file__, "member_probe.sh")
+#: File descriptors that etcd keeps from each of its client ports (embed/etcd.go: reservedInternalFDNum).
+_RESERVED_FILES = 150
+_READ_TIMEOUT_SECONDS = 3.0
+
+#: What a read through a client port has shown; with ``no-quorum``, the member has answered without completing it.
+PortAnswer = Literal["serves", "no-quorum", "none"]
+
+
+@dataclass(frozen=True)
+class ProcessProbe:
+    """The process of a member.
+
+    Args:
+        is_frozen: Whether a signal or a debugger has stopped it.
+        is_blocked: Whether one of its threads has waited for one and the same request to a disk for three seconds.
+        max_open_files: 0 if there is no limit.
+        connections_by_client: Number of connections to its client port, by the address of the client.
+    """
+
+    age_seconds: int
+    is_frozen: bool = False
+    is_blocked: bool = False
+    open_files: int = 0
+    max_open_files: int = 0
+    connections_by_client: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def is_out_of_connections(self) -> bool:
+        """Whether etcd accepts no further connection on a client port."""
+        if not self.max_open_files:
+            return False
+        connection_count = sum(self.connections_by_client.values())
+        return connection_count >= self.max_open_files - _RESERVED_FILES or self.open_files >= self.max_open_files
+
+
+@dataclass(frozen=True)
+class MemberProbe:
+    """What a host shows about its member.
+
+    Args:
+        sockets: Those that listen on the member's ports.
+        addresses: Of the host's network interfaces; None if they are unknown.
+        process: None if the member does not run.
+        client_port, loopback_port: The answers at the address for clients, and at that for programs on the host.
+        last_error: The most severe of the last lines in its log; empty if none reports a problem.
+    """
+
+    sockets: tuple[ListeningSocket, ...] = ()
+    addresses: frozenset[str] | None = None
+    process: ProcessProbe | None = None
+    client_port: PortAnswer | None = None
+    loopback_port: PortAnswer | None = None
+    metrics: MemberMetrics | None = None
+    last_error: str = ""
+
+    @property
+    def serves_anywhere(self) -> bool:
+        """Whether a read has succeeded on any port, so that the member has a quorum."""
+        return "serves" in (self.client_port, self.loopback_port)
+
+
+def probe_members(state: ClusterState, silent_names: Collection[str]) -> dict[str, MemberProbe]:
+    """Look at the hosts of all members that do not serve; a host that fails has no result.
+
+    Args:
+        silent_names: The members that should answer, which are also asked again.
+    """
+
+    def submit(host: Host) -> Pending[MemberProbe]:
+        return probe_member.submit(host, state.facts[host.name], is_silent=host.name in silent_names)
+
+    hosts = state.cluster.with_only_hosts(state.facts.keys() - state.views.keys()).hosts
+    return run_on_hosts(hosts, submit).results
+
+
+@task("probe-member", "probe {host.name}")
+def probe_member(host: Host, facts: HostFacts, *, is_silent: bool) -> MemberProbe:
+    """Look at one member that does not serve.
+
+    Raises:
+        HostError: Its host does not respond.
+    """
+    probe = _probe_host(host, facts, is_silent=is_silent)
+    if not is_silent or probe.process is None or probe.process.is_frozen:
+        return probe
+    host = with_running_settings(host, facts)
+    with ContextThreadPool(1) as pool:
+        metrics = pool.submit(_read_metrics, host)
+        loopback_host = find_loopback_address(host, facts)
+        loopback_port = _ask_port(loopback_host) if loopback_host else None
+        # After the loopback port: a leader may have been elected since the member was first asked.
+        client_port = _ask_port(host) if loopback_port in ("serves", None) else None
+    return replace(probe, client_port=client_port, loopback_port=loopback_port, metrics=metrics.result())
+
+
+def _probe_host(host: Host, facts: HostFacts, *, is_silent: bool) -> MemberProbe:
+    script = listening_sockets_script((host.client_port, host.peer_port, host.metrics_port)) + own_addresses_script()
+    if facts.service.running:
+        script += f"{_FUNCTIONS}\nlook_process {facts.service.main_pid} {host.client_port:04X}\n"
+    with open_shell(host) as shell:
+        output = shell.run(script, what="looking at the member")
+        report = shell.run(get_host_kind(host).report_failure_script(), check=False).text if is_silent else ""
+    is_big_endian = facts.machine == "s390x"
+    with translate_parse_errors(host.name):
+        lines = FactLines(output.stdout)
+        return MemberProbe(
+            sockets=parse_listening_sockets(lines, is_big_endian),
+            addresses=parse_own_addresses(lines) if lines.first("addresses") else None,
+            process=_parse_process(lines, is_big_endian),
+            last_error=defuse_foreign_text(find_failure_in_log(report) or ""),
+        )
+
+
+def _parse_process(lines: FactLines, is_big_endian: bool) -> ProcessProbe | None:
+    rows = lines.rows("process", 2)
+    if not rows:
+        return None
+    process_state, age_seconds = rows[0]
+    connections_by_client = Counter[str]()
+    for address, count in lines.rows("client", 2):
+        connections_by_client[parse_proc_net_address(address, is_big_endian)] += int(count)
+    return ProcessProbe(
+        age_seconds=int(age_seconds),
+        is_frozen=process_state in ("T", "t"),
+        is_blocked=lines.first("blocked") == "yes",
+        open_files=int(lines.first_number("open_files") or 0),
+        max_open_files=int(lines.first_number("max_open_files") or 0),
+        connections_by_client=dict(connections_by_client),
+    )
+
+
+def _ask_port(host: Host) -> PortAnswer:
+    try:
+        with connect_member(host, _READ_TIMEOUT_SECONDS) as connection:
+            connection.view()
+    except (QuorumMissing, LoginTimedOut):
+        return "no-quorum"
+    except EtcdFlowsError:
+        return "none"
+    return "serves"
+
+
+def _read_metrics(host: Host) -> MemberMetrics | None:
+    with suppress(EtcdFlowsError):
+        return read_host_metrics(host)
+    return None
+
+
+class Handshake(NamedTuple):
+    """A request from one member's host to the peer port of another one, with the first one's certificate.
+
+    Args:
+        outcome: ``unknown`` if there was no connection or no answer, or if sshd does not forward.
+        reason: Why it was refused.
+    """
+
+    source: str
+    target: str
+    outcome: Literal["accepted", "refused", "unknown"]
+    reason: str = ""
+
+
+@task("shake-hands")
+def try_handshakes(state: ClusterState, names: Collection[str]) -> tuple[Handshake, ...]:
+    """Let each of these members connect to all other running members, and those to it, as etcd does."""
+    hosts = hosts_with_running_member(state.cluster, state.facts)
+    pairs = [(source, target) for source in hosts for target in hosts if source != target]
+    with ContextThreadPool(len(pairs) or 1) as pool:
+        attempts = [
+            pool.submit(_try_handshake, source, target)
+            for source, target in pairs
+            if source.name in names or target.name in names
+        ]
+    return tuple(attempt.result() for attempt in attempts)
+
+
+def _try_handshake(source: Host, target: Host) -> Handshake:
+    """A member that ends at that moment also closes the connection; then the second attempt gets none."""
+    handshake = _request_version(source, target)
+    return _request_version(source, target) if handshake.outcome == "refused" else handshake
+
+
+def _request_version(source: Host, target: Host) -> Handshake:
+    import httpx
+
+    try:
+        with open_peer_port(source, target.peer_url) as client:
+            read_response(client, "GET", "/version")
+    except (EtcdFlowsError, OSError, httpx.TimeoutException):
+        return Handshake(source.name, target.name, "unknown")
+    except httpx.HTTPError as error:
+        return Handshake(source.name, target.name, "refused", defuse_foreign_text(str(error)))
+    return Handshake(source.name, target.name, "accepted")
+
+
+def describe_refused_handshakes(handshakes: Collection[Handshake]) -> list[str]:
+    """Return one line for each handshake that was refused."""
+    return [
+        f"{handshake.target} refuses the connection of {handshake.source}: {handshake.reason}"
+        for handshake in handshakes
+        if handshake.outcome == "refused"
+    ]

@@ -1,0 +1,224 @@
+"""Each row of the table of diagnoses is reached by a state, and says which commands its advice runs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any, cast
+
+import pytest
+
+from tasks.advice.diagnoses import DIAGNOSES, diagnose
+from tasks.advice.evidence import DataDifference, Evidence, Membership, MissingData, NewestBackup
+from tasks.advice.live import require_healthy_cluster
+from tasks.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
+from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable
+from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
+from tasks.etcd.members import MemberListEntry
+from tasks.findings import Finding
+from tasks.hosts.facts import EtcdIds
+from tasks.install.host_steps import DataDirChanged
+from tasks.install.unmanaged import StartedByHand
+from tasks.kubernetes.api_server import ApiServerStatus
+from tasks.next_steps import NextStep
+from tasks.preflight.probe import ListeningSocket
+from tasks.timelines.inventory import DataCopy
+from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state
+
+BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
+THIRD = HOSTS[2]
+OLD_PROCESS = ProcessProbe(age_seconds=3600, open_files=30, max_open_files=400)
+HEALTHY_STATE = make_cluster_state("runs", "runs", "runs")
+ENTRIES = HEALTHY_STATE.views["etcd-01"].members
+STRANGER = MemberListEntry("beef", "", ("https://192.0.2.99:2380",), (), learner=False)
+
+
+def make_state(conditions: str, **options: Any) -> ClusterState:
+    """Return the state of hosts in these conditions, which are separated by commas."""
+    return make_cluster_state(*cast(list[Condition], conditions.split(", ")), **options)
+
+
+def observe(conditions: str, **evidence: Any) -> Evidence:
+    return Evidence(make_state(conditions), **evidence)
+
+
+def with_state(conditions: str, **changes: Any) -> Evidence:
+    return Evidence(replace(make_state(conditions), **changes))
+
+
+def probe_third(condition: str, **probe: Any) -> Evidence:
+    """Two members serve; the third is in that condition, and a closer look has shown this."""
+    return observe(f"runs, runs, {condition}", probes={THIRD.name: MemberProbe(**probe)})
+
+
+def block_third(error: EtcdFlowsError) -> Evidence:
+    return with_state("runs, runs, stopped", blocking_errors={THIRD.name: error})
+
+
+def change_data_dirs(conditions: str, *changes: dict[str, Any]) -> Evidence:
+    state = make_state(conditions)
+    facts = {
+        name: replace(facts, data_dir=replace(facts.data_dir, **change))
+        for (name, facts), change in zip(state.facts.items(), changes, strict=True)
+    }
+    return Evidence(build_cluster_state(CLUSTER, facts, views=state.views))
+
+
+def change_member_list(conditions: str, entries: tuple[MemberListEntry, ...]) -> Evidence:
+    state = make_state(conditions)
+    views = {name: replace(view, members=entries) for name, view in state.views.items()}
+    return Evidence(build_cluster_state(CLUSTER, state.facts, views=views, listed=() if views else entries))
+
+
+def ask_client_ports(leader_id: str) -> Evidence:
+    """Two members respond with this leader."""
+    views = {
+        name: replace(view, status=replace(view.status, leader_id=leader_id))
+        for name, view in make_state("runs, runs, off").views.items()
+    }
+    return Evidence.from_client_ports(CLUSTER, views, {THIRD.name: HostUnreachable("no response")})
+
+
+def observe_without_certificates(monkeypatch: pytest.MonkeyPatch) -> Evidence:
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    monkeypatch.setattr("tasks.advice.network.host_cert_expiries", lambda *_: {"peer": yesterday})
+    return observe("stalled, stalled, stalled")
+
+
+ROOT_OWNS_FILES = {"owner": "etcd", "file_owners": ("etcd", "root")}
+MOVED_ENTRIES = tuple(replace(entry, peer_urls=(f"https://192.0.2.{n}:2380",)) for n, entry in enumerate(ENTRIES))
+HEAD = DataCopy("20261222T000000Z-6f3a9c1e", "backup", "c", 1, 9, 0.0)
+EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
+    "locked": observe("held, held, held", lock_owner="disaster-restore"),
+    "login-failed": with_state("stalled, stalled, off", member_errors={"etcd-01": LoginFailed("no", remedy="fix")}),
+    "auth-refused": with_state("stalled, stalled, off", member_errors={"etcd-01": AccessDenied("no such user")}),
+    "members-not-asked": block_third(EtcdctlUnusable("it is not root's", remedy="install one")),
+    "no-response": observe("off, off, off"),
+    "started-by-hand": block_third(StartedByHand("in tmux").with_steps([NextStep("stop", "Stop it")])),
+    "data-dir-changed": block_third(DataDirChanged("it is elsewhere", remedy="set it again")),
+    "host-blocked": observe("runs, runs, foreign"),
+    "disk-not-mounted": observe("runs, runs, unmounted"),
+    "disk-unwritable": observe("runs, runs, read-only"),
+    "address-missing": probe_third("exits", addresses=frozenset({"127.0.0.1", "192.0.2.7"})),
+    "port-taken": probe_third("exits", sockets=(ListeningSocket(THIRD.address, 2380, 77, "nginx"),)),
+    "files-of-another-user": change_data_dirs("runs, runs, exits", {}, {}, ROOT_OWNS_FILES),
+    "process-frozen": probe_third("stalled", process=replace(OLD_PROCESS, is_frozen=True)),
+    "disk-stalled": probe_third("stalled", process=replace(OLD_PROCESS, is_blocked=True)),
+    "connections-exhausted": probe_third("stalled", process=replace(OLD_PROCESS, connections_by_client={"a": 250})),
+    "member-copied": change_data_dirs(
+        "runs, runs, stalled", *({"ids": EtcdIds(id_, "c")} for id_ in ("a0", "a1", "a1"))
+    ),
+    "two-clusters": observe("runs, runs, alone"),
+    "certificates-invalid": observe_without_certificates,
+    "peers-unreachable": observe(
+        "stalled, stalled, emptied", blocked_connections=(Finding("error", "", "does not reach", "etcd-01", "allow"),)
+    ),
+    "addresses-changed": change_member_list("stalled, stalled, stalled", MOVED_ENTRIES),
+    "voters-not-in-file": change_member_list("runs, runs, runs", (*ENTRIES, STRANGER)),
+    "voter-never-started": change_member_list("stalled, stalled, emptied", (*ENTRIES, STRANGER)),
+    "never-served": observe("never started, never started, never started"),
+    "restore-interrupted": observe("runs, prepared, prepared"),
+    "state-file-missing": with_state(
+        "runs, runs, runs",
+        observed=HEALTHY_STATE.observed._replace(hosts=tuple(h._replace(runs=0) for h in HEALTHY_STATE.observed.hosts)),
+    ),
+    "not-installed": observe("reinstalled, reinstalled, reinstalled"),
+    "setup-differs": with_state("runs, runs, exits", hosts_with_drift=frozenset({THIRD.name})),
+    "member-stopped": observe("runs, stopped, emptied"),
+    "member-exits": probe_third("exits"),
+    "voter-missing": observe("runs, runs, stalled", wrong_voters=Membership(ENTRIES, frozenset({"a0", "a1"}))),
+    "client-port-blocked": probe_third("stalled", process=OLD_PROCESS, loopback_port="serves", client_port="none"),
+    "peers-refuse": observe("runs, runs, stalled", handshakes=(Handshake("etcd-03", "etcd-01", "refused", "bad"),)),
+    "member-busy": probe_third("stalled", process=replace(OLD_PROCESS, age_seconds=4)),
+    "member-silent": probe_third("stalled", process=OLD_PROCESS),
+    "no-leader": ask_client_ports("0"),
+    "member-corrupt": observe("runs, runs, corrupt"),
+    "corrupt-without-majority": Evidence(make_state("runs, runs, runs", alarms=["alarm:CORRUPT"])),
+    "database-full": Evidence(make_state("runs, runs, runs", alarms=[f"memberID:{0xA0} alarm:NOSPACE"])),
+    "data-differs": observe("runs, runs, runs", data_difference=DataDifference(Finding("error", "", "", THIRD.name))),
+    "cut-off-from-here": Evidence(
+        build_cluster_state(
+            CLUSTER, {"etcd-01": HEALTHY_STATE.facts["etcd-01"]}, views={"etcd-01": HEALTHY_STATE.views["etcd-01"]}
+        )
+    ),
+    "majority-unreachable": observe("runs, off, off"),
+    "host-unreachable": observe("runs, runs, off"),
+    "member-unreachable": ask_client_ports("a0"),
+    "learner-not-in-file": change_member_list("runs, runs, emptied", (*ENTRIES, replace(STRANGER, learner=True))),
+    "not-a-member": observe("runs, runs, removed"),
+    "member-without-data": observe("runs, runs, damaged"),
+    "control-plane-unfinished": observe("runs, runs, runs", unfinished_nodes=("etcd-01",)),
+    "members-held": observe("held, held, held"),
+    "majority-without-data": observe("runs, damaged, emptied"),
+    "no-usable-data": observe("damaged, damaged, emptied"),
+    "no-cluster": observe("new, new, new"),
+    "no-data": observe("emptied, emptied, new", backup=BACKUP),
+    "restore-unfinished": observe("runs, runs, runs", pending_hooks=("start the clients",)),
+    "data-missing": observe("runs, runs, runs", missing_data=MissingData((HEAD,))),
+    "voter-left-over": observe(
+        "runs, runs, runs", wrong_voters=Membership(ENTRIES, frozenset({"a0", "a1", "a2", "f"}))
+    ),
+    "member-misnamed": change_member_list("runs, runs, runs", (replace(ENTRIES[0], name=THIRD.name), *ENTRIES[1:])),
+    "api-server-down": observe("runs, runs, runs", api_servers={"etcd-01": ApiServerStatus("failing")}),
+    "member-error": observe("runs, runs, runs", health_errors=(Finding("error", "database", "full", None, "raise"),)),
+    "unknown": with_state("runs, runs, runs", quorum=None),
+    "healthy": observe("runs, runs, runs"),
+}
+
+
+def test_each_row_has_a_name_of_its_own_and_an_example() -> None:
+    assert [diagnosis.name for diagnosis in DIAGNOSES] == list(EXAMPLES)
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_a_state_gets_its_row_and_only_the_flows_that_the_row_names(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    example = EXAMPLES[name]
+    advice = diagnose(example(monkeypatch) if callable(example) else example)
+    assert advice.diagnosis == name, advice.text
+    (remedy,) = (diagnosis.remedy for diagnosis in DIAGNOSES if diagnosis.name == name)
+    named_commands = set(re.findall("`(.*?)`", remedy))
+    assert advice.flows <= named_commands
+    assert bool(advice.steps) != advice.is_healthy
+
+
+@pytest.mark.parametrize(
+    "conditions",
+    [
+        "stalled, stalled, stalled",
+        "stalled, stalled, emptied",
+        "stalled, stalled, damaged",
+        "exits, exits, exits",
+        "exits, restarting, emptied",
+        "runs, exits, emptied",
+    ],
+)
+def test_no_restore_is_offered_while_a_majority_has_data_in_which_no_damage_was_seen(conditions: str) -> None:
+    advice = diagnose(observe(conditions, backup=BACKUP))
+    assert advice.flows <= {"bootstrap-cluster"}
+    assert "review" in advice.step_kinds
+
+
+@pytest.mark.parametrize("conditions", ["exits, exits, emptied", "runs, exits, off", "stalled, stalled, emptied"])
+def test_a_setup_that_differs_is_repaired_although_another_member_needs_more(conditions: str) -> None:
+    evidence = with_state(conditions, hosts_with_drift=frozenset({"etcd-02"}))
+    assert diagnose(evidence).diagnosis == "setup-differs"
+
+
+def test_the_restart_that_corrects_a_name_is_not_refused_for_that_name() -> None:
+    assert require_healthy_cluster(cast(Evidence, EXAMPLES["member-misnamed"]).state)
+
+
+def test_an_unknown_cause_is_reported_with_the_last_error_and_with_what_was_not_looked_at() -> None:
+    advice = diagnose(probe_third("stalled", process=OLD_PROCESS, loopback_port="none", last_error="it is odd"))
+    last_error, observations = map(str, advice.details)
+    assert last_error == "etcd-03: its last error: it is odd"
+    assert ("loopback port: no answer" in observations, "metrics: not read" in observations) == (True, True)
+
+
+def test_members_that_serve_on_the_loopback_port_have_lost_no_quorum() -> None:
+    probe = MemberProbe(process=OLD_PROCESS, loopback_port="serves", client_port="none")
+    evidence = observe("stalled, stalled, stalled", probes={host.name: probe for host in HOSTS})
+    assert "QUORUM LOST" not in diagnose(evidence).headline
