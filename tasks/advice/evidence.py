@@ -201,6 +201,11 @@ class Evidence:
         return {name: service.failure for name, service in services.items() if service.failure} | self.damaged_members
 
     @property
+    def last_errors(self) -> dict[str, str]:
+        """What the silent members have logged, by name."""
+        return {name: f"its last error: {probe.last_error}" for name, probe in self.probes.items() if probe.last_error}
+
+    @property
     def alarms(self) -> set[Alarm]:
         """The alarms that any member reports."""
         views = self.state.views.values()

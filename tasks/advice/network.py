@@ -9,7 +9,7 @@ from statistics import mode
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
 from tasks.advice.renewal import advise_renewal, describe_external_renewal
-from tasks.advice.steps import join_names, start_steps
+from tasks.advice.steps import describe_reasons, join_names, start_steps
 from tasks.cluster.member_probe import describe_refused_handshakes
 from tasks.findings import Finding
 from tasks.messages import Message
@@ -67,13 +67,14 @@ def describe_blocked_connections(findings: Sequence[Finding]) -> tuple[NextStep,
 
 def advise_on_refused_handshakes(evidence: Evidence) -> Advice | None:
     """Advise on members that reach each other, but do not accept each other's certificates."""
-    details = describe_refused_handshakes(evidence.handshakes)
-    if not details:
+    refusals = describe_refused_handshakes(evidence.handshakes)
+    if not refusals:
         return None
     names = evidence.silent_members
     text = (
-        "Correct what the error names: the clocks of the hosts, the peer certificates and their CA, or the address "
+        "Correct what the errors name: the clocks of the hosts, the peer certificates and their CA, or the address "
         "from which a host connects, which has to be in its certificate"
     )
-    headline = f"{join_names(names)} and its peers reach each other, but their TLS handshake fails."
-    return Advice(headline, (NextStep("fix", text, members=names),), names, details=tuple(details))
+    headline = f"The members reach each other, but the TLS handshakes of {join_names(names)} are refused."
+    details = (*refusals, *describe_reasons(evidence.last_errors))
+    return Advice(headline, (NextStep("fix", text, members=names),), names, details=details)

@@ -230,16 +230,13 @@ def _leave_to_operator(evidence: Evidence, names: tuple[str, ...], headline: str
     """The advice without a known cause. A member may be rebuilt from the others, but nothing speaks for a restore."""
     state, cluster = evidence.state, evidence.cluster
     details = describe_reasons({name: "; ".join(_list_observations(evidence, name)) for name in names})
-    last_errors = {
-        name: f"its last error: {probe.last_error}" for name, probe in evidence.probes.items() if probe.last_error
-    }
     log_location = describe_log_location(cluster.host(names[0]))
     review = NextStep("review", f"Find the cause ({log_location}), {instruction}", members=names)
     advice = Advice(
         headline,
         (*bring_back_steps(state), review),
         names,
-        details=(*describe_reasons(evidence.failures | last_errors), *details),
+        details=(*describe_reasons(evidence.failures | evidence.last_errors), *details),
     )
     other_voters = state.observed._replace(hosts=tuple(host for host in state.observed.hosts if host.name != names[0]))
     if state.quorum is None or not rules.has_timeline_quorum(other_voters, state.current_timeline_number):

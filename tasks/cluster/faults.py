@@ -151,6 +151,8 @@ def find_damaged_members(state: ClusterState) -> dict[str, str]:
             continue
         if facts.service.rejects_data:
             reasons[name] = facts.service.failure
+        elif facts.data_dir.is_log_header_damaged:
+            reasons[name] = "the start of its log is damaged"
         elif damage := describe_database_damage(facts):
             reasons[name] = damage
     # If a read has succeeded without a quorum that we see, those that did not answer us serve the others.

@@ -236,9 +236,11 @@ def _request_version(source: Host, target: Host) -> Handshake:
 
 
 def describe_refused_handshakes(handshakes: Collection[Handshake]) -> list[str]:
-    """Return one line for each handshake that was refused."""
+    """Return one line for each member that has refused handshakes, and for each different reason."""
+    sources_by_refusal = dict[tuple[str, str], list[str]]()
+    for handshake in handshakes:
+        if handshake.outcome == "refused":
+            sources_by_refusal.setdefault((handshake.target, handshake.reason), []).append(handshake.source)
     return [
-        f"{handshake.target} refuses the connection of {handshake.source}: {handshake.reason}"
-        for handshake in handshakes
-        if handshake.outcome == "refused"
+        f"{target} refuses {', '.join(sources)}: {reason}" for (target, reason), sources in sources_by_refusal.items()
     ]

@@ -156,6 +156,7 @@ class DataDirFact:
     read_only: bool = False  # whether the cluster file's data directory exists, and can't be written
     all: tuple[DataDir, ...] = ()  # every data directory, also those that are not in use
     ids: EtcdIds | None = None  # in the log of the directory in use; None if there is none, or if it is damaged
+    is_log_header_damaged: bool = False  # whether the start of that log was read, and has no ids
     database_bytes: UInt64 = 0  # size of the database in the directory in use; 0 if there is none
     database_written: float = 0.0  # Unix time of the last write to it
     database_header: bytes = field(default=b"", repr=False)  # its two meta pages; empty if they can't be read

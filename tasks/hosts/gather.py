@@ -238,6 +238,8 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         raise _access_denied_error(query, lines.first_text("data_path").strip() or query.data_dir)
     mode, _, owner = (lines.first("data_attributes") or "0 ").partition(" ")
     free = lines.first_number("data_free")
+    log_header = lines.decode_bytes(lines.first("data_log_header") or "")
+    ids = parse_log_header(log_header)
     return build_validated(
         DataDirFact,
         kind=kind,
@@ -255,7 +257,8 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         base_owner=lines.first("data_base_owner") or "",
         file_owners=sorted({row[0] for row in lines.rows("data_file_owner", 1)}),
         all=[_parse_data_dir(lines, row) for row in lines.rows("data", 3)],
-        ids=parse_log_header(lines.decode_bytes(lines.first("data_log_header") or "")),
+        ids=ids,
+        is_log_header_damaged=bool(log_header) and ids is None,
         database_bytes=int(lines.first_number("data_database_bytes") or 0),
         database_header=lines.decode_bytes(lines.first("data_database_header") or ""),
         database_written=lines.first_number("data_database_written") or 0.0,

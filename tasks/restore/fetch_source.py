@@ -52,7 +52,7 @@ from tasks.snapshots.catalog.segments import (
     prepare_segment_backlog_dir,
     upload_segment_backlog,
 )
-from tasks.snapshots.catalog.sidecars import VerificationLevel, make_verification_sidecar, write_sidecar
+from tasks.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
 from tasks.snapshots.database.contents import read_database_contents
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.download.rebuild import write_edited_snapshot
@@ -152,7 +152,7 @@ def _fetch_any_copy(
         try:
             return _fetch_copy(repository, entry, scratch)
         except (SnapshotDamaged, StoreCorrupt) as error:
-            if marks_damage and entry.recovery_target is None:  # otherwise, the damage may be in the changes
+            if marks_damage and isinstance(error, StoreCorrupt):  # other damage may be in the changes after it
                 _mark_as_damaged(repository, entry, error)
             catalogs = tuple(catalog for catalog in catalogs if catalog.store != entry.store)
             if other_copy := _find_other_copy(catalogs, entry):
@@ -164,10 +164,9 @@ def _fetch_any_copy(
             raise
 
 
-def _mark_as_damaged(repository: SnapshotRepository, entry: CatalogEntry, error: EtcdFlowsError) -> None:
+def _mark_as_damaged(repository: SnapshotRepository, entry: CatalogEntry, error: StoreCorrupt) -> None:
     """Let every machine know, so that no advice offers that copy again, and no report says that it keeps writes."""
-    level: VerificationLevel = "stored" if isinstance(error, StoreCorrupt) else "opened"
-    mark = make_verification_sidecar(entry.manifest, level, datetime.now(UTC), failure=str(error.message))
+    mark = make_verification_sidecar(entry.manifest, "stored", datetime.now(UTC), failure=str(error.message))
     try:
         write_sidecar(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
     except EtcdFlowsError as store_error:

@@ -20,7 +20,7 @@ from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
 from tasks.etcd.members import MemberListEntry
 from tasks.findings import Finding
 from tasks.hosts.facts import EtcdIds
-from tasks.install.host_steps import DataDirChanged
+from tasks.install.host_steps import DataDirChanged, moved_data_dir_errors
 from tasks.install.unmanaged import StartedByHand
 from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.next_steps import NextStep
@@ -205,6 +205,17 @@ def test_no_restore_is_offered_while_a_majority_has_data_in_which_no_damage_was_
 def test_a_setup_that_differs_is_repaired_although_another_member_needs_more(conditions: str) -> None:
     evidence = with_state(conditions, hosts_with_drift=frozenset({"etcd-02"}))
     assert diagnose(evidence).diagnosis == "setup-differs"
+
+
+@pytest.mark.parametrize("damage", [{"database_header": b"garbage"}, {"is_log_header_damaged": True}])
+def test_damage_in_the_files_is_seen_without_a_start(damage: dict[str, Any]) -> None:
+    assert diagnose(change_data_dirs("runs, runs, stopped", {}, {}, damage)).diagnosis == "member-without-data"
+
+
+def test_a_changed_data_dir_is_advised_the_value_that_it_had() -> None:
+    host = replace(THIRD, paths=replace(THIRD.paths, data_dir="/srv/etcd"))
+    (error,) = moved_data_dir_errors(host, HEALTHY_STATE.facts[THIRD.name])
+    assert str(error.remedy).startswith(f"set data_dir: {THIRD.paths.data_dir} again")
 
 
 def test_the_restart_that_corrects_a_name_is_not_refused_for_that_name() -> None:

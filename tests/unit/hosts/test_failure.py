@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tasks.hosts.service_logs import explain_service_failure
+from tasks.hosts.service_logs import explain_service_failure, has_rejected_data
 
 LOADED = "LoadState=loaded\nActiveState=activating\nResult=exit-code\nExecMainStatus=203\nDropInPaths="
 NOISE = """Starting etcd.service - etcd member etcd-01 of cluster prod-a...
@@ -88,3 +88,25 @@ def test_masked_invalid_and_overridden_units_are_explained() -> None:
 
 def test_the_client_error_is_used_if_the_service_logged_nothing() -> None:
     assert explain_service_failure(f"\n\n{NOISE}", "context deadline exceeded") == "context deadline exceeded"
+
+
+CRC_MISMATCH = etcd_log_line("fatal", "discovery failed", error="walpb: crc mismatch")
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_rejected"),
+    [
+        ([CRC_MISMATCH], True),
+        (["panic: freepages: failed to get all reachable pages"], True),
+        ([etcd_log_line("panic", "tocommit(40) is out of range [lastIndex(9)]")], True),
+        ([CRC_MISMATCH, "Starting etcd"], True),
+        ([CRC_MISMATCH, "Starting etcd", "etcd.service: Main process exited, code=killed, status=9/KILL"], False),
+        ([etcd_log_line("fatal", "failed to read WAL", error="open 0.wal: permission denied")], False),
+        ([etcd_log_line("warn", "failed to unmarshal a message")], False),
+        ([etcd_log_line("fatal", "a message that nobody has seen before")], False),
+    ],
+)
+def test_data_is_rejected_only_if_the_last_start_has_ended_because_of_its_content(
+    lines: list[str], is_rejected: bool
+) -> None:
+    assert has_rejected_data("\n".join([LOADED, "", "Starting etcd", *lines])) is is_rejected

@@ -27,7 +27,12 @@ from tasks.snapshots.catalog.listing import parse_manifest
 from tasks.snapshots.catalog.sidecars import make_pin_sidecar, make_verification_sidecar, write_sidecar
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.timelines.host_timelines import confirm_records, find_majority_timeline, find_timeline_record
+from tasks.timelines.host_timelines import (
+    confirm_records,
+    find_majority_timeline,
+    find_timeline_record,
+    get_timeline_in_use,
+)
 from tasks.timelines.record import Timeline, TimelineSource, new_timeline, parse_state_file, parse_timeline
 from tasks.untrusted_input import build_validated
 from tests.support.config import etcd_specs as specs
@@ -147,6 +152,21 @@ def test_a_record_without_roots_copy_counts_only_with_a_majority(hosts: int, cou
     facts = {host.name: make_member_facts(host, record="", unconfirmed_record=record) for host in HOSTS[:hosts]}
     confirmed = confirm_records(facts, CLUSTER.quorum)
     assert (find_timeline_record(confirmed.values(), CURRENT_TIMELINE.number) is not None) is counts
+
+
+@pytest.mark.parametrize(("second_record", "third_member"), [("etcd-02", "etcd-03"), ("etcd-03", "etcd-02")])
+def test_a_copied_record_counts_as_the_hosts_own_but_not_that_of_a_swapped_disk(
+    second_record: str, third_member: str
+) -> None:
+    def make_record(name: str) -> str:
+        return CURRENT_TIMELINE.for_member(name).to_bytes().decode()
+
+    facts = {host.name: make_member_facts(host) for host in HOSTS}
+    facts["etcd-03"] = make_member_facts(HOSTS[2], record="", unconfirmed_record=make_record("etcd-02"))
+    if second_record != "etcd-02":
+        facts["etcd-02"] = make_member_facts(HOSTS[1], record="", unconfirmed_record=make_record(second_record))
+    timeline = get_timeline_in_use(confirm_records(facts, CLUSTER.quorum)["etcd-03"])
+    assert timeline == CURRENT_TIMELINE.for_member(third_member)
 
 
 def test_a_restore_that_would_start_only_some_members_is_refused() -> None:
