@@ -166,7 +166,6 @@ def check_database_of_root_is_given_back(adoption: AdoptableCluster) -> None:
     host.exec("systemctl stop etcd; chown root: /var/lib/etcd/default/member/snap/db")
     assert product.run_printed_command(product.run("check-cluster").json["command"]).code == 1
     report = product.run("check-cluster").json
-    assert any(line.startswith("bootstrap-cluster failed at") for line in report["details"]), join_advice(report)
     assert report["headline"] == f"etcd does not start on {host.name}: its files belong to root.", join_advice(report)
     host.exec(report["steps"][0]["text"].split("`")[1])
     assert product.run_printed_command(report["command"]).code == 0

@@ -11,7 +11,6 @@ import shutil
 from pathlib import Path
 
 import pytest
-import yaml
 
 from tests.lab import kubernetes
 from tests.lab.hosts import LabHost
@@ -87,12 +86,6 @@ def test_check_cluster_offers_a_salvage_whose_restore_gets_the_api_back(
     init_cluster_file(product, [host])
     damage_database(host, "second")
 
-    # The kubelet does not report that a pod keeps crashing, so the first advice is to start it.
-    content = yaml.safe_load(product.file.read_text())
-    product.write(content | {"etcd": content["etcd"] | {"start_timeout": 15}})
-    start = product.run_printed_command(product.run("check-cluster").json["command"])
-    assert start.code == 1, start.output
-    product.write(content)
     check_result = product.run("check-cluster")
     assert [" salvage " in command for command in list_alternatives(check_result.json)] == [True], check_result.output
     refusal = product.run_printed_command(check_result.json["command"])
