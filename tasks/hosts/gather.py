@@ -258,7 +258,7 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         file_owners=sorted({row[0] for row in lines.rows("data_file_owner", 1)}),
         all=[_parse_data_dir(lines, row) for row in lines.rows("data", 3)],
         ids=ids,
-        is_log_header_damaged=bool(log_header) and ids is None,
+        is_log_header_damaged=ids is None and bool(log_header or lines.first("data_log_empty")),
         database_bytes=int(lines.first_number("data_database_bytes") or 0),
         database_header=lines.decode_bytes(lines.first("data_database_header") or ""),
         database_written=lines.first_number("data_database_written") or 0.0,

@@ -123,6 +123,7 @@ report_data_dir() {
     for log in "$dir"/member/wal/*.wal; do [ ! -e "$log" ] || flags=log; break; done
     if [ "$dir" = "$current" ]; then
       [ -z "$flags" ] || plain data_log_header "$(read_file "$log" count=96 2>/dev/null | base64 -w0)"
+      [ -z "$flags" ] || [ -s "$log" ] || plain data_log_empty yes  # etcd "repairs" a damaged one like that
       size=$(stat -c %s -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_bytes "$size"
       plain data_database_header "$(read_file "$dir/member/snap/db" count=4192 2>/dev/null | base64 -w0)"
       written=$(stat -c %Y -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_written "$written"
