@@ -1,11 +1,12 @@
 """Reading the data of members that can't serve, from copies of their data directories.
 
-A data directory is copied to this machine, and etcd is started on the copy in a scratch directory; a database without
-its write-ahead log is read directly. The result is stored as a snapshot, and restored as usual.
+A data directory is copied to this machine, and its write-ahead log is replayed: onto its database, or onto nothing if
+that is damaged. The result is stored as a snapshot, and restored as usual.
 """
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from tasks.config.cluster import Cluster, Host
 from tasks.config.release import ReleaseSpec
-from tasks.errors import EtcdFlowsError, HostError, ReleaseError, SnapshotDamaged, SnapshotError
+from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
 from tasks.etcd.members import HashKV, MemberStatus
 from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import installed_etcd_version
@@ -25,21 +26,20 @@ from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
+from tasks.releases.etcd_versions import minor_version_of, parse_version
 from tasks.snapshots.capture import data_dir_copy
-from tasks.snapshots.capture.data_dir_copy import DataDirListing, DataDirSnapshotCapture, OriginalData
+from tasks.snapshots.capture.data_dir_copy import DataDirListing
 from tasks.snapshots.capture.importing import ImportableDatabase, import_database
 from tasks.snapshots.capture.progress import BackupProgressReporter
 from tasks.snapshots.capture.upload import UploadTarget, build_backup_request, store_snapshot
 from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.database.contents import (
-    check_local_disk_space,
-    is_database_auth_enabled,
-    read_consistent_index,
-    read_database_contents,
-)
+from tasks.snapshots.database.bolt_file import BoltFile
+from tasks.snapshots.database.contents import append_checksum, check_local_disk_space, read_database_contents
 from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
+from tasks.snapshots.replay.member_log import read_member_log
+from tasks.snapshots.replay.scratch_member import replay_log
+from tasks.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay, select_all_entries, select_entries
 from tasks.snapshots.verify.temporary_member import (
-    MEMBER_DB_PATH,
     MEMBER_DISK_OVERHEAD_BYTES,
     TemporaryMemberFailed,
     inspect_snapshot_file,
@@ -58,29 +58,24 @@ class DataDirCopy:
     """A copied data directory.
 
     Args:
+        database: With all entries of the log that could be replayed.
+        status: According to that database; of it, compare only cluster id, term, index and revision with others.
         binaries: The programs that read it.
-        etcd_starts: Whether etcd starts on it; if not, only its database can be read.
+        has_whole_log: Whether the database has all that the member knew to be committed. Only then it has a checksum.
         keys: Number of live keys.
-        hashkv: Of its newest revision; None if etcd does not even start on the database alone.
+        hashkv: Of its newest revision; None if etcd does not start on the database.
         timeline: Of the data; None if unknown.
-        consistent_index: Of the last raft entry in its database, before etcd added any on the copy.
     """
 
     host: Host
     data: DataDirListing
-    copy: Path
+    database: Path
     status: MemberStatus
     binaries: LocalEtcdBinaries
-    etcd_starts: bool
+    has_whole_log: bool
     keys: int
     hashkv: HashKV | None = None
     timeline: Timeline | None = None
-    consistent_index: int = 0
-
-    @property
-    def database(self) -> Path:
-        """The copied database."""
-        return self.copy / "member" / self.data.database_path
 
 
 @dataclass(frozen=True)
@@ -106,14 +101,11 @@ class DataDirReader:
             is_local: Whether it is on this machine, and not on the host.
 
         Raises:
-            InputError: The directory can't be read, or has no database.
+            InputError: The directory can't be read, or has neither a database nor a log.
             SnapshotError: It is damaged, or there is not enough disk space here.
         """
         listing, copy = self.copy(host, directory, is_local=is_local)
-        consistent_index = 0
-        with suppress(SnapshotError):  # the inspection reports the damage
-            consistent_index = read_consistent_index(copy / "member" / listing.database_path)
-        return replace(self._inspect_copy(host, listing, copy), timeline=timeline, consistent_index=consistent_index)
+        return replace(self._read_copy(host, listing, copy), timeline=timeline)
 
     def copy(self, host: Host, directory: str | Path, *, is_local: bool = False) -> tuple[DataDirListing, Path]:
         """The first half of :meth:`copy_and_inspect`; returns the list of files, and the copy."""
@@ -125,7 +117,7 @@ class DataDirReader:
                 listing = data_dir_copy.list_local_data_dir(path)
             else:
                 listing = data_dir_copy.list_remote_data_dir(shell, str(path))
-            if is_database_only:
+            if is_database_only and listing.database_path:
                 listing = replace(
                     listing, files=tuple(file for file in listing.files if file.path == listing.database_path)
                 )
@@ -146,74 +138,49 @@ class DataDirReader:
         timeline = None if is_given_up else timeline_to_sign(self.cluster, self.facts, copy.timeline)
         request = build_backup_request(self.cluster, timeline, kind, self.reason)
         request = replace(request, superseded_by=superseded_by)
-        if not copy.etcd_starts:
+        if not copy.has_whole_log:
             inspection = inspect_snapshot_file(copy.database, copy.binaries, self.scratch, skip_hash_check=True)
-            note = "imported: a member's database without its log"
+            note = "imported: a member's database without its log, or without the end of it"
             database = ImportableDatabase(
                 copy.database, copy.data.where, "raw", (note,), written=copy.data.last_write_time
             )
             with self._open_upload_target() as target:
                 return import_database(request, target, database, inspection).manifest.id
-        with self._open_upload_target() as target, self._capture(copy, is_given_up=is_given_up) as capture:
+        status = replace(copy.status, cluster_id="") if is_given_up else copy.status
+        capture = data_dir_copy.capture_replayed_database(
+            copy.database, self.cluster, copy.data, status, copy.hashkv, copy.keys
+        )
+        with self._open_upload_target() as target:
             start_time = datetime.now(UTC)
             return store_snapshot(request, target, capture, new_snapshot_id(start_time), start_time).manifest.id
 
-    def save_as_file(self, copy: DataDirCopy) -> Path:
-        """Return a file in the scratch directory that a copy can be restored from.
-
-        Raises:
-            SnapshotError: There is not enough disk space.
-        """
-        if not copy.etcd_starts:
-            return copy.database
-        path = self.scratch / f"{copy.copy.name}.db"
-        with self._capture(copy) as capture:
-            capture.save(path)
-        return path
-
-    @contextmanager
-    def _capture(self, copy: DataDirCopy, *, is_given_up: bool = False) -> Iterator[DataDirSnapshotCapture]:
-        auth_database = self.scratch / "locked.db" if is_database_auth_enabled(copy.copy / MEMBER_DB_PATH) else None
-        try:
-            with self.serve(copy) as client:
-                original = OriginalData(copy.status.revision, copy.consistent_index, copy.hashkv)
-                yield DataDirSnapshotCapture(
-                    client, self.cluster, copy.host, copy.data, auth_database, original, is_given_up=is_given_up
-                )
-        finally:
-            if auth_database:  # the next capture creates it again
-                auth_database.unlink(missing_ok=True)
-
     @contextmanager
     def serve(self, copy: DataDirCopy) -> Iterator[EtcdClient]:
-        """Run etcd on a copy, until the block ends; on its database alone, if it does not start with the log.
+        """Run etcd on the data of a copy, until the block ends.
 
         Raises:
             SnapshotError: etcd does not start.
         """
-        if copy.etcd_starts:
-            with data_dir_copy.run_force_new_cluster_member(copy.copy, copy.binaries) as client:
-                yield client
-            return
         with (
             local_scratch_directory(self.scratch) as scratch,
             serve_snapshot_temporarily(copy.database, copy.binaries, scratch, skip_hash_check=True) as client,
         ):
             yield client
 
-    def _list_releases_to_try(self, host: Host) -> list[ReleaseSpec]:
-        """First the version that is installed on the host, since newer ones can't read every log (rule 43).
+    def _select_release(self, host: Host, data_version: str) -> ReleaseSpec:
+        """The version that is installed on the host, which has applied the entries of the log before.
 
-        Then those of the other hosts: one that was reset to before an upgrade gets log entries of the newer version
-        from its peers, and its own etcd does not start on those.
+        But a host that was reset to before an upgrade may have got data of the newer version from its peers.
         """
         versions = {
             peer.name: installed_etcd_version(peer, self.facts[peer.name])
             for peer in self.cluster.with_only_hosts(self.facts).hosts
         }
         own_version = versions.get(host.name) or ""
-        all_versions = dict.fromkeys([own_version, *filter(None, versions.values())])
-        return [release_for_snapshot(self.cluster.release, version) for version in all_versions]
+        all_versions = [own_version, *filter(None, versions.values())]
+        releases = [release_for_snapshot(self.cluster.release, version) for version in all_versions]
+        needed = parse_version(data_version) if minor_version_of(data_version) else (0, 0, 0)
+        return next((release for release in releases if parse_version(release.version) >= needed), releases[0])
 
     def _copy_files(self, host: Host, listing: DataDirListing, shell: Shell | None) -> tuple[DataDirListing, Path]:
         emit("start", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
@@ -230,20 +197,53 @@ class DataDirReader:
             listing = replace(data_dir_copy.list_remote_data_dir(shell, listing.directory), where=listing.where)
             return listing, data_dir_copy.copy_data_dir(listing, target, shell)
 
-    def _inspect_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
-        """Start etcd on a copy; if there is no log, or that fails, read only the database."""
-        reason: str | Message = "it has no write-ahead log"
-        own_release, *other_releases = self._list_releases_to_try(host)
-        if listing.has_wal:
+    def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
+        """Replay the log of a copy; if etcd can use none of it, read only the database."""
+        database = copy / "member" / listing.database_path if listing.database_path else None
+        buckets = _read_buckets(database)
+        data_version = buckets[b"cluster"].get(b"clusterVersion", b"").decode(errors="replace") if buckets else ""
+        binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
+        log_paths = [copy / "member" / path for path in listing.log_paths]
+        reason: str | Message = "the write-ahead log is not that of this database"
+        if not log_paths:
+            reason = "it has no write-ahead log"
+        for replay, base in _list_replays(log_paths, database, buckets):
+            target = copy / "replayed.db"
             try:
-                return _inspect_with_log(host, listing, copy, own_release)
+                replay_log(replay, base, target, binaries)
+                replayed_copy = self._inspect_replayed(host, listing, target, replay, binaries)
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 reason = Message("etcd does not start on a copy: ", error.message)
-            for release in other_releases:
-                with suppress(ReleaseError, SnapshotError):  # only a further attempt: the database may still be read
-                    return _inspect_with_log(host, listing, copy, release)
+                continue
+            shutil.rmtree(copy / "member")  # each further start of etcd needs the space for another copy
+            return replayed_copy
+        if database is None:
+            missing = SnapshotError("there is no database", remedy="use other data")
+            raise data_dir_copy.unusable_data_dir_error(listing, missing)
+        return self._inspect_database(host, listing, database, binaries, reason)
+
+    def _inspect_replayed(
+        self, host: Host, listing: DataDirListing, database: Path, replay: Replay, binaries: LocalEtcdBinaries
+    ) -> DataDirCopy:
+        contents = read_database_contents(database)
+        status = data_dir_copy.member_status_from_database(host, contents, database.stat().st_size)
+        cluster_id = f"{replay.log.cluster_id:x}" if replay.log.cluster_id else ""
+        status = replace(status, cluster_id=cluster_id, version=binaries.version)
+        copy = DataDirCopy(host, listing, database, status, binaries, replay.is_complete, contents.keys)
+        hashkv = self._read_hash(copy)
+        if replay.is_complete:
+            append_checksum(database)
+            emit("info", f"{listing.where}: revision {contents.revision}")
+        else:
+            lack = "the write-ahead log is damaged, or lacks entries"
+            emit("warning", f"{listing.where}: writes after revision {contents.revision} may be missing, since {lack}")
+        return replace(copy, hashkv=hashkv)
+
+    def _inspect_database(
+        self, host: Host, listing: DataDirListing, database: Path, binaries: LocalEtcdBinaries, reason: str | Message
+    ) -> DataDirCopy:
         try:
-            contents = read_database_contents(copy / "member" / listing.database_path)
+            contents = read_database_contents(database)
         except SnapshotError as error:
             raise data_dir_copy.unusable_data_dir_error(listing, error) from error
         emit(
@@ -251,12 +251,17 @@ class DataDirReader:
             Message(f"{listing.where}: only the database can be used, at revision {contents.revision}, since ", reason),
         )
         status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
-        binaries = ensure_local_etcd_binaries(own_release)
-        database_only = DataDirCopy(host, listing, copy, status, binaries, etcd_starts=False, keys=contents.keys)
+        copy = DataDirCopy(host, listing, database, status, binaries, has_whole_log=False, keys=contents.keys)
         # Without a hash, nothing would show that it has other writes than a copy with a higher revision.
-        with suppress(EtcdFlowsError), self.serve(database_only) as client:
-            return replace(database_only, hashkv=client.hash_kv(contents.revision))
-        return database_only
+        with suppress(EtcdFlowsError):
+            return replace(copy, hashkv=self._read_hash(copy))
+        return copy
+
+    def _read_hash(self, copy: DataDirCopy) -> HashKV:
+        with self.serve(copy) as client:
+            newest = client.hash_kv()
+            # Leases expire in this etcd, which adds revisions.
+            return newest if newest.revision == copy.status.revision else client.hash_kv(copy.status.revision)
 
     @contextmanager
     def _open_upload_target(self) -> Iterator[UploadTarget]:
@@ -266,12 +271,29 @@ class DataDirReader:
             progress.done()
 
 
-def _inspect_with_log(host: Host, listing: DataDirListing, copy: Path, release: ReleaseSpec) -> DataDirCopy:
-    """Start this release of etcd on the copy of a data directory."""
-    binaries = ensure_local_etcd_binaries(release)
-    status, keys, hashkv = data_dir_copy.inspect_data_dir(host, copy, binaries)
-    emit("info", f"{listing.where}: revision {status.revision}")
-    return DataDirCopy(host, listing, copy, status, binaries, etcd_starts=True, keys=keys, hashkv=hashkv)
+def _read_buckets(database: Path | None) -> Buckets | None:
+    """The buckets about the cluster; None if the database is missing or damaged."""
+    if database:
+        with suppress(SnapshotDamaged), BoltFile(database) as file:
+            return {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")}
+    return None
+
+
+def _list_replays(
+    log_paths: list[Path], database: Path | None, buckets: Buckets | None
+) -> Iterator[tuple[Replay, Path | None]]:
+    """Yield the ways to replay a log, each with the database to start from: first the one that takes less time."""
+    if not log_paths:
+        return
+    applied_index = 0
+    if buckets:
+        applied_index = int.from_bytes(buckets[b"meta"].get(b"consistent_index", b""), "big")
+        if replay := select_entries(read_member_log(log_paths, since=applied_index), buckets):
+            yield replay, database
+    # With only a part of the log, a salvage may find much more in the damaged database.
+    replay = select_all_entries(read_member_log(log_paths), applied_index)
+    if replay and replay.is_complete:
+        yield replay, None
 
 
 def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:

@@ -178,8 +178,8 @@ def describe_read_data_dir(unread: DataCopy, read: DataDirCopy) -> DataCopy:
         time=read.data.last_write_time,
         hash=to_data_hash(read.hashkv),
         keys=read.keys,
-        raft_index=read.consistent_index,
-        lacks_log=not read.etcd_starts,
+        raft_index=read.status.raft_index,
+        lacks_log=not read.has_whole_log,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +31,8 @@ DEFAULT_ETCD_VERSION = NEWEST_ETCD_VERSIONS["3.7"]
 #: Environment variable with the default source of all releases, for sites without internet access.
 RELEASES_VARIABLE = "ETCD_FLOWS_RELEASES"
 
+_DEFAULT_CACHE = "~/.cache/etcd-flows"
+
 #: Architecture in the names of releases, by the kernel's machine name.
 RELEASE_ARCH_BY_MACHINE = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i386": "386", "i686": "386"}
 
@@ -57,6 +60,12 @@ def default_release_source(environ: Mapping[str, str]) -> str:
     """Return the source of releases for which the cluster file sets none; a path is made absolute."""
     source = environ.get(RELEASES_VARIABLE) or "official"
     return source if source == "official" or "://" in source else str(PathContext(environ=environ).resolve_path(source))
+
+
+def load_default_release() -> ReleaseSpec:
+    """Return etcd's release for a command without a cluster file, from the same source and cache as with one."""
+    cache = PathContext().resolve_path(_DEFAULT_CACHE)
+    return ReleaseSpec(DEFAULT_ETCD_VERSION, default_release_source(os.environ), None, cache, version_set=False)
 
 
 Sha256 = Annotated[
@@ -90,7 +99,7 @@ class ReleaseSource(ConfigSection):
         {"3.7.4": "0a1b2c3d4e5f60718293a4b5c6d7e8f90a1b2c3d4e5f60718293a4b5c6d7e8f9"},
     )
     cache: WorkerPath = config_field(
-        "~/.cache/etcd-flows",
+        _DEFAULT_CACHE,
         "Directory on the worker for verified tarballs, so that each is downloaded once.",
         "/var/cache/etcd-flows",
     )

@@ -258,7 +258,7 @@ def _read_data_dirs(
             emit("warning", warning, host=directory.host)
             unread.append(UnreadCopy(directory.name, "damaged"))
             continue
-        if not read_dir.etcd_starts:
+        if not read_dir.has_whole_log:
             unread.append(UnreadCopy(directory.name, "no-log"))
         number = timeline.number if timeline else state.member(directory.host).runs
         is_split = directory.host in members and members[directory.host].is_split

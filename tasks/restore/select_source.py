@@ -287,19 +287,19 @@ def _fetch_from_copy(
 ) -> FetchedSource:
     """Store a copied data directory as a snapshot, and fetch it."""
     note = f"{copy.data.where}: read from a copy of the data directory"
-    if not copy.etcd_starts:
-        note += ", without its write-ahead log"
+    if not copy.has_whole_log:
+        note += ", without its write-ahead log, or without the end of it"
         accept = {*accept, Override.NO_CHECKSUM}
     if plan_only:
         planned = add_store_contents(state.cluster, _planned_source(copy, state.cluster))
         return replace(planned, notes=(note,), planned_origin=copy.data.where, planned_database=copy.database)
-    kind: SnapshotKind = "safety" if copy.etcd_starts else "imported"
+    kind: SnapshotKind = "safety" if copy.has_whole_log else "imported"
     if snapshot_id := _try_to_store(state.cluster, lambda: reader.store_as_snapshot(copy, kind)):
         fetched = fetch_source(
             state.cluster, replace(choice, snapshot=snapshot_id, data_dir=""), accept, reader.scratch
         )
     else:
-        fetched = read_unstored_source(state.cluster, reader.save_as_file(copy), _planned_source(copy, state.cluster))
+        fetched = read_unstored_source(state.cluster, copy.database, _planned_source(copy, state.cluster))
     timeline_number = copy.timeline.number if copy.timeline else fetched.source.timeline
     return replace(fetched, notes=(note, *fetched.notes), source=replace(fetched.source, timeline=timeline_number))
 
@@ -327,7 +327,7 @@ def _planned_source(copy: DataDirCopy, cluster: Cluster) -> RestoreSource:
         None,
         copy.status.db_bytes,
         "",
-        copy.etcd_starts,
+        copy.has_whole_log,
         copy.status.revision,
         contents.keys,
         copy.data.last_write_time or time.time(),

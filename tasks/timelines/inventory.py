@@ -69,7 +69,7 @@ class DataCopy:
         known_since: Unix time from which a restore or a confirmation supersedes it; never for data that is in use.
         is_split: Whether it was seen to differ from the cluster that it has the id of.
         host: Name of the member or host that has it; empty for a snapshot.
-        lacks_log: Whether it is a directory of which only the database can be read; its log may have had more.
+        lacks_log: Whether it is a directory whose log can't be replayed to its end; the log may have had more.
         continued_by: Ids of the other etcd clusters that were seen to have its data, after a restore by hand.
         raft_index: It has applied at least this entry of its cluster's log; 0 if unknown. Changes of users, roles and
             leases create no revision, so only this orders copies with the same one.

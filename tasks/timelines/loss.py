@@ -20,7 +20,7 @@ _EXPLANATIONS: dict[UnreadReason, str] = {
     "no-data": "the data is gone",
     "outdated": "the data was replaced with other or older data",
     "damaged": "the data is damaged",
-    "no-log": "the write-ahead log, which has the last writes, can't be read",
+    "no-log": "the write-ahead log, which has the last writes, is missing, damaged or incomplete",
     "not-read": "the data was not read",
     "store": "the store can't be read",
 }

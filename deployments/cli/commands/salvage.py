@@ -1,4 +1,4 @@
-"""``etcd-flows salvage``: write a snapshot from a damaged database, and report what may be wrong in it."""
+"""``etcd-flows salvage``: write a snapshot from a member's damaged data, and report what may be wrong in it."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, json_option
 from deployments.cli.output import print_report, truncate_rows
 from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.config.cluster import Cluster
+from tasks.config.release import load_default_release
 from tasks.errors import InputError
 from tasks.kubernetes.keys import parse_kubernetes_key
 from tasks.messages import Command, Message
@@ -26,14 +28,20 @@ from tasks.output.units import plural
 from tasks.snapshots.database.contents import SalvageVerdict
 from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.snapshots.salvage.index import Doubt
-from tasks.snapshots.salvage.snapshot import Risk, salvage_database
+from tasks.snapshots.salvage.snapshot import salvage_database
+from tasks.snapshots.salvage.verdict import Origin, Risk
 from tasks.timelines.record import MIN_REVISION_BUMP
 
 _MAX_SHOWN_GAPS = 10
 _VERDICT_TEXTS: Mapping[SalvageVerdict, tuple[str, Tone]] = {
-    "exact": ("KEYS AND VALUES ARE EXACT, THE REST IS NOT VERIFIED", "ok"),
+    "exact": ("EXACT", "ok"),
     "unverified": ("NO LOSS FOUND, BUT NOT VERIFIED", "warning"),
     "inexact": ("NOT EXACT", "warning"),
+}
+_ORIGIN_TEXTS: Mapping[Origin, str] = {
+    "log": "was rebuilt from the write-ahead log, without the database",
+    "database-and-log": "has the database, and the later writes from the write-ahead log",
+    "database": "has what can be read in the database",
 }
 _DOUBT_TEXTS: Mapping[Doubt, str] = {
     "damaged": "the newest value is damaged, so the key has an older value or is missing",
@@ -91,16 +99,23 @@ class SalvageReport(Report):
 
     snapshot: str
     verdict: SalvageVerdict
-    """`exact`: the write-ahead log confirms all keys and values. `unverified`: no loss was found. `inexact`: data is
-    lost or wrong, or may be. No verdict confirms leases, users, roles, the authentication setting, version and
-    revision numbers, or the revision of the last compaction."""
+    """`exact`: etcd has rebuilt all data from a write-ahead log with every write of the member. `unverified`: no loss
+    was found. `inexact`: data is lost or wrong, or may be."""
+    origin: Origin
+    """Where the data is from: the write-ahead log alone, that log replayed onto the database, or the database alone."""
     revision: int
     keys: int
+    certain_keys: int
+    """Number of `keys` whose value the write-ahead log confirms as the member's last one."""
+    unverified_keys: int
+    """Number of `keys` that are not confirmed, but show no sign of damage. The remaining ones may be wrong."""
     unverified_values: int
     leases: int
     users: int
     roles: int
     auth_enabled: bool
+    auth_turned_off: bool
+    """Whether authentication was enabled, but is off in the snapshot, since no user with the role root is left."""
     has_history: bool
     """If false, all revisions before the newest are marked as compacted."""
     damage: list[str]
@@ -115,15 +130,20 @@ class SalvageReport(Report):
     def render(self) -> Iterator[Block]:
         """Yield the verdict, the damage, what may be wrong, and the next step."""
         verdict, tone = _VERDICT_TEXTS[self.verdict]
-        yield Headline(f"{verdict}: {self.snapshot} has {plural(self.keys, 'key')} at revision {self.revision}", tone)
-        if self.verdict == "exact":
-            yield Text("All keys and values match the member's write-ahead log.")
+        yield Headline(f"{verdict}: {self._describe_certainty()}", tone)
+        if self.auth_turned_off:
+            yield Text(
+                "AUTHENTICATION IS TURNED OFF in the snapshot: no user with the role root is left, so nobody could "
+                "have logged in to repair that. Keep clients away from the restored cluster until you have added the "
+                "lost users and roles, and have run `etcdctl auth enable`."
+            )
+        yield Text(f"{self.snapshot} is at revision {self.revision}, and {_ORIGIN_TEXTS[self.origin]}.")
         yield Text(
             f"It has {plural(self.leases, 'lease')}, {plural(self.users, 'user')} and {plural(self.roles, 'role')}. "
             f"Authentication is {'enabled' if self.auth_enabled else 'off'}."
             + ("" if self.has_history else " Older revisions are not kept.")
         )
-        yield Notes(self.damage or ["none was found"], "Damage:")
+        yield Notes(self.damage or ["none was found"], "Damage in the input:")
         gaps = [gap.text for gap in self.unread_revisions[-_MAX_SHOWN_GAPS:]]
         if earlier_gaps := len(self.unread_revisions) - len(gaps):
             gaps.insert(0, f"{plural(earlier_gaps, 'earlier range')} (--json shows all)")
@@ -137,6 +157,17 @@ class SalvageReport(Report):
             yield CommandLine(self.restore_command, "to plan the restore")
         else:
             yield from self._render_manual_restore()
+
+    def _describe_certainty(self) -> str:
+        parts = [f"{self.certain_keys} of {plural(self.keys, 'key')} certainly right"]
+        if self.unverified_keys:
+            parts.append(f"{self.unverified_keys} without a sign of damage")
+        if doubtful_keys := self.keys - self.certain_keys - self.unverified_keys:
+            parts.append(f"{doubtful_keys} doubtful")
+        listed_keys = sum(sum(group.counts.values()) for group in self.doubtful_keys)
+        if absent_keys := listed_keys - doubtful_keys:
+            parts.append(f"{absent_keys} more may be missing")
+        return ", ".join(parts)
 
     def _render_manual_restore(self) -> Iterator[Block]:
         words = ["etcdutl", "snapshot", "restore", self.snapshot, "--data-dir", f"{self.snapshot}.etcd"]
@@ -193,29 +224,35 @@ class _DoubtList:
 )
 @json_option
 def run_salvage(source: str, snapshot: Path, *, cluster_name: str, as_json: bool) -> int:
-    """Write a snapshot from a damaged database.
+    """Write a snapshot from a damaged data directory or database.
 
-    This is the last resort, if no member and no backup is intact.
+    Use it if no member and no backup is intact.
 
     SOURCE is a data directory, a copy of member/snap/db, or a snapshot file; it is only read. Prefer the data
-    directory: its write-ahead log shows which keys are wrong. The report says whether keys and values are exact,
-    and what may be wrong.
+    directory: its write-ahead log is replayed, which often recovers everything. That needs a release of etcd, which
+    is downloaded. The report says how many keys are certainly right, and what may be wrong.
     """
     keys_path = snapshot.with_name(f"{snapshot.name}.keys.jsonl")
     _check_new_files(Path(source), snapshot, keys_path)
-    with _fetch_source(source, cluster_name) as local_source, _create_key_list(keys_path) as doubt_list:
-        salvage = salvage_database(local_source, snapshot, doubt_list.add)
+    cluster = load_cluster_with_secrets(cluster_name) if cluster_name else None
+    release = cluster.release if cluster else load_default_release()
+    with _fetch_source(source, cluster) as local_source, _create_key_list(keys_path) as doubt_list:
+        salvage = salvage_database(local_source, snapshot, release, doubt_list.add)
     groups = doubt_list.list_groups()
     report = SalvageReport(
         snapshot=str(snapshot),
         verdict=salvage.verdict,
+        origin=salvage.origin,
         revision=salvage.revision,
         keys=salvage.keys,
+        certain_keys=salvage.certain_keys,
+        unverified_keys=salvage.keys - salvage.certain_keys - salvage.doubtful_keys,
         unverified_values=salvage.unverified_values,
         leases=salvage.leases,
         users=salvage.users,
         roles=salvage.roles,
         auth_enabled=salvage.auth_enabled,
+        auth_turned_off=salvage.auth_turned_off,
         has_history=salvage.has_history,
         damage=salvage.damage,
         unread_revisions=[UnreadRevisions(first=gap.first, last=gap.last) for gap in salvage.gaps],
@@ -236,12 +273,11 @@ def _check_new_files(source: Path, *paths: Path) -> None:
 
 
 @contextmanager
-def _fetch_source(source: str, cluster_name: str) -> Iterator[Path]:
+def _fetch_source(source: str, cluster: Cluster | None) -> Iterator[Path]:
     """The source on this machine. A copy from a host is removed when the block ends."""
-    if not cluster_name:
+    if cluster is None:
         yield Path(source)
         return
-    cluster = load_cluster_with_secrets(cluster_name)
     name, colon, directory = source.partition(":")
     host = next((host for host in cluster.hosts if colon and host.name == name), None)
     if host is None:
@@ -249,7 +285,8 @@ def _fetch_source(source: str, cluster_name: str) -> Iterator[Path]:
         return
     with restore_scratch_dir(cluster) as scratch:
         listing, copy = DataDirReader(cluster, {}, scratch, "").copy(host, directory)
-        os.utime(copy / "member" / listing.database_path, (listing.last_write_time,) * 2)
+        for file in listing.files:
+            os.utime(copy / "member" / file.path, (float(file.stamp),) * 2)
         yield copy
 
 

@@ -1,8 +1,7 @@
-"""Read the data directory of a member that can no longer be started, from a copy of its database and log.
+"""Copy the data directory of a member that can no longer be started: its database and its write-ahead log.
 
-The copy is in a private directory on the worker, so the host needs no disk space for it. etcd is started there once
-with ``--force-new-cluster``, on unix sockets, and a snapshot of it is taken; the flag is never used on the cluster
-itself (rule 9). etcd then drops log entries that the member did not know to be committed.
+The copy is in a private directory on the worker, so the host needs no disk space for it. The log is replayed there
+(:mod:`tasks.snapshots.replay`), and the resulting database is stored as a snapshot (rule 9).
 """
 
 from __future__ import annotations
@@ -12,9 +11,8 @@ import shlex
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import Annotated
 
 from pydantic import Field
 
@@ -25,24 +23,13 @@ from tasks.hosts.kinds import get_host_kind
 from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.next_steps import run_step
 from tasks.polling import poll_for
-from tasks.releases.etcd_tools import LocalEtcdBinaries
-from tasks.snapshots.capture.member import MemberSnapshotCapture, SnapshotSourceFacts, manifest_members_from_config
-from tasks.snapshots.database.contents import (
-    DatabaseContents,
-    DatabaseEdits,
-    edit_database,
-    is_database_auth_enabled,
-)
-from tasks.snapshots.download.rebuild import write_edited_snapshot
-from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH, run_temporary_member
+from tasks.snapshots.capture.importing import read_file_pieces
+from tasks.snapshots.capture.member import SnapshotCapture, build_source_facts, manifest_members_from_config
+from tasks.snapshots.database.contents import DatabaseContents
 from tasks.ssh.shell import Shell
 from tasks.ssh.transfer import pull_file
 from tasks.untrusted_input import UInt64, build_validated, translate_parse_errors
 
-if TYPE_CHECKING:
-    from tasks.etcd.client import EtcdClient
-
-_READ_BYTES = 1 << 20
 #: An etcd that can't use its data exits within this time, unless the database is large.
 _EXIT_SECONDS = 3.0
 
@@ -81,7 +68,12 @@ class DataDirListing:
     @property
     def has_wal(self) -> bool:
         """Whether there is a write-ahead log."""
-        return any(file.path.endswith(".wal") for file in self.files)
+        return bool(self.log_paths)
+
+    @property
+    def log_paths(self) -> list[str]:
+        """Paths of the files of the write-ahead log below the directory."""
+        return [file.path for file in self.files if file.path.endswith(".wal")]
 
     @property
     def database_path(self) -> str:
@@ -102,7 +94,7 @@ def list_remote_data_dir(shell: Shell, directory: str) -> DataDirListing:
     """List the files of a data directory, or of its ``member``, on a host.
 
     Raises:
-        InputError: The directory can't be read, or contains no database.
+        InputError: The directory can't be read, or contains neither a database nor a log.
     """
     host = shell.host.name
     output = shell.run(_build_listing_script(directory), timeout=60.0, check=False, what="checking the data directory")
@@ -141,7 +133,7 @@ def _parse_listing(where: str, host: str, text: str) -> DataDirListing:
         parts = [line.split("\t", 2) for line in lines if line]
         files = [build_validated(DataDirFile, path=path, bytes=size, stamp=stamp) for size, stamp, path in parts]
     listing = DataDirListing(where, host, member_dir, tuple(files))
-    if not listing.database_path:
+    if not listing.database_path and not listing.has_wal:
         raise InputError(
             f"{where} contains no etcd database",
             remedy="give a data directory (with member/snap/db in it), or its member directory",
@@ -216,37 +208,6 @@ def stop_etcd_temporarily(shell: Shell) -> Iterator[None]:
         shell.run(kind.start_script(), what="starting etcd")
 
 
-@contextlib.contextmanager
-def run_force_new_cluster_member(data_dir: Path, tools: LocalEtcdBinaries) -> Iterator[EtcdClient]:
-    """Start etcd on a copy, as a single-member cluster; it is stopped when the block ends.
-
-    Authentication is disabled in the copy meanwhile, since the passwords of its users are unknown.
-
-    Raises:
-        SnapshotError: etcd does not start.
-    """
-    database = data_dir / MEMBER_DB_PATH
-    has_auth = is_database_auth_enabled(database)
-    if has_auth:
-        edit_database(database, DatabaseEdits(disable_auth=True))
-    try:
-        with run_temporary_member(data_dir, tools, force_new_cluster=True) as client:
-            yield client
-    finally:
-        if has_auth:
-            edit_database(database, DatabaseEdits(enable_auth=True))
-
-
-def inspect_data_dir(host: Host, data_dir: Path, tools: LocalEtcdBinaries) -> tuple[MemberStatus, int, HashKV]:
-    """Start a copy of a member's data, and return its status, its number of keys and its hash.
-
-    Of the status, compare only cluster id, term, index and revision with others.
-    """
-    with run_force_new_cluster_member(data_dir, tools) as client:
-        keys = client.count_keys()
-        return replace(client.status(), name=host.name, endpoint=host.client_url), keys, client.hash_kv()
-
-
 def member_status_from_database(host: Host, contents: DatabaseContents, db_bytes: int) -> MemberStatus:
     """A member's status according to its database of ``db_bytes`` bytes alone."""
     return MemberStatus(
@@ -264,84 +225,39 @@ def member_status_from_database(host: Host, contents: DatabaseContents, db_bytes
         raft_term=contents.term,
         learner=False,
         revision=contents.revision,
-        errors=(),
+        errors=contents.alarms,
     )
 
 
-class OriginalData(NamedTuple):
-    """What a copy had before etcd changed it: at each start, it adds entries to the log, and leases may expire."""
-
-    revision: int
-    raft_index: int
-    hashkv: HashKV | None
-
-
-class DataDirSnapshotCapture(MemberSnapshotCapture):
-    """A snapshot of an etcd that runs on a copy, with the facts about the original data.
+def capture_replayed_database(
+    database: Path, cluster: Cluster, listing: DataDirListing, status: MemberStatus, hashkv: HashKV | None, keys: int
+) -> SnapshotCapture:
+    """Start reading the database of a copy as a snapshot.
 
     Args:
-        auth_copy_path: New file, in which the snapshot gets authentication enabled again; None if it was not enabled.
-        is_given_up: Whether the data no longer counts; the snapshot is then kept out of the inventory.
+        database: With the whole log replayed onto it, and a checksum at its end.
+        status: According to that database; without a cluster id if the snapshot is to be kept out of the inventory.
+        hashkv: Of its newest revision.
+        keys: Number of its live keys.
     """
-
-    def __init__(
-        self,
-        client: EtcdClient,
-        cluster: Cluster,
-        host: Host,
-        listing: DataDirListing,
-        auth_copy_path: Path | None,
-        original: OriginalData,
-        *,
-        is_given_up: bool = False,
-    ) -> None:
-        self._original = original
-        super().__init__(client, cluster, host.name, "stream")
-        self._listing, self._is_given_up = listing, is_given_up
-        if auth_copy_path is not None:
-            self.pieces = _enable_auth_in_stream(self.pieces, auth_copy_path)
-
-    def _get_hash(self) -> HashKV | None:
-        return self._original.hashkv
-
-    def _facts(self) -> SnapshotSourceFacts:
-        """The facts about the original cluster, not about the single-member cluster of the copy.
-
-        etcd's cluster id is left out: the data may be much older than the snapshot, so it must not be used as the state
-        of that cluster at that time (:mod:`tasks.snapshots.catalog.recovery_target`).
-        """
-        facts = super()._facts()
-        note = (
-            f"from a copy of the data directory {self._listing.where}, started once as a single-member cluster: writes "
-            "that this member had not committed are missing"
-        )
-        members = manifest_members_from_config(self._cluster, replace(self._status_before, name="", member_id=""))
-        return replace(
-            facts,
-            source=self._listing.where,
-            etcd_cluster_id="",
-            origin_cluster_id="" if self._is_given_up else facts.etcd_cluster_id,
-            members=members,
-            raft_index=self._original.raft_index,
-            revision_min=self._original.revision,
-            notes=(*facts.notes, note),
-            written=self._listing.last_write_time,
-        )
-
-
-def _enable_auth_in_stream(pieces: Iterator[bytes], path: Path) -> Iterator[bytes]:
-    """The same database with authentication enabled again."""
-    with path.open("xb") as file:
-        file.writelines(pieces)
-    write_edited_snapshot(path, path, DatabaseEdits(enable_auth=True))
-    with path.open("rb") as file:
-        yield from iter(partial(file.read, _READ_BYTES), b"")
+    note = f"from a copy of the data directory {listing.where}: writes that this member had not committed are missing"
+    members = manifest_members_from_config(cluster, status)
+    facts = replace(
+        build_source_facts("stream", status, status, hashkv, members, [note], keys),
+        source=listing.where,
+        # The data may be much older than the snapshot, so it must not be used as the state of that cluster at that time
+        # (:mod:`tasks.snapshots.catalog.recovery_target`).
+        etcd_cluster_id="",
+        origin_cluster_id=status.cluster_id,
+        written=listing.last_write_time,
+    )
+    return SnapshotCapture(read_file_pieces(database), database.stat().st_size, lambda: facts)
 
 
 def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> SnapshotDamaged:
-    """The error for a data directory of which not even the database can be read."""
+    """The error for a data directory of which neither the database nor the log can be used."""
     other_data = run_step("Use another member's data, or one of these snapshots", Command("snapshots list"))
     salvage = run_step("If there is neither, see", Command("salvage", "--help", cluster=NO_CLUSTER))
-    title = f"etcd does not start on a copy of {listing.where}"
+    title = f"the database in {listing.where} can't be used, and its write-ahead log does not have all writes"
     damage = SnapshotDamaged(title, host=listing.host or None, state="nothing was changed").caused_by(error)
     return damage.with_steps([other_data], [salvage])

@@ -53,7 +53,12 @@ class ImportableDatabase:
     kind: SnapshotKind = "imported"
 
 
-def _read_pieces(path: Path) -> Iterator[bytes]:
+def read_file_pieces(path: Path) -> Iterator[bytes]:
+    """Yield the content of a file.
+
+    Raises:
+        InputError: It can't be read.
+    """
     try:
         with path.open("rb") as file:
             yield from iter(partial(file.read, _READ_BYTES), b"")
@@ -96,7 +101,10 @@ def import_database(
     started_at = datetime.now(UTC)  # retention counts the age from the import
     trailer: Literal["required", "optional"] = "required" if database.via == "file" else "optional"
     capture = SnapshotCapture(
-        _read_pieces(database.path), database.path.stat().st_size, lambda: _build_facts(database, inspection), trailer
+        read_file_pieces(database.path),
+        database.path.stat().st_size,
+        lambda: _build_facts(database, inspection),
+        trailer,
     )
     stored = store_snapshot(request, target, capture, new_snapshot_id(started_at), started_at)
     for name, manifest in stored.manifests.items():
@@ -150,7 +158,7 @@ def check_database_file(path: Path) -> DatabaseDigest:
         InputError: The file can't be read, or is not an etcd database.
         SnapshotDamaged: It is truncated, or does not match its checksum.
     """
-    hasher, first_piece = SnapshotHasher(), next(_read_pieces(path), b"")
+    hasher, first_piece = SnapshotHasher(), next(read_file_pieces(path), b"")
     if _BOLT_MAGIC not in (first_piece[16:20], first_piece[4112:4116]):
         raise InputError(
             f"{path.name} is not an etcd database",
@@ -159,7 +167,7 @@ def check_database_file(path: Path) -> DatabaseDigest:
         )
     with BoltFile(path):  # first: a large file that is truncated need not be read
         pass
-    for piece in _read_pieces(path):
+    for piece in read_file_pieces(path):
         hasher.feed(piece)
     digest = hasher.finish()
     if digest.bytes % SECTOR_BYTES not in (0, CHECKSUM_TRAILER_BYTES):

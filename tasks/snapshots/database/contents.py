@@ -99,8 +99,8 @@ _NO_PASSWORD = b"\x22\x02\x08\x01"  # in authpb.User: field 4, its options
 _MAX_FINAL_VARINT_BYTE = 0x7F  # a greater byte is followed by another one
 _ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
 
-#: How good a salvaged snapshot is. ``exact``: its keys and values were verified, but nothing else. ``unverified``: no
-#: loss was found, but there was nothing to verify it with. ``inexact``: data is lost or wrong, or may be.
+#: How good a salvaged snapshot is. ``exact``: etcd has rebuilt it from a write-ahead log with every write.
+#: ``unverified``: no loss was found, but not all could be verified. ``inexact``: data is lost or wrong, or may be.
 SalvageVerdict = Literal["exact", "unverified", "inexact"]
 
 
@@ -153,7 +153,6 @@ class DatabaseEdits:
     revision: int = 0  # the revision of these deletions; greater than the newest
     clear_alarms: bool = False
     disable_auth: bool = False  # whether to turn authentication off; users and roles are kept
-    enable_auth: bool = False
     # Whether to keep only the newest record of each key, see :mod:`tasks.snapshots.download.rebuild`.
     drop_history: bool = False
     admins: tuple[str, ...] = ()  # users that get the role root and no password: they log in with their certificates
@@ -248,8 +247,8 @@ def read_salvage_mark(file: BoltFile) -> SalvageVerdict | None:
 def describe_salvage(verdict: SalvageVerdict) -> str:
     """Say what is known about a salvaged snapshot, for a note."""
     descriptions = {
-        "exact": "its keys and values were verified, but not its leases, users, roles, settings and revisions",
-        "unverified": "no loss was found, but its keys and values could not be verified",
+        "exact": "it was rebuilt from a write-ahead log that had every write of the member",
+        "unverified": "no loss was found, but not all of its keys and values could be verified",
         "inexact": "keys may be missing or stale, and deleted keys may have returned",
     }
     return f"SALVAGED from a damaged database: {descriptions[verdict]}"
@@ -272,15 +271,14 @@ def edit_database(path: Path, edits: DatabaseEdits) -> None:
     """
     revoked = {lease.id for lease in edits.revoke}
     with BoltFile(path) as file:
-        enabled = b"\x01" if edits.enable_auth else b"\x00"
-        auth = [(key, enabled if key == b"authEnabled" else value) for key, value in file.items(b"auth")]
+        auth = [(key, b"\x00" if key == b"authEnabled" else value) for key, value in file.items(b"auth")]
         leases = [(key, value) for key, value in file.items(b"lease") if f"{_decode_uint64(key):x}" not in revoked]
         users = dict(file.items(b"authUsers"))
     admins = {name.encode(): _encode_root_user(name.encode(), b"") for name in edits.admins}
     if admin := edits.password_admin:
         admins[admin.name.encode()] = _encode_root_user(admin.name.encode(), admin.password_hash)
     with BoltEditor(path) as editor:
-        if edits.disable_auth or edits.enable_auth:
+        if edits.disable_auth:
             editor.replace(b"auth", auth)
         if admins:
             editor.replace(b"authUsers", sorted((users | admins).items()))
@@ -317,12 +315,6 @@ def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
                 ", if the command has that option)",
             ),
         )
-
-
-def read_consistent_index(path: Path) -> int:
-    """Return the index of the last raft entry that a database includes, without reading its keys."""
-    with BoltFile(path) as file:
-        return _decode_uint64(dict(file.items(b"meta")).get(b"consistent_index"))
 
 
 def is_database_auth_enabled(path: Path) -> bool:

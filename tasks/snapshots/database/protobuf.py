@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import mmap
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 
 def iter_protobuf_fields(message: bytes, field_number: int) -> Iterator[bytes]:
@@ -42,6 +42,27 @@ def iter_all_protobuf_fields(message: bytes) -> Iterator[tuple[int, int, bytes]]
         raise ValueError("truncated") from None
 
 
+def parse_protobuf_fields(message: bytes) -> dict[int, bytes]:
+    """Return the last content of each field of a message, by number.
+
+    Raises:
+        ValueError: The data is not a protobuf message.
+    """
+    return {number: content for number, _, content in iter_all_protobuf_fields(message)}
+
+
+def get_varint_field(fields: Mapping[int, bytes], number: int) -> int:
+    """Return the value of one of :func:`parse_protobuf_fields`; 0 if it is absent.
+
+    Raises:
+        ValueError: It is no varint.
+    """
+    try:
+        return read_varint(fields.get(number, b"\0"), 0)[0]
+    except IndexError:
+        raise ValueError("not a number") from None
+
+
 def parse_protobuf_varints(message: bytes) -> dict[int, int]:
     """Return the varints at the start of a protobuf message, by field number."""
     varints, offset = dict[int, int](), 0
@@ -69,6 +90,17 @@ def read_varint(data: bytes | mmap.mmap, offset: int) -> tuple[int, int]:
             return number, offset
         shift += 7
     raise ValueError("a number is too long")
+
+
+def encode_protobuf_message(fields: Mapping[int, int | bytes]) -> bytes:
+    """Encode a message of varints and bytes, which are given by field number."""
+    parts = list[bytes]()
+    for number, content in fields.items():
+        if isinstance(content, int):
+            parts += (encode_varint(number << 3), encode_varint(content))
+        else:
+            parts += (encode_varint(number << 3 | 2), encode_varint(len(content)), content)
+    return b"".join(parts)
 
 
 def encode_varint(number: int) -> bytes:

@@ -66,6 +66,10 @@ class History:
         # A finished compaction leaves only one record of each key: if that is lost, the key is missing, but not stale.
         return last is None or last > max(revision, self.compaction.finished)
 
+    def count_unread_revisions(self) -> int:
+        """Return the number of revisions in the gaps, up to the newest one that was read."""
+        return sum((gap.last or self.revision) - gap.first + 1 for gap in self.gaps)
+
     def add_gap(self, first: int, last: int | None) -> None:
         """Add revisions after all that were added before."""
         first = max(first, _FIRST_REVISION)
@@ -86,10 +90,24 @@ def collect_history(file: DamagedFile, roots: Roots, index: sqlite3.Connection) 
         if roots.all:
             collector.read_trees(roots)
         collector.read_unreferenced_pages()
-    with report_if_slow("looking for the newest record of each key"):
-        _find_gaps(index, history, collector.holes)
-        _fill_keys(index, history)
+    _find_newest_records(index, history, collector.holes)
     return history
+
+
+def collect_history_of_root(file: DamagedFile, root: Root, index: sqlite3.Connection) -> History:
+    """Like :func:`collect_history`, but only with the records in the tree of one root."""
+    history = History(root.compaction)
+    with ProgressMeter("reading the records of one state") as meter:
+        collector = _RecordCollector(file, index, history, meter)
+        collector.read_trees(Roots([root], has_newest=True))
+    _find_newest_records(index, history, collector.holes)
+    return history
+
+
+def _find_newest_records(index: sqlite3.Connection, history: History, holes: list[KeyBounds]) -> None:
+    with report_if_slow("looking for the newest record of each key"):
+        _find_gaps(index, history, holes)
+        _fill_keys(index, history)
 
 
 class _RecordCollector:

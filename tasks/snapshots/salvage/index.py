@@ -36,7 +36,8 @@ CREATE TABLE damaged_records (position BLOB, key BLOB);
 CREATE TABLE keys (
     key BLOB PRIMARY KEY, position BLOB DEFAULT x'', revision INT DEFAULT 0, lease BLOB DEFAULT x'', digest BLOB,
     has_zeros INT DEFAULT 0, is_referenced INT DEFAULT 1, is_damaged INT DEFAULT 0,
-    log_state TEXT DEFAULT 'none',  -- whether the last write in the log 'agrees' or 'differs'
+    -- Whether the last write in the log 'agrees' or 'differs'; or has 'agreed', before an entry that is lost.
+    log_state TEXT DEFAULT 'none',
     log_lease BLOB  -- of that write
 ) WITHOUT ROWID;
 CREATE INDEX keys_by_log_lease ON keys (log_lease) WHERE log_lease IS NOT NULL;

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from tasks.hosts.json_records import parse_json_object
 from tasks.snapshots.database.contents import SECTOR_BYTES
-from tasks.snapshots.database.protobuf import iter_all_protobuf_fields, read_varint
+from tasks.snapshots.database.protobuf import iter_all_protobuf_fields, iter_protobuf_fields, read_varint
 from tasks.snapshots.salvage.pages import Item, Leaf
 
 _VARINT, _BYTES = 0, 2  # wire types
@@ -136,6 +136,11 @@ def _is_user(key: bytes, value: bytes) -> bool:
         if number != 4:
             content.decode()  # the name, the hash of the password, and the roles are text
     return fields.get(1) == key
+
+
+def has_root_role(user: bytes) -> bool:
+    """Whether a valid item of the bucket ``authUsers`` is a user that may manage users and roles."""
+    return b"root" in iter_protobuf_fields(user, 3)
 
 
 def _is_role(key: bytes, value: bytes) -> bool:

@@ -22,10 +22,11 @@ import stat
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic_core import from_json
 
@@ -34,7 +35,7 @@ from tasks.etcd.members import HashKV, last_error_line
 from tasks.hosts.service_logs import find_failure_in_log
 from tasks.messages import Message, Options
 from tasks.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
-from tasks.polling import NO_TIMEOUT, poll_for
+from tasks.polling import poll_for
 from tasks.releases.etcd_tools import LocalEtcdBinaries
 from tasks.snapshots.catalog.sidecars import VerifiedContents
 from tasks.snapshots.database.contents import check_local_disk_space, disable_auth_and_nospace
@@ -124,12 +125,6 @@ _ETCD_FLAGS = (
     "--election-timeout=100",
     "--log-level=warn",
 )
-
-
-#: Options of etcd for a copy of a member's data directory. While it replays a log, etcd 3.6 may take a raft snapshot
-#: that has the members of the log's end, and would get no leader if it was started from that one (rule 9). So it takes
-#: one after each batch of entries, and the next start finds one from after the last change of members.
-_FORCE_NEW_CLUSTER_FLAGS = ("--force-new-cluster", "--snapshot-count=1")
 
 
 def temporary_member_timeout(db_bytes: int) -> float:
@@ -247,13 +242,8 @@ def _shareable_file(file: Path) -> Iterator[Path]:
 
 
 @contextlib.contextmanager
-def run_temporary_member(
-    data_dir: Path, tools: LocalEtcdBinaries, *, force_new_cluster: bool = False
-) -> Iterator[EtcdClient]:
+def run_temporary_member(data_dir: Path, tools: LocalEtcdBinaries) -> Iterator[EtcdClient]:
     """Start a member on a data directory from :func:`restore_temporary_data_dir`; it is killed when the block ends.
-
-    Args:
-        force_new_cluster: For a copy of a member's data directory: removes all other members from it.
 
     Raises:
         SnapshotError: The member does not start.
@@ -261,7 +251,33 @@ def run_temporary_member(
     from tasks.etcd.client import connect_etcd_socket
 
     db_bytes = (data_dir / MEMBER_DB_PATH).stat().st_size
-    options = [*temporary_member_flags(db_bytes), *(_FORCE_NEW_CLUSTER_FLAGS if force_new_cluster else ())]
+    with _start_etcd(data_dir, tools, db_bytes) as etcd:
+        with report_if_slow("starting etcd on a copy of the data", soon=PROGRESS_INTERVAL_SECONDS):
+            _wait_until(etcd, partial(_has_leader, etcd.socket), temporary_member_timeout(db_bytes))
+        with connect_etcd_socket(etcd.socket, temporary_member_timeout(db_bytes)) as client:
+            yield client
+
+
+def run_etcd_until(data_dir: Path, tools: LocalEtcdBinaries, is_done: Callable[[], bool]) -> None:
+    """Run etcd on a data directory in a scratch directory, and kill it as soon as a condition holds.
+
+    Raises:
+        SnapshotError: etcd has exited, or has taken too long for the size of the directory.
+    """
+    data_bytes = sum(path.stat().st_size for path in data_dir.rglob("*"))
+    with _start_etcd(data_dir, tools, data_bytes) as etcd:
+        _wait_until(etcd, is_done, temporary_member_timeout(data_bytes))
+
+
+class _EtcdProcess(NamedTuple):
+    process: subprocess.Popen[bytes]
+    socket: Path
+    log_file: Path
+
+
+@contextlib.contextmanager
+def _start_etcd(data_dir: Path, tools: LocalEtcdBinaries, db_bytes: int) -> Iterator[_EtcdProcess]:
+    options = list(temporary_member_flags(db_bytes))
     log_file = data_dir.with_name(f"{data_dir.name}.log")
     with (
         tempfile.TemporaryDirectory(prefix="etcd-", dir=_socket_parent_dir()) as private_dir,
@@ -272,7 +288,6 @@ def run_temporary_member(
         sockets.mkdir(mode=0o700)
         launch.lend_directory(sockets)
         options.append(f"--data-dir={launch.lend_directory(data_dir)}")
-        socket = sockets / TEMP_MEMBER_CLIENT_SOCKET
         process = subprocess.Popen(  # noqa: S603 - etcd itself, from the checked release
             [*launch.launcher, "/bin/sh", "-c", _GUARDED, "sh", launch.share_program(tools.etcd), *options],
             cwd=sockets,
@@ -283,10 +298,7 @@ def run_temporary_member(
             **launch.process_options,
         )
         try:
-            with report_if_slow("starting etcd on a copy of the data", soon=PROGRESS_INTERVAL_SECONDS):
-                _wait_until_ready(process, socket, log_file, temporary_member_timeout(db_bytes))
-            with connect_etcd_socket(socket, temporary_member_timeout(db_bytes)) as client:
-                yield client
+            yield _EtcdProcess(process, sockets / TEMP_MEMBER_CLIENT_SOCKET, log_file)
         finally:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -312,17 +324,15 @@ def serve_snapshot_temporarily(
         yield client
 
 
-def _wait_until_ready(process: subprocess.Popen[bytes], socket: Path, log: Path, seconds: float) -> None:
-    started, deadline = time.monotonic(), NO_TIMEOUT
+def _wait_until(etcd: _EtcdProcess, condition: Callable[[], bool], seconds: float) -> None:
+    started = time.monotonic()
     for _ in poll_for(seconds, interval=0.02):
-        if process.poll() is not None or time.monotonic() > deadline:
+        if etcd.process.poll() is not None:
             break
-        if _has_leader(socket):
+        if condition():
             return
-        if deadline == NO_TIMEOUT and _REJECTED_REMOVAL.search(log.read_text(errors="replace")):
-            # It will probably get no leader. It has read its database by now, so the time allowed for that is over.
-            deadline = time.monotonic() + MEMBER_START_BASE_SECONDS
-    raise temporary_member_start_error(log.read_text(errors="replace"), process.poll(), time.monotonic() - started)
+    log = etcd.log_file.read_text(errors="replace")
+    raise temporary_member_start_error(log, etcd.process.poll(), time.monotonic() - started)
 
 
 def _has_leader(socket: Path) -> bool:
@@ -338,22 +348,14 @@ def _has_leader(socket: Path) -> bool:
 
 
 class TemporaryMemberFailed(SnapshotError):
-    """etcd can't use the data that it was started on: it has exited, or waits for members that it can't remove."""
-
-
-#: What etcd 3.6 logs if raft keeps a member that was removed (rule 9). It also rejects other changes, but starts then.
-_REJECTED_REMOVAL = re.compile("Validation on configuration change failed.*membership: ID removed")
+    """etcd can't use the data that it was started on, and has exited."""
 
 
 def temporary_member_start_error(log: str, code: int | None, seconds: float) -> SnapshotError:
     """The error for a member that exited with a code, or did not respond within some seconds."""
     reason, what = find_failure_in_log(log) or last_error_line(log), "etcd, started on a copy of the data, "
-    if code is None:
-        what += f"did not respond within {seconds:.0f} s"
-        is_caused_by_data = bool(_REJECTED_REMOVAL.search(log))
-    else:
-        what += "exited"
-        is_caused_by_data = 0 <= code <= 128
+    what += f"did not respond within {seconds:.0f} s" if code is None else "exited"
+    is_caused_by_data = code is not None and 0 <= code <= 128
     if not is_caused_by_data or _MACHINE_PROBLEM_MESSAGE.search(reason):
         return _machine_problem_error(what, code, reason)
     return TemporaryMemberFailed(

@@ -2,73 +2,134 @@
 
 from __future__ import annotations
 
+import random
+import shutil
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from tasks.cluster.data_dir_reader import DataDirReader
-from tasks.releases.etcd_tools import LocalEtcdBinaries
+from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.errors import SnapshotDamaged
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.snapshots.capture.data_dir_copy import (
-    DataDirSnapshotCapture,
-    OriginalData,
-    copy_data_dir,
-    list_local_data_dir,
-    run_force_new_cluster_member,
-)
-from tasks.snapshots.database.contents import SnapshotHasher, read_database_contents
-from tasks.snapshots.verify import temporary_member
+from tasks.snapshots.capture.importing import check_database_file
+from tasks.snapshots.database.contents import read_database_contents
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tests.lab.system import wait_until
+from tests.support.config.etcd_specs import make_cluster
 from tests.support.etcd.members import Member
+from tests.support.snapshots.real_databases import RealDatabase, read_keys, write_real_database
+from tests.support.snapshots.salvage_trials import DAMAGES, Disk, get_release, measure_log, overwrite_log, write_input
 
 pytestmark = pytest.mark.component
 
 
-def test_a_copy_with_authentication_enabled_can_be_read(
-    make_members: Callable[..., list[Member]], tmp_path: Path
+@pytest.fixture
+def reader(tmp_path: Path) -> DataDirReader:
+    (tmp_path / "scratch").mkdir()
+    return DataDirReader(replace(make_cluster(), release=get_release()), {}, tmp_path / "scratch", "")
+
+
+@pytest.fixture(scope="module")
+def truth(tmp_path_factory: pytest.TempPathFactory) -> RealDatabase:
+    return write_real_database(DEFAULT_ETCD_VERSION, tmp_path_factory.mktemp("truth"), changes=400)
+
+
+def read_directory(reader: DataDirReader, data_dir: Path | str) -> DataDirCopy:
+    return reader.copy_and_inspect(reader.cluster.hosts[0], data_dir, is_local=True)
+
+
+def write_damaged_directory(truth: RealDatabase, damage: str, directory: Path) -> Path:
+    disk = Disk(truth.database, truth.older_files, random.Random(0))
+    DAMAGES[damage](disk)
+    return write_input(truth, "directory", bytes(disk.data), directory)
+
+
+@pytest.mark.parametrize("damage", ["an older copy of the database", "the last 10% of the pages zeroed", "missing"])
+def test_a_member_that_etcd_does_not_start_on_loses_no_write(
+    truth: RealDatabase, reader: DataDirReader, damage: str, tmp_path: Path
 ) -> None:
-    """A member must start on the copy, so that its log is applied. The restored data still requires authentication."""
+    if damage == "missing":
+        data_dir = write_input(truth, "directory", b"", tmp_path)
+        (data_dir / MEMBER_DB_PATH).unlink()
+    else:
+        data_dir = write_damaged_directory(truth, damage, tmp_path)
+    copy = read_directory(reader, data_dir)
+    assert (copy.has_whole_log, copy.keys, copy.hashkv) == (True, len(truth.keys), truth.hash)
+    assert copy.status.cluster_id
+
+
+def test_a_log_with_a_damaged_end_gives_the_writes_before_it_and_is_not_called_whole(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path
+) -> None:
+    data_dir = write_damaged_directory(truth, "an older copy of the database", tmp_path)
+    old_revision = read_database_contents(data_dir / MEMBER_DB_PATH).revision
+    overwrite_log(data_dir, measure_log(data_dir) - 30_000, b"\xaa" * 30_000)
+    copy = read_directory(reader, data_dir)
+    assert not copy.has_whole_log
+    assert old_revision < copy.status.revision < max(truth.last_changes.values())
+
+
+def test_a_damaged_database_with_a_part_of_the_log_is_left_to_a_salvage(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path
+) -> None:
+    data_dir = write_damaged_directory(truth, "a leaf page zeroed", tmp_path)
+    overwrite_log(data_dir, measure_log(data_dir) // 2, bytes(measure_log(data_dir)))
+    with pytest.raises(SnapshotDamaged) as refusal:
+        read_directory(reader, data_dir)
+    assert "salvage" in str(refusal.value.remedy)
+
+
+def test_a_copy_with_authentication_has_no_rejected_write_and_still_requires_a_login(
+    make_members: Callable[..., list[Member]], reader: DataDirReader
+) -> None:
     (member,) = make_members()
     member.start()
-    for words in ("put kept x", "user add root:pw", "user grant-role root root", "auth enable"):
+    for words in ("put /kept x", "user add root:pw", "user grant-role root root", "user add guest:pw", "auth enable"):
         assert member.etcdctl(*words.split()).returncode == 0
+    database = Path(member.host.paths.data_dir, MEMBER_DB_PATH)
     member.stop()
-    programs = Path(member.host.paths.install_dir)
-    data, saved = list_local_data_dir(Path(member.host.paths.data_dir)), tmp_path / "saved.db"
-    copy = copy_data_dir(data, tmp_path / "copy", None)
-    with run_force_new_cluster_member(copy, LocalEtcdBinaries(DEFAULT_ETCD_VERSION, programs)) as client:
-        check, locked, original = SnapshotHasher(), tmp_path / "locked.db", OriginalData(2, 0, None)
-        with saved.open("wb") as file:
-            for piece in DataDirSnapshotCapture(client, member.cluster, member.host, data, locked, original):
-                check.feed(piece)
-                file.write(piece)
-    assert check.finish().trailer_matches
-    for database in (saved, copy / MEMBER_DB_PATH):
-        contents = read_database_contents(database)
-        assert (contents.keys, contents.auth_enabled, contents.root_users) == (1, True, ("root",))
+    older_file = database.read_bytes()
+    member.start()
+    assert member.etcdctl("--user=guest:pw", "put", "/rejected", "x").returncode != 0
+    assert member.etcdctl("--user=root:pw", "put", "/last", "x").returncode == 0
+    member.stop()
+    database.write_bytes(older_file)
+
+    copy = read_directory(reader, member.host.paths.data_dir)
+    assert check_database_file(copy.database).trailer_matches
+    contents = read_database_contents(copy.database)
+    assert (contents.auth_enabled, contents.root_users) == (True, ("root",))
+    with reader.serve(copy) as client:
+        assert list(read_keys(client)) == [b"/kept", b"/last"]
 
 
-@pytest.mark.parametrize(
-    "was_restarted",
-    [False, pytest.param(True, marks=pytest.mark.extended)],  # it waits for a timeout
-    ids=["log is used", "database is used"],
-)
-@pytest.mark.timeout(300)  # a wait that depends on the size would take weeks
+@pytest.mark.extended  # it needs a cluster
+def test_the_log_of_a_member_that_has_learned_of_its_removal_is_replayed(
+    make_members: Callable[..., list[Member]], reader: DataDirReader
+) -> None:
+    first, removed = make_members(members=2)
+    first.start(ready=False)
+    removed.start()
+    first.wait()
+    assert first.etcdctl("put", "/kept", "x").returncode == 0
+    with removed.client() as client:
+        member_id = client.status().member_id
+    wait_until("it is removed", lambda: first.etcdctl("member", "remove", member_id).returncode == 0, 60)
+    removed.stop()
+    shutil.rmtree(Path(removed.host.paths.data_dir, "member/snap"))
+    copy = read_directory(reader, removed.host.paths.data_dir)
+    assert (copy.has_whole_log, copy.keys) == (True, 1)
+
+
+@pytest.mark.parametrize("was_restarted", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_a_young_cluster_that_has_lost_a_member_can_be_read(
-    make_members: Callable[..., list[Member]],
-    etcd_release_dir: Path,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    *,
-    was_restarted: bool,
+    make_members: Callable[..., list[Member]], reader: DataDirReader, *, was_restarted: bool
 ) -> None:
     """etcd 3.6 takes a raft snapshot with the wrong members when it replays such a log (rule 9)."""
-    monkeypatch.setattr(temporary_member, "MEMBER_START_BASE_SECONDS", 5)
-    monkeypatch.setattr(temporary_member, "MIN_READ_BYTES_PER_SECOND", 1)  # as if it was huge: no reason to wait longer
-    first, second, absent = make_members(NEWEST_ETCD_VERSIONS["3.6"], members=3)
+    version = NEWEST_ETCD_VERSIONS["3.6"]
+    first, second, absent = make_members(version, members=3)
     first.start(ready=False)
     second.start()
     first.wait()
@@ -86,10 +147,8 @@ def test_a_young_cluster_that_has_lost_a_member_can_be_read(
         assert first.etcdctl("put", key, "x").returncode == 0
     first.stop()
 
-    release = replace(first.cluster.release, source=str(etcd_release_dir), cache=tmp_path / "cache")
-    (tmp_path / "scratch").mkdir()
-    reader = DataDirReader(replace(first.cluster, release=release), {}, tmp_path / "scratch", "")
-    copy = reader.copy_and_inspect(first.host, first.host.paths.data_dir, is_local=True)
-    assert copy.etcd_starts != was_restarted
+    reader = replace(reader, cluster=replace(first.cluster, release=replace(get_release(), version=version)))
+    copy = read_directory(reader, first.host.paths.data_dir)
+    assert copy.has_whole_log
     with reader.serve(copy) as client:
         assert client.get(b"kept")

@@ -20,6 +20,7 @@ from tasks.snapshots.capture.importing import identify_database_file
 from tasks.snapshots.database.bolt_file import (
     BRANCH_ELEMENT,
     BRANCH_PAGE,
+    BUCKET_HEADER,
     PAGE_HEADER,
     BoltEditor,
     BoltFile,
@@ -36,13 +37,25 @@ from tests.support.snapshots.etcd_tools import save_snapshot
 from tests.support.snapshots.real_databases import (
     RealDatabase,
     find_programs,
+    list_log_files,
     read_keys,
     run_etcd,
     run_etcdctl,
     run_restored_etcd,
+    start_next_log_file,
     write_real_database,
 )
-from tests.support.snapshots.salvage_trials import DAMAGES, PAGE_BYTES, VERSIONS, Disk, InputKind, Trial, write_input
+from tests.support.snapshots.salvage_trials import (
+    DAMAGES,
+    PAGE_BYTES,
+    VERSIONS,
+    Disk,
+    InputKind,
+    Trial,
+    get_release,
+    use_test_releases,
+    write_input,
+)
 
 pytestmark = pytest.mark.component
 
@@ -58,6 +71,11 @@ def get_truth(tmp_path_factory: pytest.TempPathFactory) -> GetTruth:
 @pytest.fixture
 def truth(get_truth: GetTruth) -> RealDatabase:
     return get_truth(DEFAULT_ETCD_VERSION)
+
+
+@pytest.fixture(scope="module")
+def purged_truth(tmp_path_factory: pytest.TempPathFactory) -> RealDatabase:
+    return write_real_database(DEFAULT_ETCD_VERSION, tmp_path_factory.mktemp("purged"), changes=400, purges_log=True)
 
 
 @pytest.fixture
@@ -103,7 +121,8 @@ def test_no_damage_leads_to_a_false_claim_and_etcd_starts_on_the_result(
     get_truth: GetTruth, version: str, tmp_path: Path
 ) -> None:
     for number, damage in enumerate(DAMAGES, VERSIONS.index(version)):
-        trial = Trial.run(get_truth(version), INPUT_KINDS[number % 3], damage, number, tmp_path / "trial")
+        kind = INPUT_KINDS[number % 2 + 1] if number % 8 else "directory"  # a replay takes longer
+        trial = Trial.run(get_truth(version), kind, damage, number, tmp_path / "trial")
         assert_honest(trial)
     assert_etcd_works(trial)
 
@@ -146,12 +165,13 @@ def test_a_broken_freelist_loses_nothing(truth: RealDatabase, disk: Disk, tmp_pa
 
 @pytest.mark.parametrize(
     ("kind", "verdict", "doubt"),
-    [("directory", "inexact", "log"), ("database", "unverified", None), ("snapshot", "unverified", None)],
+    [("directory", "inexact", "log"), ("database", "unverified", None), ("snapshot", "inexact", None)],
 )
 def test_one_changed_byte_in_a_value_is_never_exact(
-    truth: RealDatabase, kind: InputKind, verdict: str, doubt: str | None, tmp_path: Path
+    purged_truth: RealDatabase, kind: InputKind, verdict: str, doubt: str | None, tmp_path: Path
 ) -> None:
-    item = max(truth.keys.values(), key=lambda item: len(item.value))
+    truth = purged_truth
+    item = max(truth.keys.values(), key=lambda item: (len(item.value), item.mod_revision))
     content = (truth.snapshot if kind == "snapshot" else truth.database).read_bytes()
     changed_value = item.value[:5000] + bytes([item.value[5000] ^ 1]) + item.value[5001:]
     trial = Trial.run_on(truth, kind, content.replace(item.value, changed_value), tmp_path / "trial")
@@ -160,13 +180,19 @@ def test_one_changed_byte_in_a_value_is_never_exact(
     assert "values" in trial.salvage.risks
 
 
-def test_garbage_in_an_older_revision_is_not_exact_either(truth: RealDatabase, tmp_path: Path) -> None:
+def test_garbage_that_no_page_shows_is_reported_and_replaced_from_a_complete_log(
+    truth: RealDatabase, tmp_path: Path
+) -> None:
     with BoltFile(truth.database) as file:
         parts = [record[100:132] for _, record in file.items(b"key") if len(record) > 200]
     old_part = next(part for part in parts if not any(part in item.value for item in truth.keys.values()))
     content = truth.database.read_bytes().replace(old_part, b"x" * len(old_part))
     trial = Trial.run_on(truth, "directory", content, tmp_path / "trial")
-    assert (trial.salvage.verdict, trial.salvage.unverified_values, trial.read_keys()) == ("unverified", 1, truth.keys)
+    assert (trial.salvage.verdict, trial.salvage.damage) == (
+        "exact",
+        ["the database differs from the write-ahead log in 1 record"],
+    )
+    assert_honest(trial)
 
 
 def test_a_value_with_a_zeroed_page_is_listed(truth: RealDatabase, tmp_path: Path) -> None:
@@ -189,14 +215,48 @@ def test_a_checksum_does_not_confirm_a_value_that_was_damaged_before_etcd_sent_i
     assert_honest(trial)
 
 
-def test_an_exact_result_claims_only_keys_and_values(truth: RealDatabase, tmp_path: Path) -> None:
-    content = truth.database.read_bytes().replace(b"\x12\x02/a\x1a\x02/b", b"\x12\x02/a\x1a\x02/z")  # a permission
-    assert content != truth.database.read_bytes()
-    source = write_input(truth, "directory", content, tmp_path)
+def test_the_first_line_counts_the_keys_that_are_certainly_right(
+    truth: RealDatabase, disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_test_releases(monkeypatch)
+    disk.zero(disk.leaves[-2])
+    source = write_input(truth, "directory", bytes(disk.data), tmp_path)
     text = invoke(["salvage", str(source), str(tmp_path / "salvaged.db")]).stdout
-    assert text.startswith("KEYS AND VALUES ARE EXACT, THE REST IS NOT VERIFIED: ")
-    risks = text.partition("What can be wrong without being listed")[2]
-    assert [word for word in ("roles", "authentication", "compaction") if word not in risks] == []
+    assert text.splitlines()[0] == f"EXACT: {len(truth.keys)} of {len(truth.keys)} keys certainly right"
+    text = invoke(["salvage", str(source / MEMBER_DB_PATH), str(tmp_path / "second.db")]).stdout
+    assert text.startswith("NOT EXACT: 0 of ")
+
+
+def test_keys_that_the_log_confirms_are_not_doubted_for_a_lost_revision(
+    purged_truth: RealDatabase, tmp_path: Path
+) -> None:
+    disk = Disk(purged_truth.database, [], random.Random(0))
+    disk.zero(disk.leaves[-6])
+    trial = Trial.run_on(purged_truth, "directory", bytes(disk.data), tmp_path / "trial")
+    last_gap = trial.salvage.gaps[-1]
+    older_keys = [item.key for item in trial.read_keys().values() if item.mod_revision < last_gap.first]
+    assert len(trial.doubts) < len(older_keys) / 2 < trial.salvage.certain_keys
+    assert_honest(trial)
+
+
+def test_a_restored_cluster_can_be_managed_although_its_users_are_lost(truth: RealDatabase, tmp_path: Path) -> None:
+    database = Path(shutil.copy(truth.database, tmp_path / "copy.db"))
+    with BoltEditor(database) as editor:
+        editor.replace(b"auth", [(b"authEnabled", b"\x01")])
+        editor.replace(b"authUsers", [(b"root", b"\x0a\x04root\x1a\x04root")])
+        editor.commit()
+    kept = Trial.run_on(truth, "database", database.read_bytes(), tmp_path / "trial").salvage
+    assert (kept.auth_enabled, kept.auth_turned_off) == (True, False)
+
+    with BoltFile(database) as file:
+        page, _ = BUCKET_HEADER.unpack_from(file.buckets()[b"authUsers"])
+    disk, target = Disk(database, [], random.Random(0)), tmp_path / "salvaged.db"
+    disk.zero(page)
+    text = invoke(["salvage", str(write_input(truth, "database", bytes(disk.data), tmp_path)), str(target)]).stdout
+    assert text.splitlines()[1].startswith("AUTHENTICATION IS TURNED OFF")
+    with run_restored_etcd(truth.version, target) as client:
+        assert read_keys(client) == truth.keys
+        run_etcdctl(truth.version, client, "user", "add", "admin:secret")
 
 
 def test_the_printed_etcdutl_command_restores_the_snapshot(truth: RealDatabase, tmp_path: Path) -> None:
@@ -215,15 +275,14 @@ def test_a_log_without_the_first_writes_does_not_confirm_that_no_key_is_missing(
         if cause == "restored":
             save_snapshot(client, tmp_path / "backup.db")
         else:
-            while len(list(data_dir.glob("member/wal/*.wal"))) < 2:
-                raw_client(client).delete(b"/" * 1_000_000)  # fills the log, but not the database
+            start_next_log_file(client, data_dir)
     if cause == "restored":
         shutil.rmtree(data_dir)
         restore = ["snapshot", "restore", "backup.db", f"--data-dir={data_dir}", *TEMP_MEMBER_RESTORE_FLAGS]
         subprocess.run([find_programs(DEFAULT_ETCD_VERSION) / "etcdutl", *restore], cwd=tmp_path, check=True)
     with run_etcd(DEFAULT_ETCD_VERSION, data_dir) as client:
         raw_client(client).compact(client.put(b"/new", b"kept"), physical=True)
-    for log in sorted(data_dir.glob("member/wal/*.wal"))[:-1]:
+    for log in list_log_files(data_dir)[:-1]:
         log.unlink()
     # Lose the old key without a trace in any page.
     database = data_dir / MEMBER_DB_PATH
@@ -233,52 +292,31 @@ def test_a_log_without_the_first_writes_does_not_confirm_that_no_key_is_missing(
         for bucket in file.buckets():
             editor.replace(bucket, [(key, value) for key, value in file.items(bucket) if b"/old" not in value])
         editor.commit()
-    salvage = salvage_database(data_dir, tmp_path / "salvaged.db", lambda *_: None)
+    salvage = salvage_database(data_dir, tmp_path / "salvaged.db", get_release(), lambda *_: None)
     assert (salvage.verdict, salvage.keys, salvage.unverified_values, salvage.damage) == ("unverified", 1, 0, [])
     assert "outdated-pages" in salvage.risks
 
 
-def test_a_log_that_is_ahead_of_the_database_names_the_keys_that_have_changed(
-    truth: RealDatabase, tmp_path: Path
+def test_a_log_that_does_not_reach_back_to_the_database_names_the_keys_that_have_changed(
+    purged_truth: RealDatabase, tmp_path: Path
 ) -> None:
-    with BoltFile(truth.database) as file:
-        older_file = truth.older_files[len(truth.older_files) // 3].ljust(len(file.data), b"\0")
-    trial = Trial.run_on(truth, "directory", older_file, tmp_path / "trial")
-    assert trial.salvage.verdict == "inexact"
+    truth = purged_truth
+    trial = Trial.run_on(truth, "directory", truth.older_files[2], tmp_path / "trial")
+    assert (trial.salvage.verdict, trial.salvage.origin) == ("inexact", "database")
     keys = trial.read_keys()
+    last_third = sorted(truth.last_changes.values())[len(truth.last_changes) * 2 // 3]
     wrong_keys = {
         key
-        for key, mistake in trial.find_mistakes().items()
-        if mistake != "stale" or keys[key].value != truth.keys[key].value
+        for key, item in truth.keys.items()
+        if item.mod_revision > last_third and (key not in keys or keys[key].value != item.value)
     }
     assert wrong_keys
     assert wrong_keys <= {key for key, doubt in trial.doubts.items() if doubt == "log"}
 
 
-def test_a_log_confirms_neither_lost_revisions_nor_the_value_of_another_key(tmp_path: Path) -> None:
-    data_dir = tmp_path / "data"
-    database = data_dir / "member/snap/db"
-    with run_etcd(DEFAULT_ETCD_VERSION, data_dir) as client:
-        client.put(b"/other", b"replicas=3")
-        client.put(b"/key", b"replicas=1")
-        client.put(b"/key", b"first")
-    older_file = database.read_bytes()
-    with run_etcd(DEFAULT_ETCD_VERSION, data_dir) as client:
-        client.put(b"/key", b"second")
-        client.put(b"/key", b"first")
-
-    database.write_bytes(database.read_bytes().replace(b"replicas=1", b"replicas=3"))
-    salvage = salvage_database(data_dir, tmp_path / "garbage.db", lambda *_: None)
-    assert (salvage.verdict, salvage.unverified_values) == ("unverified", 1)
-
-    database.write_bytes(older_file)
-    salvage = salvage_database(data_dir, tmp_path / "older.db", lambda *_: None)
-    assert (salvage.verdict, "later-writes" in salvage.risks) == ("inexact", True)
-
-
 def test_a_second_salvage_does_not_make_a_result_exact(truth: RealDatabase, tmp_path: Path) -> None:
     trial = Trial.run(truth, "database", "a leaf page zeroed", 0, tmp_path / "trial")
-    salvage = salvage_database(trial.snapshot, tmp_path / "second.db", lambda *_: None)
+    salvage = salvage_database(trial.snapshot, tmp_path / "second.db", get_release(), lambda *_: None)
     assert (salvage.verdict, "missing-keys" in salvage.risks) == ("inexact", True)
 
 
@@ -292,23 +330,9 @@ def test_an_alarm_is_reported_and_left_out(truth: RealDatabase, tmp_path: Path) 
     assert_etcd_works(trial)
 
 
-@pytest.mark.parametrize("garbage", [bytes(512), b"\xaa" * 512], ids=["zeros", "garbage"])
-def test_a_damaged_log_confirms_nothing(truth: RealDatabase, garbage: bytes, tmp_path: Path) -> None:
-    source = write_input(truth, "directory", truth.database.read_bytes(), tmp_path)
-    (source / "member/wal").unlink()
-    (source / "member/wal").mkdir()
-    (log,) = (truth.data_dir / "member/wal").glob("*.wal")
-    with log.open("rb") as file:
-        content = file.read(4 << 20)
-    (source / "member/wal" / log.name).write_bytes(content + garbage + b"more")
-    salvage = salvage_database(source, tmp_path / "salvaged.db", lambda *_: None)
-    assert (salvage.verdict, "later-writes" in salvage.risks) == ("unverified", True)
-
-
 def test_keys_whose_lease_is_lost_are_listed_and_expire(truth: RealDatabase, tmp_path: Path) -> None:
     database = Path(shutil.copy(truth.snapshot, tmp_path / "copy.db"))
     with BoltEditor(database) as editor:
-        editor.replace(b"auth", [(b"authEnabled", b"\x01")])
         editor.replace(b"lease", [])
         editor.replace(b"authRoles", [(b"reader", b"\xff")])
         editor.commit()
@@ -322,7 +346,7 @@ def test_keys_whose_lease_is_lost_are_listed_and_expire(truth: RealDatabase, tmp
     assert trial.doubts == dict.fromkeys(leased_keys, "lease")
     salvage, contents = trial.salvage, read_database_contents(trial.snapshot)
     assert {lease.ttl for lease in contents.leases} == {FALLBACK_LEASE_TTL_SECONDS}
-    assert (salvage.users, salvage.roles, contents.auth_enabled, "access" in salvage.risks) == (1, 0, True, True)
+    assert (salvage.users, salvage.roles, "access" in salvage.risks) == (1, 0, True)
 
 
 def test_a_page_that_the_disk_cannot_read_is_a_hole(
@@ -373,9 +397,10 @@ def test_no_input_hangs_or_crashes_it(truth: RealDatabase, disk: Disk, tmp_path:
 
 
 def test_the_command_reports_by_kind_and_namespace_and_changes_no_input(
-    truth: RealDatabase, disk: Disk, tmp_path: Path
+    purged_truth: RealDatabase, tmp_path: Path
 ) -> None:
-    disk.zero(*disk.leaves[-8:-2])
+    truth, disk = purged_truth, Disk(purged_truth.database, [], random.Random(0))
+    disk.zero(disk.leaves[1], *disk.leaves[-8:-2])
     source, target = write_input(truth, "directory", bytes(disk.data), tmp_path), tmp_path / "salvaged.db"
     report = assert_matches_schema("salvage", invoke(["salvage", str(source), str(target), "--json"]).stdout)
     assert (report["ok"], report["verdict"], bool(report["unread_revisions"])) == (True, "inexact", True)
@@ -409,4 +434,4 @@ def test_the_mark_is_in_the_file_but_not_in_the_restored_cluster(truth: RealData
 
 def test_the_database_of_a_running_etcd_is_refused(tmp_path: Path) -> None:
     with run_etcd(DEFAULT_ETCD_VERSION, tmp_path / "data"), pytest.raises(InputError, match="in use by a running etcd"):
-        salvage_database(tmp_path / "data", tmp_path / "salvaged.db", lambda *_: None)
+        salvage_database(tmp_path / "data", tmp_path / "salvaged.db", get_release(), lambda *_: None)

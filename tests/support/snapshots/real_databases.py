@@ -28,7 +28,7 @@ from tests.support.snapshots.etcd_tools import save_snapshot
 #: Bytes. One value in twenty has several pages.
 _VALUE_SIZES = (0, *[40] * 6, *[300] * 8, *[1500] * 4, 14_000)
 _KINDS, _NAMESPACES = ("pods", "secrets", "configmaps"), ("shop", "bank")
-_OLDER_FILES = 12
+OLDER_FILES = 12
 
 
 def find_programs(version: str) -> Path:
@@ -109,23 +109,45 @@ class RealDatabase:
         return self.data_dir / MEMBER_DB_PATH
 
 
-def write_real_database(version: str, directory: Path, changes: int, seed: int = 0) -> RealDatabase:
-    """Make random changes: puts, transactions as in Kubernetes, deletions, leases, and two compactions."""
+def write_real_database(
+    version: str, directory: Path, changes: int, seed: int = 0, *, purges_log: bool = False
+) -> RealDatabase:
+    """Make random changes: puts, transactions as in Kubernetes, deletions, leases, and two compactions.
+
+    Args:
+        purges_log: Whether to remove the file of the log with the first third of the changes, as etcd does in time.
+    """
     truth, rng = RealDatabase(version, directory / "data", directory / "snapshot.db"), random.Random(seed)
-    options = ("--backend-batch-limit=7", "--bcrypt-cost=4")
+    options = ("--backend-batch-limit=7", "--bcrypt-cost=4", f"--snapshot-count={changes // 5}")
     with run_etcd(version, truth.data_dir, *options) as client:
         for command in ("role add reader", "role grant-permission reader read /a /b", "user add root:secret"):
             run_etcdctl(version, client, *command.split())
         writer = _RandomWriter(client, truth, rng, names=changes // 6)
         for number in range(changes):
             writer.change_key()
+            if purges_log and number == changes // 3:
+                start_next_log_file(client, truth.data_dir)
             if number in (changes // 2, changes * 4 // 5):
                 raw_client(client).compact(client.newest_revision() - changes // 20, physical=True)
-            if number % (changes // _OLDER_FILES) == 0 or (number > changes - 30 and number % 5 == 0):
+            if number % (changes // OLDER_FILES) == 0 or (number > changes - 30 and number % 5 == 0):
                 truth.older_files.append(truth.database.read_bytes())
         truth.keys, truth.hash = read_keys(client), client.hash_kv()
         save_snapshot(client, truth.snapshot)
+    if purges_log:
+        list_log_files(truth.data_dir)[0].unlink()
     return truth
+
+
+def list_log_files(data_dir: Path) -> list[Path]:
+    """Return the files of a member's write-ahead log, oldest first."""
+    return sorted(data_dir.glob("member/wal/*.wal"))
+
+
+def start_next_log_file(client: EtcdClient, data_dir: Path) -> None:
+    """Fill the current file of a running member's log, without changing its data."""
+    file_count = len(list_log_files(data_dir))
+    while len(list_log_files(data_dir)) == file_count:
+        raw_client(client).delete(b"/" * 1_000_000)
 
 
 class _RandomWriter:

@@ -12,18 +12,28 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cache
+from itertools import product
 from pathlib import Path
-from typing import Literal
+from typing import Literal, get_args
 
+import pytest
+
+from tasks.config.release import RELEASES_VARIABLE, ReleaseSpec
 from tasks.etcd.rpc import KeyValue
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.snapshots.database.bolt_file import BUCKET_HEADER, BoltFile
+from tasks.snapshots.database.contents import read_compacted_revision
 from tasks.snapshots.database.protobuf import iter_all_protobuf_fields, read_varint
 from tasks.snapshots.salvage.index import Doubt
-from tasks.snapshots.salvage.snapshot import Risk, Salvage, salvage_database
+from tasks.snapshots.salvage.items import get_revision
+from tasks.snapshots.salvage.snapshot import salvage_database
+from tasks.snapshots.salvage.verdict import Risk, Salvage
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tests.lab import releases
+from tests.lab.system import run_outside_lab
 from tests.support.etcd import debian_etcd
-from tests.support.snapshots.real_databases import RealDatabase, write_real_database
+from tests.support.snapshots.real_databases import OLDER_FILES, RealDatabase, list_log_files, write_real_database
 
 VERSIONS = (debian_etcd.VERSION, *NEWEST_ETCD_VERSIONS.values())
 PAGE_BYTES = 4096
@@ -67,6 +77,10 @@ class Disk:
             versions = {file[part].ljust(PAGE_BYTES, b"\0") for file in self._older_files} - {bytes(self.data[part])}
             self.data[part] = self.rng.choice(sorted(versions) or [bytes(PAGE_BYTES)])
 
+    def revert_all(self) -> None:
+        """Put back the file from after half of the changes, which is older than the newest raft snapshot."""
+        self.data = bytearray(self._older_files[OLDER_FILES // 2 + 1])
+
     def lose_last_writes(self) -> None:
         """A power cut with a disk that ignores fsync: each page that was changed recently may have its old contents."""
         older_file = self.rng.choice(self._older_files[-5:]).ljust(len(self.data), b"\0")
@@ -98,8 +112,24 @@ DAMAGES: Mapping[str, Callable[[Disk], None]] = {
     "1% of all pages zeroed": lambda disk: disk.zero(*disk.sample_pages(0.01)),
     "garbage in 1% of all pages": lambda disk: disk.scramble(*disk.sample_pages(0.01)),
     "the last 10% of the file cut off": lambda disk: disk.truncate(0.9),
+    "the last 10% of the pages zeroed": lambda disk: disk.zero(*range(disk.meta.pages * 9 // 10, disk.meta.pages)),
+    "an older copy of the database": Disk.revert_all,
 }
 _OUTDATING_DAMAGES = ("an outdated page", "an outdated root or branch page", "half of the last writes lost")
+
+
+@cache
+def get_release() -> ReleaseSpec:
+    """Return the source of etcd for replays: the releases of the tests, and a cache that is kept like them."""
+    mirror, cache_dir = run_outside_lab(releases.ensure_mirror), releases.cache_dir() / "home/.cache/etcd-flows"
+    return ReleaseSpec(DEFAULT_ETCD_VERSION, str(mirror), None, cache_dir, version_set=False)
+
+
+def use_test_releases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the command ``salvage`` in this process get etcd from :func:`get_release`, without a cluster file."""
+    release = get_release()
+    monkeypatch.setenv(RELEASES_VARIABLE, release.source)
+    monkeypatch.setenv("HOME", str(release.cache.parent.parent))
 
 
 def write_input(truth: RealDatabase, kind: InputKind, content: bytes, directory: Path) -> Path:
@@ -107,11 +137,43 @@ def write_input(truth: RealDatabase, kind: InputKind, content: bytes, directory:
     if kind != "directory":
         (directory / "input.db").write_bytes(content)
         return directory / "input.db"
-    database = directory / "input" / MEMBER_DB_PATH
-    database.parent.mkdir(parents=True)
-    database.write_bytes(content)
-    (directory / "input/member/wal").symlink_to(truth.data_dir / "member/wal")
-    return directory / "input"
+    data_dir = directory / "input"
+    shutil.copytree(truth.data_dir / "member/snap", data_dir / "member/snap")
+    (data_dir / MEMBER_DB_PATH).write_bytes(content)
+    (data_dir / "member/wal").mkdir()
+    for log_file in list_log_files(truth.data_dir):
+        (data_dir / "member/wal" / log_file.name).hardlink_to(log_file)
+    return data_dir
+
+
+def measure_log(data_dir: Path) -> int:
+    """Return the number of used bytes in the newest file of a log."""
+    return len(list_log_files(data_dir)[-1].read_bytes().rstrip(b"\0"))
+
+
+def overwrite_log(data_dir: Path, offset: int, content: bytes) -> None:
+    """Overwrite a part of the newest file of the log of an input."""
+    log_file = list_log_files(data_dir)[-1]
+    original = log_file.read_bytes()
+    log_file.unlink()  # it is a link to the truth
+    with log_file.open("wb") as file:
+        file.write(original.rstrip(b"\0"))
+        file.truncate(len(original))
+        file.seek(offset)
+        file.write(content)
+
+
+def find_mistakes(keys: Mapping[bytes, KeyValue], truth: RealDatabase) -> dict[bytes, Mistake]:
+    """Return the keys that differ from the truth."""
+    mistakes = dict[bytes, Mistake]()
+    for key in keys.keys() | truth.keys.keys():
+        if key not in keys:
+            mistakes[key] = "missing"
+        elif key not in truth.keys:
+            mistakes[key] = "returned"
+        elif keys[key] != truth.keys[key]:
+            mistakes[key] = "garbage" if keys[key].mod_revision == truth.keys[key].mod_revision else "stale"
+    return mistakes
 
 
 @dataclass(frozen=True)
@@ -137,8 +199,13 @@ class Trial:
         """Salvage a database with this content, in a directory that is emptied first."""
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir()
-        doubts, snapshot = dict[bytes, Doubt](), directory / "salvaged.db"
-        salvage = salvage_database(write_input(truth, kind, content, directory), snapshot, doubts.__setitem__)
+        return cls.salvage_input(truth, write_input(truth, kind, content, directory), damage)
+
+    @classmethod
+    def salvage_input(cls, truth: RealDatabase, source: Path, damage: str = "") -> Trial:
+        """Salvage an input into a file next to it."""
+        doubts, snapshot = dict[bytes, Doubt](), source.with_name("salvaged.db")
+        salvage = salvage_database(source, snapshot, get_release(), doubts.__setitem__)
         return cls(truth, damage, snapshot, salvage, doubts)
 
     def read_keys(self) -> dict[bytes, KeyValue]:
@@ -155,24 +222,18 @@ class Trial:
 
     def find_mistakes(self) -> dict[bytes, Mistake]:
         """Return the keys that differ from the truth."""
-        keys, mistakes = self.read_keys(), dict[bytes, Mistake]()
-        for key in keys.keys() | self.truth.keys.keys():
-            if key not in keys:
-                mistakes[key] = "missing"
-            elif key not in self.truth.keys:
-                mistakes[key] = "returned"
-            elif keys[key] != self.truth.keys[key]:
-                mistakes[key] = "garbage" if keys[key].mod_revision == self.truth.keys[key].mod_revision else "stale"
-        return mistakes
+        return find_mistakes(self.read_keys(), self.truth)
 
     def find_false_claims(self) -> list[str]:
         """Return the mistakes that the report neither lists, nor covers by a risk that is their real cause."""
         false_claims = []
-        if self.salvage.verdict == "exact":
-            with BoltFile(self.snapshot) as file, BoltFile(self.truth.database) as true_file:
-                if list(file.items(b"key")) != list(true_file.items(b"key")):
-                    false_claims.append("the history differs")
-        for key, mistake in self.find_mistakes().items():
+        if self.salvage.verdict == "exact" and _read_history(self.snapshot) != _read_history(self.truth.database):
+            false_claims.append("the history differs")
+        keys, true_keys = self.read_keys(), self.truth.keys
+        right_keys = {key for key in keys.keys() & true_keys.keys() if keys[key].value == true_keys[key].value}
+        if self.salvage.certain_keys > len(right_keys - self.doubts.keys()):
+            false_claims.append(f"fewer than {self.salvage.certain_keys} keys are right")
+        for key, mistake in find_mistakes(keys, self.truth).items():
             is_covered = key in self.doubts or not self._find_causes(key, mistake).isdisjoint(self.salvage.risks)
             if self.salvage.verdict == "exact" or not is_covered:
                 false_claims.append(f"{key!r} is {mistake}, last changed at {self.truth.last_changes.get(key)}")
@@ -191,35 +252,45 @@ class Trial:
         return {risk for risk, is_cause in causes.items() if is_cause}
 
 
-def _measure(truths: list[RealDatabase], damage: str, seeds: int, directory: Path) -> list[str]:
-    """The cells of a row: each trial is made with the database alone, and with the data directory."""
-    mistakes, named, named_with_log = Counter[Mistake](), 0, 0
-    for truth in truths:
-        for seed in range(seeds):
-            trial = Trial.run(truth, "database", damage, seed, directory)
-            wrong_keys = trial.find_mistakes()
-            assert not trial.find_false_claims(), (truth.version, damage, seed)
-            mistakes.update(wrong_keys.values())
-            named += len(wrong_keys.keys() & trial.doubts.keys())
-            trial = Trial.run(truth, "directory", damage, seed, directory)
-            assert not trial.find_false_claims(), (truth.version, damage, seed)
-            named_with_log += sum(trial.doubts.get(key) in ("log", "damaged") for key in wrong_keys)
-    trials, total = len(truths) * seeds, mistakes.total()
-    averages = [f"{mistakes[mistake] / trials:.1f}" for mistake in ("missing", "stale", "garbage", "returned")]
-    shares = [f"{count} of {total}" if total else "" for count in (named, named_with_log)]
-    return [damage, *averages, *shares]
+def _read_history(database: Path) -> list[tuple[bytes, bytes]]:
+    """The records of a database, except for deletions that are compacted: etcd 3.4 keeps fewer of those."""
+    with BoltFile(database) as file:
+        compacted = read_compacted_revision(file)
+        return [
+            (position, record)
+            for position, record in file.items(b"key")
+            if position[17:] != b"t" or get_revision(position) > compacted
+        ]
+
+
+def _measure(truths: list[RealDatabase], kind: InputKind, damage: str, seeds: int, directory: Path) -> list[str]:
+    """The wrong keys of each kind in an average trial, and how many of all were listed."""
+    mistakes, listed_keys = Counter[Mistake](), 0
+    for truth, seed in product(truths, range(seeds)):
+        trial = Trial.run(truth, kind, damage, seed, directory)
+        assert not trial.find_false_claims(), (truth.version, kind, damage, seed)
+        wrong_keys = trial.find_mistakes()
+        mistakes.update(wrong_keys.values())
+        listed_keys += len(wrong_keys.keys() & trial.doubts.keys())
+    if not mistakes:
+        return ["0", ""]
+    averages = (f"{mistakes[mistake] / (len(truths) * seeds):.1f}" for mistake in get_args(Mistake))
+    return [" / ".join(averages), f"{listed_keys} of {mistakes.total()}"]
 
 
 def main(changes: int = 4000, seeds: int = 2) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        truths = list[RealDatabase]()
-        for version in VERSIONS:
-            Path(directory, version).mkdir()
-            truths.append(write_real_database(version, Path(directory, version), changes, seed=len(truths)))
+        young, purged = list[RealDatabase](), list[RealDatabase]()
+        for (seed, version), truths in product(enumerate(VERSIONS), (young, purged)):
+            member_dir = Path(tempfile.mkdtemp(dir=directory))
+            truths.append(write_real_database(version, member_dir, changes, seed, purges_log=truths is purged))
             print(f"etcd {version}: {len(truths[-1].keys)} keys, {truths[-1].snapshot.stat().st_size} bytes")
-        print("| damage | missing | stale | garbage | deleted, but back | listed | listed with the log |")
+        print("| damage | complete log | purged log | listed | database alone | listed |")
         for damage in DAMAGES:
-            print("|", " | ".join(_measure(truths, damage, seeds, Path(directory, "trial"))), "|", flush=True)
+            with_log, _ = _measure(young, "directory", damage, seeds, Path(directory, "trial"))
+            with_purged_log = _measure(purged, "directory", damage, seeds, Path(directory, "trial"))
+            alone = _measure(purged, "database", damage, seeds, Path(directory, "trial"))
+            print("|", " | ".join([damage, with_log, *with_purged_log, *alone]), "|", flush=True)
 
 
 if __name__ == "__main__":

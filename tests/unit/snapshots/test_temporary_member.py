@@ -58,8 +58,6 @@ def test_only_a_fault_in_the_file_is_damage(code: int, log_text: str, damaged: b
         (1, '{"level":"fatal","msg":"discovery failed","error":"write wal/0.tmp: no space left on device"}', False),
         (137, "", False),
         (None, '{"level":"warn","msg":"slow fdatasync"}', False),
-        (None, '{"msg":"Validation on configuration change failed","error":"membership: ID removed"}', True),
-        (None, '{"msg":"Validation on configuration change failed","error":"membership: ID exists"}', False),
     ],
 )
 def test_a_slow_or_killed_member_is_not_reported_as_damage(code: int | None, log: str, exited: bool) -> None:

@@ -1,0 +1,274 @@
+"""Find the entries in a member's write-ahead log that can be trusted, and what is wrong with the log.
+
+The records of a log (api/etcdserverpb, server/storage/wal/walpb and raftpb in etcd) are its metadata, with the ids of
+the member and the cluster; entries, of which a later one replaces an earlier one with the same index; states, which
+say up to which index the entries are committed; and the index and term of each raft snapshot.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import groupby, pairwise
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from tasks.errors import SnapshotError
+from tasks.output.progress import ProgressMeter
+from tasks.output.units import plural
+from tasks.snapshots.database.protobuf import get_varint_field, parse_protobuf_fields
+from tasks.snapshots.replay import records
+from tasks.snapshots.replay.records import Interruption, LogRecord
+
+#: The number of a file, and the index of its first entry. etcd ignores files with other names.
+_FILE_NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
+#: The term before the first election. A restore starts the log with a raft snapshot of this term.
+_BOOTSTRAP_TERM = 1
+_REQUEST_ENTRY, MEMBER_CHANGE_ENTRY = 0, 1
+#: Fields of ``InternalRaftRequest`` that change no data: a request of the v2 API, which was also written without this
+#: wrapper and then has its method there; the cluster's version; a member's name and URLs; a downgrade.
+_CLUSTER_REQUESTS = frozenset({2, 1300, 1301, 1302})
+#: The cluster's version in a request of the v2 API, or in the request that has replaced it.
+_CLUSTER_VERSION = re.compile(rb"(?:/0/version\x22.|\xa2\x51.\x0a.)(3\.\d+\.\d+)", re.DOTALL)
+
+
+class LogEntry(NamedTuple):
+    """Where an entry is stored.
+
+    Args:
+        member_change: The ``raftpb.ConfChange`` if it is one; otherwise empty.
+    """
+
+    term: int
+    path: Path
+    offset: int
+    member_change: bytes
+
+
+@dataclass
+class MemberLog:
+    """What can be read of a log.
+
+    Args:
+        member_id: 0 if it can't be read, like ``cluster_id``.
+        entries: By index. All match their checksums, but some may be missing between them.
+        uncommitted: The indexes of the entries of which the log does not say that they are committed.
+        last_index: The highest index that the log mentions.
+        snapshot_index: Of the newest raft snapshot; etcd does not start on a database that is older.
+        may_follow_restore: Whether the cluster may have had data before the first entry.
+        end: ``torn`` if a power cut may have interrupted the last write, which was then not acknowledged.
+        damage: What is wrong with the files, in sentences.
+    """
+
+    member_id: int = 0
+    cluster_id: int = 0
+    entries: dict[int, LogEntry] = field(default_factory=dict)
+    uncommitted: set[int] = field(default_factory=set)
+    last_index: int = 0
+    snapshot_index: int = 0
+    may_follow_restore: bool = False
+    end: Literal["intact", "torn", "damaged"] = "intact"
+    damage: list[str] = field(default_factory=list)
+
+    def has_all_entries_after(self, index: int) -> bool:
+        """Whether the log reaches an index, and has lost no entry after it."""
+        later_indexes = range(index + 1, self.last_index + 1)
+        return self.end != "damaged" and index <= self.last_index and all(map(self.entries.__contains__, later_indexes))
+
+
+def read_member_log(paths: Iterable[Path], since: int = 0) -> MemberLog:
+    """Read a log, and verify its checksums. Memory use depends on the number of entries, but not on their size.
+
+    Args:
+        paths: Its files.
+        since: The first index that is needed; files that have only earlier entries are not read.
+
+    Returns:
+        What can be read; a log without entries if that is nothing.
+
+    Raises:
+        SnapshotError: A file can't be opened.
+    """
+    files = sorted(
+        _LogFile(int(name[1], 16), int(name[2], 16), path)
+        for path in paths
+        if (name := _FILE_NAME.fullmatch(path.name))
+    )
+    while len(files) > 1 and files[1].first_index <= since:
+        del files[0]
+    reader = _LogReader()
+    for file, next_file in pairwise(files):
+        if next_file.number != file.number + 1:
+            reader.log.damage.append(f"the write-ahead log lacks the file after {file.path.name}")
+    with ProgressMeter("reading the write-ahead log", unit="items") as meter:
+        for count, file in enumerate(files):
+            meter.update(count, len(files))
+            reader.read_file(file.path, is_last=file is files[-1])
+    return reader.finish()
+
+
+def read_requests(log: MemberLog, indexes: Iterable[int]) -> Iterator[tuple[int, bytes]]:
+    """Read the requests of clients in some entries; entries about the cluster itself are left out.
+
+    Yields:
+        The index and the ``InternalRaftRequest``.
+
+    Raises:
+        SnapshotError: A file can't be read a second time.
+    """
+    for index, request in _read_all_requests(log, indexes):
+        if _CLUSTER_REQUESTS.isdisjoint(parse_protobuf_fields(request)):
+            yield index, request
+
+
+def find_cluster_version(log: MemberLog) -> str:
+    """Return the last version that the log sets for the cluster, such as ``3.6.0``; empty if it sets none.
+
+    Raises:
+        SnapshotError: A file can't be read a second time.
+    """
+    version = ""
+    for _, request in _read_all_requests(log, sorted(log.entries)):
+        is_about_cluster = not _CLUSTER_REQUESTS.isdisjoint(parse_protobuf_fields(request))
+        if is_about_cluster and (match := _CLUSTER_VERSION.search(request)):
+            version = match[1].decode()
+    return version
+
+
+def _read_all_requests(log: MemberLog, indexes: Iterable[int]) -> Iterator[tuple[int, bytes]]:
+    for path, indexes_in_file in groupby(indexes, lambda index: log.entries[index].path):
+        with _translate_read_errors(path), path.open("rb", buffering=0) as file:
+            for index in indexes_in_file:
+                entry = parse_protobuf_fields(records.read_record_data(file.fileno(), log.entries[index].offset))
+                if get_varint_field(entry, 1) == _REQUEST_ENTRY and entry.get(4):
+                    yield index, entry[4]
+
+
+@contextmanager
+def _translate_read_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SnapshotError(
+            f"could not read {path}: {error.strerror}",
+            state="it was not changed",
+            remedy="correct the file's permissions; if the disk fails, use a copy that ddrescue has made",
+        ) from error
+
+
+class _LogFile(NamedTuple):
+    number: int
+    first_index: int
+    path: Path
+
+
+class _LogReader:
+    """Follows the records of a log as raft does when it starts, but continues after damage."""
+
+    def __init__(self) -> None:
+        self.log = MemberLog()
+        self._pending = deque[int]()  # consecutive indexes, which the next state may commit
+        self._commit_index = self._last_entry_index = self._last_entry_term = 0
+        self._is_after_damage = False
+
+    def read_file(self, path: Path, *, is_last: bool) -> None:
+        """Add the next file."""
+        damaged_places = 0
+        with _translate_read_errors(path):
+            for record in records.read_records(path):
+                if isinstance(record, Interruption) and record.cause != "damage":
+                    if is_last:
+                        self._note_end(path, record)
+                elif isinstance(record, Interruption) or not self._add_record(path, record):
+                    damaged_places += not (self._is_after_damage and damaged_places)
+                    self._note_damage()
+        if damaged_places:
+            places = plural(damaged_places, "place")
+            self.log.damage.append(f"the write-ahead log is damaged in {places} of {path.name}")
+
+    def finish(self) -> MemberLog:
+        """Return the log, after its last file."""
+        self._give_up_pending()
+        self.log.last_index = max(self._commit_index, self._last_entry_index, self.log.snapshot_index)
+        return self.log
+
+    def _note_end(self, path: Path, interruption: Interruption) -> None:
+        if interruption.cause == "full":
+            self.log.damage.append(f"the write-ahead log lacks the file after {path.name}")
+            self.log.end = "damaged"
+        elif self.log.end == "intact":
+            self.log.damage.append("the write-ahead log is cut off at its end, as it may be after a power cut")
+            self.log.end = "torn"
+
+    def _note_damage(self) -> None:
+        self._is_after_damage, self.log.end = True, "damaged"
+        # The record of a restore follows the first entries, and may have been here.
+        self.log.may_follow_restore |= self._last_entry_term == _BOOTSTRAP_TERM
+
+    def _add_record(self, path: Path, record: LogRecord) -> bool:
+        """Returns whether the record is what its kind says: no checksum covers the kind."""
+        try:
+            fields = parse_protobuf_fields(record.data)
+            first, second = get_varint_field(fields, 1), get_varint_field(fields, 2)
+            if record.kind == records.ENTRY_RECORD and first in (_REQUEST_ENTRY, MEMBER_CHANGE_ENTRY):
+                member_change = fields.get(4, b"") if first == MEMBER_CHANGE_ENTRY else b""
+                entry = LogEntry(term=second, path=path, offset=record.offset, member_change=member_change)
+                return self._add_entry(get_varint_field(fields, 3), entry)
+            if record.kind == records.STATE_RECORD and first and 4 not in fields:
+                self._add_state(term=first, commit_index=get_varint_field(fields, 3))
+            elif record.kind == records.SNAPSHOT_RECORD and 4 not in fields:
+                self._add_snapshot(index=first, term=second)
+            elif record.kind == records.METADATA_RECORD and fields.keys() == {1, 2}:
+                self.log.member_id, self.log.cluster_id = first, second
+            else:
+                return False
+        except ValueError:
+            return False
+        return True
+
+    def _add_entry(self, index: int, entry: LogEntry) -> bool:
+        if not entry.term or index <= self._commit_index:  # raft never replaces a committed entry
+            return False
+        self._resume_in_term(entry.term)
+        if index > self._last_entry_index + 1:
+            self._give_up_pending()
+        while self._pending and self._pending[-1] >= index:
+            self._pending.pop()
+        for replaced_index in range(index, self._last_entry_index + 1):
+            self.log.entries.pop(replaced_index, None)
+            self.log.uncommitted.discard(replaced_index)
+        self.log.entries[index] = entry
+        self._pending.append(index)
+        self._last_entry_index, self._last_entry_term = index, entry.term
+        # Whatever was lost before this entry shows as a missing index.
+        self._is_after_damage, self.log.end = False, "intact"
+        return True
+
+    def _add_state(self, term: int, commit_index: int) -> None:
+        self._resume_in_term(term)
+        self._commit_index = max(self._commit_index, commit_index)
+        while self._pending and self._pending[0] <= commit_index:
+            self._pending.popleft()
+
+    def _add_snapshot(self, index: int, term: int) -> None:
+        self.log.snapshot_index = max(self.log.snapshot_index, index)
+        self.log.may_follow_restore |= term == _BOOTSTRAP_TERM
+        entry = self.log.entries.get(index)
+        is_from_leader = index > self._commit_index and (entry is None or entry.term != term)
+        if is_from_leader:  # it replaces all entries
+            for replaced_index in self._pending:
+                del self.log.entries[replaced_index]
+            self._pending.clear()
+
+    def _resume_in_term(self, term: int) -> None:
+        """Only a new leader replaces entries, so damage within one term hides no such replacement."""
+        if self._is_after_damage and term != self._last_entry_term:
+            self._give_up_pending()
+
+    def _give_up_pending(self) -> None:
+        """No later state can show that these entries are committed: it may mean others with the same indexes."""
+        self.log.uncommitted.update(self._pending)
+        self._pending.clear()

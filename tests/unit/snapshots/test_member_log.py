@@ -1,0 +1,93 @@
+"""Which entries of a write-ahead log are replayed, for histories that real members produce only by chance."""
+
+import json
+import random
+from pathlib import Path
+
+import pytest
+
+from tasks.snapshots.database.protobuf import encode_protobuf_message
+from tasks.snapshots.replay import records
+from tasks.snapshots.replay.checksum import update_checksum
+from tasks.snapshots.replay.member_log import MemberLog, read_member_log, read_requests
+from tasks.snapshots.replay.selection import select_all_entries
+
+Record = tuple[int, bytes]
+OWN_ID = 7
+#: Marks the record that :func:`read_log` damages.
+LOST = b"lost"
+
+
+def entry(term: int, index: int, key: bytes = b"key") -> Record:
+    request = encode_protobuf_message({4: encode_protobuf_message({1: key})})
+    return records.ENTRY_RECORD, encode_protobuf_message({2: term, 3: index, 4: request})
+
+
+def state(term: int, commit: int) -> Record:
+    return records.STATE_RECORD, encode_protobuf_message({1: term, 3: commit})
+
+
+def snapshot(term: int, index: int) -> Record:
+    return records.SNAPSHOT_RECORD, encode_protobuf_message({1: index, 2: term})
+
+
+def read_log(directory: Path, later_records: list[Record], member_ids: tuple[int, ...] = (OWN_ID, 8)) -> MemberLog:
+    """Read the log of a new cluster, which has the entries up to index 3 before these records."""
+    all_records = [(records.METADATA_RECORD, encode_protobuf_message({1: OWN_ID, 2: 1})), snapshot(0, 0)]
+    for index, member_id in enumerate(member_ids, 1):
+        change = encode_protobuf_message({3: member_id, 4: json.dumps({"id": member_id}).encode()})
+        all_records.append((records.ENTRY_RECORD, encode_protobuf_message({1: 1, 2: 1, 3: index, 4: change})))
+    all_records += [*(entry(2, index) for index in range(len(member_ids) + 1, 4)), state(2, 3), *later_records]
+    path = directory / f"{0:016x}-{0:016x}.wal"
+    records.write_records(path, all_records)
+    path.write_bytes(path.read_bytes().replace(LOST, b"????") + bytes(4096))
+    return read_member_log([path])
+
+
+@pytest.mark.parametrize("size", [0, 273, 274, 548, 5000, 70_001])
+def test_the_checksum_of_long_data_is_that_of_its_pieces(size: int) -> None:
+    data, checksum = random.Random(size).randbytes(size), update_checksum(0, b"123456789")
+    assert checksum == 0xE3069283, "the check value of CRC-32C"
+    in_one_piece = update_checksum(checksum, data)
+    for start in range(0, size, 100):
+        checksum = update_checksum(checksum, data[start : start + 100])
+    assert in_one_piece == checksum
+
+
+@pytest.mark.parametrize(
+    ("later_records", "last_index", "is_complete"),
+    [
+        pytest.param([entry(2, 4), state(2, 4), entry(2, 5)], 4, True, id="not committed"),
+        pytest.param([entry(2, 4), entry(2, 5), entry(3, 4), state(3, 4)], 4, True, id="replaced"),
+        pytest.param([entry(2, 4), entry(3, 4, LOST), state(3, 4)], 3, False, id="its replacement is lost"),
+        pytest.param([entry(2, 4), entry(2, 5, LOST), entry(2, 6), state(2, 6)], 3, False, id="a later one is lost"),
+        pytest.param([entry(2, 4), state(2, 4), entry(2, 5, LOST)], 4, False, id="the last one is lost"),
+        pytest.param([entry(2, 4), snapshot(3, 9), state(3, 9)], 3, False, id="a snapshot from the leader"),
+        pytest.param([entry(2, 4), state(2, 4), snapshot(2, 4)], 4, True, id="its own snapshot"),
+    ],
+)
+def test_only_entries_that_are_known_to_be_committed_are_replayed(
+    later_records: list[Record], last_index: int, tmp_path: Path, *, is_complete: bool
+) -> None:
+    replay = select_all_entries(read_log(tmp_path, later_records), applied_index=0)
+    assert replay
+    assert (replay.last_index, replay.is_complete) == (last_index, is_complete)
+
+
+def test_a_replaced_entry_is_not_read(tmp_path: Path) -> None:
+    log = read_log(tmp_path, [entry(2, 4, b"old"), entry(3, 4, b"new"), state(3, 4)])
+    ((_, request),) = read_requests(log, [4])
+    assert request.endswith(b"new")
+
+
+@pytest.mark.parametrize(("member_ids", "applied_index"), [((OWN_ID,), 0), ((OWN_ID, 8), 4)])
+def test_an_entry_is_committed_by_the_only_voter_or_by_being_in_the_database(
+    member_ids: tuple[int, ...], applied_index: int, tmp_path: Path
+) -> None:
+    replay = select_all_entries(read_log(tmp_path, [entry(2, 4)], member_ids), applied_index)
+    assert replay
+    assert (replay.last_index, replay.is_complete) == (4, True)
+
+
+def test_the_log_of_a_restored_cluster_is_not_replayed_onto_nothing(tmp_path: Path) -> None:
+    assert select_all_entries(read_log(tmp_path, [snapshot(1, 2)]), applied_index=0) is None
