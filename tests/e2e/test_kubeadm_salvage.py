@@ -29,11 +29,13 @@ from tests.support.kubernetes.releases import require_release
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 DATABASE = "/var/lib/etcd/member/snap/db"
-#: Zeroes both meta pages, and every page with the key of the ConfigMap ``victim``.
+#: Zeroes both meta pages, every page with the key of the ConfigMap ``victim``, and the start of the log: a complete log
+#: would give back everything.
 DAMAGE = f"""
 for page in 0 1 $(grep -abo /registry/configmaps/default/victim {DATABASE} | awk -F: '{{print int($1 / 4096)}}'); do
   dd if=/dev/zero of={DATABASE} bs=4096 seek=$page count=1 conv=notrunc
 done
+dd if=/dev/zero of=$(ls /var/lib/etcd/member/wal/*.wal | head -1) bs=4096 count=1 conv=notrunc
 """
 
 

@@ -27,6 +27,7 @@ from tests.support.monitoring.scraped_cluster import (
 from tests.support.prefect.restore_deployment import data_dir
 from tests.support.prefect.server import PrefectServer
 from tests.support.skips import NOT_RUN
+from tests.support.snapshots.salvage_trials import overwrite_log
 
 # Extended: alert_cases.py has each rule, and the commands have tests of their own.
 pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -186,6 +187,7 @@ def test_the_remedy_frees_a_disk_with_data_of_replaced_members(scraped: ScrapedC
     members.run("replace-member", *advised_command[3:])
     demo.kill_processes_under(members.root / name)
     shutil.rmtree(data_dir(members, name) / "member/snap")
+    overwrite_log(data_dir(members, name), 0, bytes(4096))
     members.run("replace-member", *advised_command[3:])
     with (small_disk / "other").open("wb") as filler:
         os.posix_fallocate(filler.fileno(), 0, shutil.disk_usage(small_disk).free - 1000 * _MIB)
@@ -196,8 +198,8 @@ def test_the_remedy_frees_a_disk_with_data_of_replaced_members(scraped: ScrapedC
     members.run("restore-drill")
     assert "--keep 0 removes it" in members.run("prune-data-dirs", "--plan")["plan"]["notes"][-1]
     prune = ("prune-data-dirs", "--keep", "0", "--confirm", "demo")
-    (refusal,) = members.run(*prune, code=3)["errors"]  # a write-ahead log without its database can't be stored
-    assert "contains no etcd database" in refusal["message"]
+    (refusal,) = members.run(*prune, code=3)["errors"]  # a part of a log without its database can't be stored
+    assert "does not have all writes" in refusal["message"]
     assert "--accept no-safety-snapshot" in refusal["remedy"]
     members.run(*prune, "--accept", "no-safety-snapshot")
     wait_until_resolved(scraped, "EtcdDiskFull")

@@ -15,11 +15,14 @@ from tests.support.cli.cluster_cli import join_advice
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.etcd.loopback import CLI, NAMES, bare_loopback_hosts
 from tests.support.snapshots.disk_faults import zero_branch_pages
+from tests.support.snapshots.salvage_trials import overwrite_log
 
 pytestmark = [pytest.mark.component, pytest.mark.extended]  # a cluster of its own
 
 
-def test_a_member_that_crashes_on_its_database_is_restored_and_not_started_again(etcd_release_dir: Path) -> None:
+def test_a_member_that_crashes_on_its_database_is_restored_from_its_log(
+    etcd_release_dir: Path,
+) -> None:
     with bare_loopback_hosts(etcd_release_dir, VERSIONS[0], {}) as members:
         content = yaml.safe_load(members.file.read_text())
         content["etcd"]["start_timeout"] = 10
@@ -28,6 +31,7 @@ def test_a_member_that_crashes_on_its_database_is_restored_and_not_started_again
         for number in range(20):
             members.etcdctl(NAMES[0], f"put key/{number} {'x' * 1000}")
         members.run("snapshot-backup")
+        members.etcdctl(NAMES[0], "put key/after-the-backup x")
         demo.stop_processes_under(members.root)
         (database,) = members.root.glob(f"{NAMES[0]}/**/[0-9]*/member/snap/db")
         zero_branch_pages(database)
@@ -41,7 +45,7 @@ def test_a_member_that_crashes_on_its_database_is_restored_and_not_started_again
         _, flow, _, *words = shlex.split(report["command"].removesuffix(" --plan"))
         members.run(flow, *words, "--confirm", "demo")
         assert members.run("check-cluster")["action"] == "none"
-        assert members.etcdctl(NAMES[0], "get key/ --prefix --keys-only").count("key/") == 20
+        assert members.etcdctl(NAMES[0], "get key/ --prefix --keys-only").count("key/") == 21
 
 
 def test_writes_after_the_backup_are_salvaged_as_offered_and_restored_only_by_name(etcd_release_dir: Path) -> None:
@@ -56,6 +60,7 @@ def test_writes_after_the_backup_are_salvaged_as_offered_and_restored_only_by_na
         demo.stop_processes_under(members.root)
         (database,) = members.root.glob(f"{NAMES[0]}/**/[0-9]*/member/snap/db")
         zero_branch_pages(database)
+        overwrite_log(database.parents[2], 0, bytes(4096))  # a complete log would make the salvage needless
         content = yaml.safe_load(members.file.read_text())
         members.file.write_text(yaml.safe_dump(content | {"etcd": content["etcd"] | {"start_timeout": 15}}))
         members.run("bootstrap-cluster", code=1)

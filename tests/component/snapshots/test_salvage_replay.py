@@ -70,7 +70,11 @@ def hash_files(directory: Path) -> dict[Path, bytes]:
 
 def find_entry_offsets(data_dir: Path) -> list[int]:
     all_records = records.read_records(list_log_files(data_dir)[-1])
-    return [record.offset for record in all_records if record[0] == records.ENTRY_RECORD]
+    return [
+        record.offset
+        for record in all_records
+        if isinstance(record, records.LogRecord) and record.kind == records.ENTRY_RECORD
+    ]
 
 
 @pytest.mark.parametrize("version", ALL_VERSIONS)

@@ -107,9 +107,10 @@ def empty_data_disk(site: Site, hosts: list[LabHost]) -> None:
 
 
 def damage_database(site: Site, hosts: list[LabHost]) -> None:
-    """Overwrite the first 16 KiB of the database."""
+    """Overwrite the first 16 KiB of the database, and the first entries of the log, which would rebuild it."""
     overwrite = "yes | head -c 16384 | dd of=member/snap/db conv=notrunc"
-    _while_stopped(site, hosts, f"cd {_get_data_dir(site)}; {overwrite}")
+    overwrite_log = 'yes | head -c 256 | dd of="$(ls member/wal/*.wal | head -1)" bs=256 conv=notrunc'
+    _while_stopped(site, hosts, f"cd {_get_data_dir(site)}; {overwrite}; {overwrite_log}")
 
 
 def damage_log(site: Site, hosts: list[LabHost]) -> None:

@@ -69,7 +69,7 @@ class Copy:
         uncommitted: Later writes in the log. They may have been acknowledged, since the commit index is saved lazily.
         is_in_use: Whether it is the directory that the host starts etcd on.
         is_intact: False if the log of a directory is missing or damaged.
-        is_voter: False if its log says that its member was removed, or is a learner. etcd does not start alone on that.
+        is_voter: False if its log says that its member was removed, or is a learner.
         compacted: The revision up to which the database is compacted; 0 if it never was.
         changes: The revision and the key of each record in the database. They also show leases that have expired.
         leased_keys: The database's keys below :data:`LEASED_PREFIX`.

@@ -276,7 +276,7 @@ def _is_really_unknown(entry: Document, truth: Truth, *, reads_all_hosts: bool) 
         return member_copy is None or not member_copy.writes >= truth.start.acknowledged.keys()
     if entry["name"] != place:  # a directory or a snapshot
         copy = truth.copies.get(entry["name"])
-        return copy is None or not copy.is_intact or (entry["reason"] == "no-log" and not copy.is_voter)
+        return copy is None or not copy.is_intact
     return entry["reason"] != "unreachable" and place in truth.unreadable
 
 

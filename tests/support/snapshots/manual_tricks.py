@@ -49,7 +49,7 @@ _TRICKS: Mapping[str, Callable[[Path, str], None]] = {
 
 
 def try_manual_tricks(version: str, data_dir: Path) -> Iterator[tuple[str, dict[bytes, KeyValue]]]:
-    """Try each trick on a copy of a data directory; yields the name of each that works, and the keys that etcd serves."""
+    """Try each trick on a copy of a directory; yields the name of each that works, and the keys that etcd serves."""
     copy = data_dir.with_name("trick")
     for name, apply_trick in _TRICKS.items():
         shutil.rmtree(copy, ignore_errors=True)

@@ -152,10 +152,10 @@ def measure_log(data_dir: Path) -> int:
 
 
 def overwrite_log(data_dir: Path, offset: int, content: bytes) -> None:
-    """Overwrite a part of the newest file of the log of an input."""
+    """Overwrite a part of the newest file of a log."""
     log_file = list_log_files(data_dir)[-1]
     original = log_file.read_bytes()
-    log_file.unlink()  # it is a link to the truth
+    log_file.unlink()  # it may be a link to the truth
     with log_file.open("wb") as file:
         file.write(original.rstrip(b"\0"))
         file.truncate(len(original))
@@ -278,7 +278,7 @@ def _measure(truths: list[RealDatabase], kind: InputKind, damage: str, seeds: in
     return [" / ".join(averages), f"{listed_keys} of {mistakes.total()}"]
 
 
-def main(changes: int = 4000, seeds: int = 2) -> None:
+def main(changes: int = 4000, seeds: int = 1) -> None:
     with tempfile.TemporaryDirectory() as directory:
         young, purged = list[RealDatabase](), list[RealDatabase]()
         for (seed, version), truths in product(enumerate(VERSIONS), (young, purged)):
