@@ -6,7 +6,6 @@ that is damaged. The result is stored as a snapshot, and restored as usual.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -199,27 +198,22 @@ class DataDirReader:
 
     def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Replay the log of a copy; if etcd can use none of it, read only the database."""
-        database = copy / "member" / listing.database_path if listing.database_path else None
+        database = copy / "member" / listing.database_path if listing.database_path else copy / "db"
         buckets = _read_buckets(database)
         data_version = buckets[b"cluster"].get(b"clusterVersion", b"").decode(errors="replace") if buckets else ""
         binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
-        log_paths = [copy / "member" / path for path in listing.log_paths]
-        reason: str | Message = "the write-ahead log is not that of this database"
-        if not log_paths:
-            reason = "it has no write-ahead log"
-        for replay, base in _list_replays(log_paths, database, buckets):
-            target = copy / "replayed.db"
+        paths = [copy / "member" / file.path for file in listing.files]
+        reason: str | Message = "it has no write-ahead log"
+        if listing.has_wal:
+            reason = "the write-ahead log is damaged, or does not continue the database"
+        for replay, base in _list_replays(paths, database, buckets) if listing.has_wal else ():
             try:
-                replay_log(replay, base, target, binaries)
-                replayed_copy = self._inspect_replayed(host, listing, target, replay, binaries)
+                replay_log(replay, base, database, binaries)
+                return self._inspect_replayed(host, listing, database, replay, binaries)
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 reason = Message("etcd does not start on a copy: ", error.message)
-                continue
-            shutil.rmtree(copy / "member")  # each further start of etcd needs the space for another copy
-            return replayed_copy
-        if database is None:
-            missing = SnapshotError("there is no database", remedy="use other data")
-            raise data_dir_copy.unusable_data_dir_error(listing, missing)
+        if not database.exists():
+            raise data_dir_copy.unusable_data_dir_error(listing, SnapshotError("the database is missing"))
         return self._inspect_database(host, listing, database, binaries, reason)
 
     def _inspect_replayed(
@@ -271,29 +265,26 @@ class DataDirReader:
             progress.done()
 
 
-def _read_buckets(database: Path | None) -> Buckets | None:
+def _read_buckets(database: Path) -> Buckets | None:
     """The buckets about the cluster; None if the database is missing or damaged."""
-    if database:
-        with suppress(SnapshotDamaged), BoltFile(database) as file:
-            return {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")}
+    with suppress(FileNotFoundError, SnapshotDamaged), BoltFile(database) as file:
+        return {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")}
     return None
 
 
-def _list_replays(
-    log_paths: list[Path], database: Path | None, buckets: Buckets | None
-) -> Iterator[tuple[Replay, Path | None]]:
+def _list_replays(paths: list[Path], database: Path, buckets: Buckets | None) -> Iterator[tuple[Replay, Path | None]]:
     """Yield the ways to replay a log, each with the database to start from: first the one that takes less time."""
-    if not log_paths:
-        return
     applied_index = 0
     if buckets:
         applied_index = int.from_bytes(buckets[b"meta"].get(b"consistent_index", b""), "big")
-        if replay := select_entries(read_member_log(log_paths, since=applied_index), buckets):
+        replay = select_entries(read_member_log(paths, since=applied_index), buckets)
+        if replay and (replay.indexes or replay.is_complete):
             yield replay, database
     # With only a part of the log, a salvage may find much more in the damaged database.
-    replay = select_all_entries(read_member_log(log_paths), applied_index)
+    replay = select_all_entries(read_member_log(paths), applied_index)
     if replay and replay.is_complete:
-        yield replay, None
+        # A disk that has damaged the database may have zeroed the end of the log, too, which looks like a torn write.
+        yield replace(replay, is_complete=replay.log.end == "intact"), None
 
 
 def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:

@@ -68,12 +68,7 @@ class DataDirListing:
     @property
     def has_wal(self) -> bool:
         """Whether there is a write-ahead log."""
-        return bool(self.log_paths)
-
-    @property
-    def log_paths(self) -> list[str]:
-        """Paths of the files of the write-ahead log below the directory."""
-        return [file.path for file in self.files if file.path.endswith(".wal")]
+        return any(file.path.endswith(".wal") for file in self.files)
 
     @property
     def database_path(self) -> str:

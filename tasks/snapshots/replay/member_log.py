@@ -23,8 +23,9 @@ from tasks.snapshots.database.protobuf import get_varint_field, parse_protobuf_f
 from tasks.snapshots.replay import records
 from tasks.snapshots.replay.records import Interruption, LogRecord
 
-#: The number of a file, and the index of its first entry. etcd ignores files with other names.
-_FILE_NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
+#: Of a file of the log: its number, and the index of its first entry. Of a raft snapshot: its term and its index.
+#: etcd ignores files with other names.
+_FILE_NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.(wal|snap)")
 #: The term before the first election. A restore starts the log with a raft snapshot of this term.
 _BOOTSTRAP_TERM = 1
 _REQUEST_ENTRY, MEMBER_CHANGE_ENTRY = 0, 1
@@ -35,17 +36,21 @@ _CLUSTER_REQUESTS = frozenset({2, 1300, 1301, 1302})
 _CLUSTER_VERSION = re.compile(rb"(?:/0/version\x22.|\xa2\x51.\x0a.)(3\.\d+\.\d+)", re.DOTALL)
 
 
-class LogEntry(NamedTuple):
-    """Where an entry is stored.
+class MemberChange(NamedTuple):
+    """A ``raftpb.ConfChange``. ``record`` describes the member in JSON."""
 
-    Args:
-        member_change: The ``raftpb.ConfChange`` if it is one; otherwise empty.
-    """
+    kind: int
+    member_id: int
+    record: bytes
+
+
+class LogEntry(NamedTuple):
+    """Where an entry is stored. ``member_change`` is None if it is a request."""
 
     term: int
     path: Path
     offset: int
-    member_change: bytes
+    member_change: MemberChange | None
 
 
 @dataclass
@@ -56,7 +61,7 @@ class MemberLog:
         member_id: 0 if it can't be read, like ``cluster_id``.
         entries: By index. All match their checksums, but some may be missing between them.
         uncommitted: The indexes of the entries of which the log does not say that they are committed.
-        last_index: The highest index that the log mentions.
+        last_index: The highest index that the log, or the name of a raft snapshot, mentions.
         snapshot_index: Of the newest raft snapshot; etcd does not start on a database that is older.
         may_follow_restore: Whether the cluster may have had data before the first entry.
         end: ``torn`` if a power cut may have interrupted the last write, which was then not acknowledged.
@@ -75,15 +80,20 @@ class MemberLog:
 
     def has_all_entries_after(self, index: int) -> bool:
         """Whether the log reaches an index, and has lost no entry after it."""
-        later_indexes = range(index + 1, self.last_index + 1)
-        return self.end != "damaged" and index <= self.last_index and all(map(self.entries.__contains__, later_indexes))
+        if self.end == "damaged" or self.last_index < index:
+            return False
+        return all(later_index in self.entries for later_index in range(index + 1, self.last_index + 1))
+
+    def is_uncommitted_after(self, index: int) -> bool:
+        """Whether all that follows an index, if anything does, are entries that are not known to be committed."""
+        return all(later_index in self.uncommitted for later_index in range(index + 1, self.last_index + 1))
 
 
 def read_member_log(paths: Iterable[Path], since: int = 0) -> MemberLog:
     """Read a log, and verify its checksums. Memory use depends on the number of entries, but not on their size.
 
     Args:
-        paths: Its files.
+        paths: All files of the data directory. The names of its raft snapshots show how far the log has to reach.
         since: The first index that is needed; files that have only earlier entries are not read.
 
     Returns:
@@ -92,14 +102,15 @@ def read_member_log(paths: Iterable[Path], since: int = 0) -> MemberLog:
     Raises:
         SnapshotError: A file can't be opened.
     """
-    files = sorted(
-        _LogFile(int(name[1], 16), int(name[2], 16), path)
-        for path in paths
-        if (name := _FILE_NAME.fullmatch(path.name))
-    )
+    reader, files = _LogReader(), list[_LogFile]()
+    for path in sorted(paths):
+        name = _FILE_NAME.fullmatch(path.name)
+        if name and path.suffix == ".wal":
+            files.append(_LogFile(int(name[1], 16), int(name[2], 16), path))
+        elif name:
+            reader.note_snapshot(term=int(name[1], 16), index=int(name[2], 16))
     while len(files) > 1 and files[1].first_index <= since:
         del files[0]
-    reader = _LogReader()
     for file, next_file in pairwise(files):
         if next_file.number != file.number + 1:
             reader.log.damage.append(f"the write-ahead log lacks the file after {file.path.name}")
@@ -159,6 +170,10 @@ def _translate_read_errors(path: Path) -> Iterator[None]:
         ) from error
 
 
+def _parse_member_change(fields: dict[int, bytes]) -> MemberChange:
+    return MemberChange(get_varint_field(fields, 2), get_varint_field(fields, 3), fields.get(4, b""))
+
+
 class _LogFile(NamedTuple):
     number: int
     first_index: int
@@ -183,11 +198,17 @@ class _LogReader:
                     if is_last:
                         self._note_end(path, record)
                 elif isinstance(record, Interruption) or not self._add_record(path, record):
-                    damaged_places += not (self._is_after_damage and damaged_places)
+                    if not damaged_places or not self._is_after_damage:
+                        damaged_places += 1
                     self._note_damage()
         if damaged_places:
             places = plural(damaged_places, "place")
             self.log.damage.append(f"the write-ahead log is damaged in {places} of {path.name}")
+
+    def note_snapshot(self, term: int, index: int) -> None:
+        """Note that the member has had a raft snapshot."""
+        self.log.snapshot_index = max(self.log.snapshot_index, index)
+        self.log.may_follow_restore |= term == _BOOTSTRAP_TERM
 
     def finish(self) -> MemberLog:
         """Return the log, after its last file."""
@@ -214,7 +235,8 @@ class _LogReader:
             fields = parse_protobuf_fields(record.data)
             first, second = get_varint_field(fields, 1), get_varint_field(fields, 2)
             if record.kind == records.ENTRY_RECORD and first in (_REQUEST_ENTRY, MEMBER_CHANGE_ENTRY):
-                member_change = fields.get(4, b"") if first == MEMBER_CHANGE_ENTRY else b""
+                content = parse_protobuf_fields(fields.get(4, b""))
+                member_change = _parse_member_change(content) if first == MEMBER_CHANGE_ENTRY else None
                 entry = LogEntry(term=second, path=path, offset=record.offset, member_change=member_change)
                 return self._add_entry(get_varint_field(fields, 3), entry)
             if record.kind == records.STATE_RECORD and first and 4 not in fields:
@@ -254,8 +276,7 @@ class _LogReader:
             self._pending.popleft()
 
     def _add_snapshot(self, index: int, term: int) -> None:
-        self.log.snapshot_index = max(self.log.snapshot_index, index)
-        self.log.may_follow_restore |= term == _BOOTSTRAP_TERM
+        self.note_snapshot(term, index)
         entry = self.log.entries.get(index)
         is_from_leader = index > self._commit_index and (entry is None or entry.term != term)
         if is_from_leader:  # it replaces all entries

@@ -40,8 +40,9 @@ def replay_log(replay: Replay, database: Path | None, target: Path, tools: Local
     """Write the database that a member would have had after the selected entries.
 
     Args:
-        database: The one that the entries were selected for, which is only read; None for nothing.
-        target: The new database, in a private directory with space for it and for a copy of the entries.
+        database: The one that the entries were selected for; None for nothing.
+        target: The new database, in a private directory with space for it and for a copy of the entries. It may be
+            ``database``, which is then replaced when the replay has succeeded.
 
     Raises:
         SnapshotDamaged: The database is damaged.

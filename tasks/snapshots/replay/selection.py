@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tasks.hosts.json_records import parse_json_object
-from tasks.snapshots.database.protobuf import get_varint_field, parse_protobuf_fields
-from tasks.snapshots.replay.member_log import MemberLog
+from tasks.snapshots.replay.member_log import MemberChange, MemberLog
 
 #: The buckets of a database that :func:`select_entries` needs.
 RAFT_BUCKETS = (b"meta", b"members", b"members_removed")
@@ -46,7 +45,7 @@ def select_entries(log: MemberLog, buckets: Buckets) -> Replay | None:
         buckets: The database's :data:`RAFT_BUCKETS`.
 
     Returns:
-        None if the log is that of another database.
+        The selection; None if the log is that of another database.
     """
     index, term = (int.from_bytes(buckets[b"meta"].get(key, b""), "big") for key in (b"consistent_index", b"term"))
     if not index and log.may_follow_restore:  # etcd has created this database in place of a lost one
@@ -64,8 +63,8 @@ def select_all_entries(log: MemberLog, applied_index: int) -> Replay | None:
         applied_index: Of the last entry that the member's database included; 0 if it is unknown.
 
     Returns:
-        None unless the log starts with an empty cluster. It does not after etcd has removed its oldest file, after a
-        restore, or if the member has got its first data as a snapshot from another one.
+        The selection; None unless the log starts with an empty cluster. It does not after etcd has removed its oldest
+        file, after a restore, or if the member has got its first data as a snapshot from another one.
     """
     if log.may_follow_restore:
         return None
@@ -78,13 +77,13 @@ def _select_after(log: MemberLog, start_index: int, term: int, members: _Members
     while entry := log.entries.get(last_index + 1):
         # etcd records a commit only with the next write. What the only voter has written is committed by that alone.
         is_committed = last_index + 1 not in log.uncommitted or last_index + 1 <= applied_index
-        if not is_committed and members.voters != {log.member_id}:
+        if not is_committed and members.voters != {_encode_member_id(log.member_id)}:
             break
         if entry.member_change:
             members.apply_change(entry.member_change)
         last_index, term = last_index + 1, entry.term
-    is_rest_uncommitted = log.uncommitted.issuperset(range(last_index + 1, log.last_index + 1))
-    is_complete = last_index >= applied_index and is_rest_uncommitted and log.has_all_entries_after(last_index)
+    has_later_commit = last_index < applied_index or not log.is_uncommitted_after(last_index)
+    is_complete = not has_later_commit and log.has_all_entries_after(last_index)
     return Replay(log, range(start_index + 1, last_index + 1), term, members.records, is_complete)
 
 
@@ -92,32 +91,35 @@ def _is_log_of_database(log: MemberLog, buckets: Buckets, index: int, term: int)
     """False if someone has put another cluster's database, or one from before a restore, next to the log."""
     if index in log.entries and log.entries[index].term != term:
         return False
-    changes = (entry.member_change for later, entry in log.entries.items() if later > index and entry.member_change)
     member_keys = {*buckets[b"members"], *buckets[b"members_removed"]}
-    member_keys.update(b"%x" % get_varint_field(parse_protobuf_fields(change), 3) for change in changes)
-    return not log.member_id or b"%x" % log.member_id in member_keys
+    for entry_index, entry in log.entries.items():
+        if entry.member_change and entry_index > index:
+            member_keys.add(_encode_member_id(entry.member_change.member_id))
+    return not log.member_id or _encode_member_id(log.member_id) in member_keys
+
+
+def _encode_member_id(member_id: int) -> bytes:
+    """The key of a member in the buckets ``members`` and ``members_removed``."""
+    return b"%x" % member_id
 
 
 class _Members:
-    """The members of the cluster, as the bucket ``members`` has them, and the ids of those that vote."""
+    """The members of the cluster, as the bucket ``members`` has them, and the keys of those that vote."""
 
     def __init__(self, records: Mapping[bytes, bytes]) -> None:
         self.records = dict(records)
-        members = map(parse_json_object, records.values())
-        self.voters = {member.get("id") for member in members if not member.get("isLearner")}
+        self.voters = {key for key, record in records.items() if not parse_json_object(record).get("isLearner")}
 
-    def apply_change(self, message: bytes) -> None:
-        """Apply a ``raftpb.ConfChange``."""
-        change = parse_protobuf_fields(message)
-        kind, member_id, record = get_varint_field(change, 2), get_varint_field(change, 3), change.get(4, b"")
-        key = b"%x" % member_id
-        if kind == _REMOVE:
+    def apply_change(self, change: MemberChange) -> None:
+        """Add, update or remove a member."""
+        key = _encode_member_id(change.member_id)
+        if change.kind == _REMOVE:
             self.records.pop(key, None)
-            self.voters.discard(member_id)
-        elif kind == _UPDATE:
-            self.records[key] = record
-        elif kind == _ADD_LEARNER:
-            self.records.setdefault(key, record)
-        elif kind == _ADD_VOTER:
-            self.records.setdefault(key, record)
-            self.voters.add(member_id)
+            self.voters.discard(key)
+        elif change.kind == _UPDATE:
+            self.records[key] = change.record
+        elif change.kind == _ADD_LEARNER:
+            self.records.setdefault(key, change.record)
+        elif change.kind == _ADD_VOTER:
+            self.records.setdefault(key, change.record)
+            self.voters.add(key)

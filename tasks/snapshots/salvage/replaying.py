@@ -32,7 +32,7 @@ _COMPARED_RECORDS = 3
 
 
 class ReplayOutcome(NamedTuple):
-    """The database to use in place of the damaged one, if there is any; and why other replays were not used."""
+    """The database to use in place of the damaged one, if there is any; and why other replays were not possible."""
 
     replayed: Replayed | None
     failures: list[str]

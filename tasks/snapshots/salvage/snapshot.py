@@ -29,7 +29,7 @@ from tasks.snapshots.salvage.writing import UNCHANGED_STATE, write_snapshot
 def salvage_database(
     source: Path, target: Path, release: ReleaseSpec, report_doubt: Callable[[bytes, Doubt], None]
 ) -> Salvage:
-    """Write a snapshot with all that can be recovered. Memory use does not depend on the number or size of keys.
+    """Write a snapshot with all that can be recovered. Memory use depends on the length of the log, not on the keys.
 
     Args:
         source: A database, a snapshot or a data directory; it is only read.
@@ -46,30 +46,32 @@ def salvage_database(
         SnapshotDamaged: No key can be recovered.
         SnapshotError: The log can't be read, or the snapshot or a temporary file can't be written.
     """
-    database, log_paths = _find_files(source)
+    database, paths = _find_files(source)
     with _open_database(database or Path(os.devnull)) as file, _translate_write_errors(target), ExitStack() as stack:
         original = stack.enter_context(read_database(DamagedFile(file)))
         log, outcome = None, ReplayOutcome(None, [])
-        if log_paths:
-            log = read_member_log(log_paths)
+        if any(path.suffix == ".wal" for path in paths):
+            log = read_member_log(paths)
             outcome = stack.enter_context(replay_if_better(original, log, release, target.parent))
+        elif paths:
+            outcome = ReplayOutcome(None, ["the data directory has no write-ahead log"])
         evidence = Evidence(original, log, outcome.replayed)
         _check_has_data(source, evidence)
         salvage = judge_result(evidence, report_doubt)
         write_snapshot(evidence.result, salvage, target)
-        used_files = filter(None, [database, *(log_paths if outcome.replayed else ())])
+        used_files = [database] if database and not outcome.replayed else paths
         last_write_time = max(path.stat().st_mtime for path in used_files)
         os.utime(target, (last_write_time,) * 2)  # a restore takes it as the time of the data
     return replace(salvage, damage=[*salvage.damage, *outcome.failures])
 
 
 def _find_files(source: Path) -> tuple[Path | None, list[Path]]:
-    """The database, unless it is missing in a data directory; and the files of the write-ahead log."""
+    """The database, unless it is missing in a data directory; and all files of a data directory."""
     if not os.path.isdir(source):  # noqa: PTH112 - Path.is_dir raises an error if a permission is missing
         return source, []
     listing = list_local_data_dir(source)
     database = Path(listing.directory, listing.database_path) if listing.database_path else None
-    return database, [Path(listing.directory, path) for path in listing.log_paths]
+    return database, [Path(listing.directory, file.path) for file in listing.files]
 
 
 def _check_has_data(source: Path, evidence: Evidence) -> None:

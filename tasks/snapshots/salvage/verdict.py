@@ -119,7 +119,7 @@ def judge_result(evidence: Evidence, report_doubt: Callable[[bytes, Doubt], None
         report_doubt: Is called for each key that may be wrong, in order, with the strongest reason.
 
     Returns:
-        The verdict, without what has failed in a replay.
+        The verdict, and what it is based on.
 
     Raises:
         SnapshotError: The log can't be read a second time.
@@ -313,8 +313,7 @@ def _describe_log_damage(evidence: Evidence, log: MemberLog, comparison: LogComp
         yield "the write-ahead log ends before the database does"
     elif log.end != "damaged" and evidence.result.roots.all and not _reaches_end_of_log(evidence):
         yield f"the write-ahead log lacks entries after revision {evidence.result.history.revision}"
-    later_indexes = range(evidence.result.consistent_index + 1, log.last_index + 1)
-    is_only_uncommitted = log.uncommitted.issuperset(later_indexes)
+    is_only_uncommitted = log.is_uncommitted_after(evidence.result.consistent_index)
     reason = "the member did not know to be committed" if is_only_uncommitted else "could not be replayed"
     if comparison.later_writes:
         yield f"the write-ahead log has {plural(comparison.later_writes, 'write')} that {reason}"

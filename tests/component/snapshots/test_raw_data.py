@@ -19,7 +19,7 @@ from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tests.lab.system import wait_until
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.etcd.members import Member
-from tests.support.snapshots.real_databases import RealDatabase, read_keys, write_real_database
+from tests.support.snapshots.real_databases import RealDatabase, read_keys, run_etcd, write_real_database
 from tests.support.snapshots.salvage_trials import DAMAGES, Disk, get_release, measure_log, overwrite_log, write_input
 
 pytestmark = pytest.mark.component
@@ -79,6 +79,21 @@ def test_a_damaged_database_with_a_part_of_the_log_is_left_to_a_salvage(
     with pytest.raises(SnapshotDamaged) as refusal:
         read_directory(reader, data_dir)
     assert "salvage" in str(refusal.value.remedy)
+
+
+@pytest.mark.extended  # like the other cases of a missing database
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
+@pytest.mark.parametrize("purges_log", [False, True])
+def test_the_empty_database_that_etcd_leaves_after_a_failed_start_hides_no_write(
+    reader: DataDirReader, version: str, tmp_path: Path, *, purges_log: bool
+) -> None:
+    truth = write_real_database(version, tmp_path, changes=100, purges_log=purges_log)
+    truth.database.unlink()
+    with pytest.raises(AssertionError, match="failed to recover v3 backend"), run_etcd(version, truth.data_dir):
+        pass
+    reader = replace(reader, cluster=replace(reader.cluster, release=replace(get_release(), version=version)))
+    copy = read_directory(reader, truth.data_dir)
+    assert (copy.has_whole_log, copy.keys) == ((False, 0) if purges_log else (True, len(truth.keys)))
 
 
 def test_a_copy_with_authentication_has_no_rejected_write_and_still_requires_a_login(

@@ -171,12 +171,21 @@ def test_a_log_whose_end_is_lost_confirms_no_key(
     """Zeros in the last record are what a power cut leaves of a write that was never acknowledged."""
     truth = get_truth()
     source = write_input(truth, "directory", b"", tmp_path)
+    for raft_snapshot in source.glob("member/snap/*.snap"):  # the newest one may be later than the damage
+        raft_snapshot.unlink()
     offsets = find_entry_offsets(source)
     last_large_entry = max(start for start, end in pairwise(offsets) if end - start > 1400)
     overwrite_log(source, last_large_entry + 100, garbage * (measure_log(source) - last_large_entry))
     trial = Trial.salvage_input(truth, source)
     assert (trial.salvage.verdict, trial.salvage.origin, trial.salvage.certain_keys) == (verdict, "log", 0)
     assert trial.find_false_claims() == []
+
+
+def test_a_raft_snapshot_shows_that_a_log_has_lost_its_end_without_a_trace(get_truth: GetTruth, tmp_path: Path) -> None:
+    source = write_input(get_truth(), "directory", b"", tmp_path)
+    overwrite_log(source, find_entry_offsets(source)[200], bytes(measure_log(source)))
+    salvage = Trial.salvage_input(get_truth(), source).salvage
+    assert (salvage.verdict, salvage.origin, salvage.certain_keys) == ("inexact", "log", 0)
 
 
 def test_a_salvage_without_etcd_is_refused_instead_of_losing_what_the_log_has(

@@ -12,6 +12,7 @@ from tasks.errors import HostError
 from tasks.etcd.rpc import KeyValue
 from tasks.snapshots.database.bolt_file import META_PAGES_BYTES, parse_meta_pages
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH, TEMP_MEMBER_RESTORE_FLAGS
+from tests.lab.system import LabError
 from tests.support.etcd import debian_etcd
 from tests.support.snapshots.real_databases import find_programs, read_keys, run_etcd
 from tests.support.snapshots.salvage_trials import PAGE_BYTES
@@ -55,9 +56,9 @@ def try_manual_tricks(version: str, data_dir: Path) -> Iterator[tuple[str, dict[
         shutil.rmtree(copy, ignore_errors=True)
         subprocess.run(["cp", "-r", "--sparse=always", data_dir, copy], check=True)
         keys = None
-        with suppress(AssertionError, HostError, subprocess.CalledProcessError):  # etcd has exited
+        with suppress(AssertionError, HostError, LabError, subprocess.CalledProcessError):  # etcd exits, or hangs
             apply_trick(copy, version)
-            with run_etcd(version, copy) as client:
+            with run_etcd(version, copy, start_seconds=10) as client:
                 keys = read_keys(client)
         if keys is not None:
             yield name, keys

@@ -37,7 +37,7 @@ def find_programs(version: str) -> Path:
 
 
 @contextmanager
-def run_etcd(version: str, data_dir: Path, *options: str) -> Iterator[EtcdClient]:
+def run_etcd(version: str, data_dir: Path, *options: str, start_seconds: float = 300) -> Iterator[EtcdClient]:
     """Run a member during the block, and stop it cleanly; if it does not start, fail with its log."""
     argv = [str(find_programs(version) / "etcd"), f"--data-dir={data_dir}", *temporary_member_flags(4 << 30), *options]
     with tempfile.TemporaryDirectory(dir="/tmp") as directory, Path(directory, "log").open("w") as log:
@@ -51,7 +51,7 @@ def run_etcd(version: str, data_dir: Path, *options: str) -> Iterator[EtcdClient
             return False
 
         try:
-            wait_until("etcd serves", is_serving, 300, max_interval=0.1)
+            wait_until("etcd serves", is_serving, start_seconds, max_interval=0.1)
             with connect_etcd_socket(socket, 60.0) as client:
                 yield client
         finally:
