@@ -253,6 +253,6 @@ def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> Sn
     """The error for a data directory of which neither the database nor the log can be used."""
     other_data = run_step("Use another member's data, or one of these snapshots", Command("snapshots list"))
     salvage = run_step("If there is neither, see", Command("salvage", "--help", cluster=NO_CLUSTER))
-    title = f"the database in {listing.where} can't be used, and its write-ahead log does not have all writes"
+    title = f"the database in {listing.where} can't be used, and there is no complete write-ahead log"
     damage = SnapshotDamaged(title, host=listing.host or None, state="nothing was changed").caused_by(error)
     return damage.with_steps([other_data], [salvage])

@@ -111,6 +111,13 @@ class Evidence:
             return "database"
         return "log" if self.replayed.is_from_nothing else "database-and-log"
 
+    @property
+    def is_log_behind_database(self) -> bool:
+        """Whether the damaged database shows that the log has lost its end."""
+        if self.log and self.log.last_index < self.original.consistent_index:
+            return True
+        return self.result.history.revision < self.original.history.revision
+
 
 def judge_result(evidence: Evidence, report_doubt: Callable[[bytes, Doubt], None]) -> Salvage:
     """Compare the result with the log, and decide the verdict.
@@ -190,8 +197,7 @@ def _reaches_end_of_log(evidence: Evidence) -> bool:
     log = evidence.log
     if log is None:
         return True
-    is_as_new_as_database = log.last_index >= evidence.original.consistent_index
-    return is_as_new_as_database and log.has_all_entries_after(evidence.result.consistent_index)
+    return not evidence.is_log_behind_database and log.has_all_entries_after(evidence.result.consistent_index)
 
 
 class _KeyState(NamedTuple):
@@ -219,7 +225,7 @@ class _KeyCounts:
 def _report_doubts(evidence: Evidence, report_doubt: Callable[[bytes, Doubt], None]) -> _KeyCounts:
     log, counts = evidence.log, _KeyCounts()
     # The last write in the log is the last of all only if the end of the log is not lost.
-    has_last_writes = log is not None and log.end == "intact" and log.last_index >= evidence.original.consistent_index
+    has_last_writes = log is not None and log.end == "intact" and not evidence.is_log_behind_database
     is_all_replayed = evidence.origin == "log" and _reaches_end_of_log(evidence)
     rows = evidence.result.index.execute(
         "SELECT key, position, digest IS NOT NULL, lease, has_zeros AND digest NOT IN logged_values, is_referenced, "
@@ -305,12 +311,11 @@ def _count_changed_records(original: Reading, result: Reading) -> int:
 
 
 def _describe_log_damage(evidence: Evidence, log: MemberLog, comparison: LogComparison) -> Iterator[str]:
-    applied_index = evidence.original.consistent_index
-    if evidence.original.roots.all and applied_index < log.snapshot_index:
+    if evidence.original.roots.all and evidence.original.consistent_index < log.snapshot_index:
         yield "the database is older than the rest of the data directory"
     yield from log.damage
-    if log.last_index < applied_index:
-        yield "the write-ahead log ends before the database does"
+    if evidence.is_log_behind_database:
+        yield "the database has later writes than the write-ahead log can give back"
     elif log.end != "damaged" and evidence.result.roots.all and not _reaches_end_of_log(evidence):
         yield f"the write-ahead log lacks entries after revision {evidence.result.history.revision}"
     is_only_uncommitted = log.is_uncommitted_after(evidence.result.consistent_index)

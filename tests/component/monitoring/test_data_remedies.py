@@ -199,7 +199,7 @@ def test_the_remedy_frees_a_disk_with_data_of_replaced_members(scraped: ScrapedC
     assert "--keep 0 removes it" in members.run("prune-data-dirs", "--plan")["plan"]["notes"][-1]
     prune = ("prune-data-dirs", "--keep", "0", "--confirm", "demo")
     (refusal,) = members.run(*prune, code=3)["errors"]  # a part of a log without its database can't be stored
-    assert "does not have all writes" in refusal["message"]
+    assert "no complete write-ahead log" in refusal["message"]
     assert "--accept no-safety-snapshot" in refusal["remedy"]
     members.run(*prune, "--accept", "no-safety-snapshot")
     wait_until_resolved(scraped, "EtcdDiskFull")

@@ -29,6 +29,7 @@ from tests.support.snapshots.real_databases import (
 )
 from tests.support.snapshots.salvage_trials import (
     DAMAGES,
+    PAGE_BYTES,
     VERSIONS,
     Disk,
     Trial,
@@ -185,6 +186,21 @@ def test_a_raft_snapshot_shows_that_a_log_has_lost_its_end_without_a_trace(get_t
     source = write_input(get_truth(), "directory", b"", tmp_path)
     overwrite_log(source, find_entry_offsets(source)[200], bytes(measure_log(source)))
     salvage = Trial.salvage_input(get_truth(), source).salvage
+    assert (salvage.verdict, salvage.origin, salvage.certain_keys) == ("inexact", "log", 0)
+
+
+def test_a_record_in_the_database_shows_that_a_log_has_lost_its_end(get_truth: GetTruth, tmp_path: Path) -> None:
+    truth = get_truth()
+    disk = Disk(truth.database, [], random.Random(0))
+    pages = (
+        page for page in range(disk.meta.pages) if b"consistent_index" in disk.data[page * PAGE_BYTES :][:PAGE_BYTES]
+    )
+    disk.zero(*pages, *disk.leaves[-12:-2])
+    source = write_input(truth, "directory", bytes(disk.data), tmp_path)
+    for raft_snapshot in source.glob("member/snap/*.snap"):
+        raft_snapshot.unlink()
+    overwrite_log(source, find_entry_offsets(source)[-10], bytes(measure_log(source)))
+    salvage = Trial.salvage_input(truth, source).salvage
     assert (salvage.verdict, salvage.origin, salvage.certain_keys) == ("inexact", "log", 0)
 
 
