@@ -192,10 +192,9 @@ def test_a_raft_snapshot_shows_that_a_log_has_lost_its_end_without_a_trace(get_t
 def test_a_record_in_the_database_shows_that_a_log_has_lost_its_end(get_truth: GetTruth, tmp_path: Path) -> None:
     truth = get_truth()
     disk = Disk(truth.database, [], random.Random(0))
-    pages = (
-        page for page in range(disk.meta.pages) if b"consistent_index" in disk.data[page * PAGE_BYTES :][:PAGE_BYTES]
-    )
-    disk.zero(*pages, *disk.leaves[-12:-2])
+    pages = {page: disk.data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] for page in range(disk.meta.pages)}
+    roots = [page for page, content in pages.items() if b"consistent_index" in content]
+    disk.zero(*roots, *disk.leaves[-12:-2])
     source = write_input(truth, "directory", bytes(disk.data), tmp_path)
     for raft_snapshot in source.glob("member/snap/*.snap"):
         raft_snapshot.unlink()

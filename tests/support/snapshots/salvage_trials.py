@@ -129,6 +129,7 @@ def use_test_releases(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the command ``salvage`` in this process get etcd from :func:`get_release`, without a cluster file."""
     release = get_release()
     monkeypatch.setenv(RELEASES_VARIABLE, release.source)
+    monkeypatch.setenv("ETCD_FLOWS_TEST_CACHE", str(releases.cache_dir()))  # by default, it depends on HOME
     monkeypatch.setenv("HOME", str(release.cache.parent.parent))
 
 
