@@ -231,7 +231,7 @@ def test_keys_that_the_log_confirms_are_not_doubted_for_a_lost_revision(
     purged_truth: RealDatabase, tmp_path: Path
 ) -> None:
     disk = Disk(purged_truth.database, [], random.Random(0))
-    disk.zero(disk.leaves[-6])
+    disk.zero(*disk.leaves[-10:-5])
     trial = Trial.run_on(purged_truth, "directory", bytes(disk.data), tmp_path / "trial")
     last_gap = trial.salvage.gaps[-1]
     older_keys = [item.key for item in trial.read_keys().values() if item.mod_revision < last_gap.first]
