@@ -273,7 +273,7 @@ def _upgrade_steps(cluster: Cluster) -> tuple[NextStep, ...]:
 
 
 def _restore_step(evidence: Evidence) -> NextStep:
-    """From a backup: the copy of a data directory with these voters gets no leader (rule 9)."""
+    """A restore writes a new log, whose voters are those of the cluster file (rule 9)."""
     backup_command = Command("snapshot-backup", cluster=evidence.cluster)
     text = Message(
         "To keep this version of etcd, stop all clients that write, run ",
