@@ -22,6 +22,7 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.inspect import inspect_cluster, inspect_members
+from tasks.cluster.keyspace import current_keyspace
 from tasks.cluster.needs import check_needs
 from tasks.cluster.safety_snapshot import plan_final_backup, plan_safety_snapshot
 from tasks.cluster.state import ClusterState
@@ -29,6 +30,7 @@ from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.hosts.facts import HostFacts
 from tasks.keys.apply import KeyWriteProgress
+from tasks.keys.omissions import find_related_keys
 from tasks.keys.phases import (
     KeyRestore,
     check_conflicts,
@@ -40,10 +42,12 @@ from tasks.keys.phases import (
     plan_key_writes,
 )
 from tasks.keys.plan import KeyRestorePolicy, key_plans_dir, load_key_plan
+from tasks.keys.resource_names import resolve_resources
 from tasks.keys.revisions import preserve_revision
 from tasks.keys.selection import build_key_selection, select_all_keys, select_deleted_namespace
 from tasks.keys.source import KeySource, open_keyspaces
 from tasks.keys.undelete import DeletedNamespace, open_state_before_deletion
+from tasks.keys.undo import resolve_undo_resources
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.messages import Message, Options, list_options
 from tasks.output.progress import emit_blocks
@@ -80,14 +84,21 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
         )
     policy = KeyRestorePolicy(options.on_conflict, options.delete_extra, options.with_leased, options.accept)
     source = KeySource(options.snapshot, "", options.store, options.scratch)
-    undo = find_changes(cluster, selection, options.undo) if options.undo else None
-    if undo:
+    undo = None
+    if options.undo:
+        if options.resources:
+            selection = selection.with_resources(resolve_undo_resources(cluster, selection, options.undo))
+        undo = find_changes(cluster, selection, options.undo)
         selection = replace(selection, among=undo.keys)
         source = replace(source, name=undo.before, cluster_id=undo.cluster_id)
 
     with ExitStack() as stack:
         keyspaces = open_keyspaces(stack, cluster, source)
-        comparison = compare_keys(cluster, keyspaces, selection, policy, undo, options.show)
+        related = find_related_keys(cluster, keyspaces, selection, undo.last) if undo else None
+        if options.resources and not undo:
+            states = (keyspaces.snapshot, current_keyspace(keyspaces.live))
+            selection = selection.with_resources(resolve_resources(options.resources, states, selection.registry))
+        comparison = compare_keys(cluster, keyspaces, selection, policy, undo, options.show, related)
     check_conflicts(comparison, policy)
     comparison = preserve_revision(cluster, comparison)  # the cluster may compact it before the plan is applied
     if options.confirm:
@@ -106,7 +117,8 @@ def undelete_namespace(cluster: Cluster, options: RestoreKeys) -> KeysComparedRe
 
     with ExitStack() as stack:
         keyspaces = open_state_before_deletion(stack, cluster, namespace, source)
-        comparison = compare_keys(cluster, keyspaces, selection, policy, None, options.show)
+        related = find_related_keys(cluster, keyspaces, namespace.selection)
+        comparison = compare_keys(cluster, keyspaces, selection, policy, None, options.show, related)
     check_conflicts(comparison, policy)
     comparison = preserve_revision(cluster, comparison)
     report = KeysComparedReport.from_comparison(cluster, comparison, options)
@@ -124,7 +136,7 @@ def apply_saved_plan(cluster: Cluster, digest: str, options: RestoreKeys) -> Key
     if header.cluster != cluster.name:
         raise InputError(f"plan {key_plan.short} is for {header.cluster!r}", remedy="create a plan for this cluster")
     if not key_plan.write_count:
-        return KeysWrittenReport.from_progress(key_plan, KeyWriteProgress(), options)
+        return KeysWrittenReport.from_progress(cluster, key_plan, KeyWriteProgress(), options)
     state = inspect_cluster(cluster)
     cluster, lock = state.cluster, lock_majority(state, FLOW)
 
@@ -140,7 +152,7 @@ def apply_saved_plan(cluster: Cluster, digest: str, options: RestoreKeys) -> Key
         plan = plan_key_restore(state, restore, options.accept)
         check_needs(cluster, plan, state.facts, plan_only=False)
         outcome = apply_plan(cluster, plan, lock, replan)
-    return KeysWrittenReport.from_progress(key_plan, restore.progress, options, outcome)
+    return KeysWrittenReport.from_progress(cluster, key_plan, restore.progress, options, outcome)
 
 
 def plan_key_restore(state: ClusterState, restore: KeyRestore, accept: tuple[str, ...]) -> Plan:

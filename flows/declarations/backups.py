@@ -295,7 +295,9 @@ class RestoreKeys(FlowOptions):
     )
     prefixes: tuple[str, ...] = option("Select all keys with this prefix; '' for all keys.", (), flags=("--prefix",))
     resources: tuple[str, ...] = option(
-        "Select this Kubernetes resource: pods, deployments.apps, widgets.example.com.", (), flags=("--resource",)
+        "Select this Kubernetes resource, named as with kubectl: pods, deploy, widgets.example.com.",
+        (),
+        flags=("--resource",),
     )
     namespaces: tuple[str, ...] = option(
         Message("Select only objects in this namespace; without ", Options("--resource"), ", all of them."),

@@ -9,9 +9,11 @@ from flows.declarations.backups import RestoreKeys
 from tasks.config.cluster import Cluster
 from tasks.keys.apply import KeyWriteProgress
 from tasks.keys.compare import RESTART_CONTROLLERS_WARNING, KeyComparison
+from tasks.keys.incident_text import MAX_LISTED_KEYS, list_keys
 from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
 from tasks.keys.phases import WRITE_KEYS
 from tasks.keys.plan import SavedKeyPlan
+from tasks.keys.selection import registry_words
 from tasks.messages import Command, Message, Options
 from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
 from tasks.output.keys import KeyName, format_key
@@ -105,17 +107,28 @@ class KeysReport(Report):
     """Options that select the keys."""
     counts: dict[KeyOutcome, OutcomeTotals]
     warnings: list[str | Message]
+    omitted: list[str]
+    """Keys that were changed at the same time as the selected ones, perhaps by the same command, and are left out."""
+    history_command: RenderOnly[str | Message]
     requested_by: RenderOnly[str]
     reason: RenderOnly[str]
+
+    def render_omitted(self) -> Iterator[Block]:
+        """Yield what the plan leaves out of an incident."""
+        if self.omitted:
+            problem = "NOT included, although they were changed at the same time, perhaps by the same command"
+            yield Text(f"{problem}: {list_keys(self.omitted)}", "warning")
+            yield CommandLine(self.history_command, "To see their incidents, and how to undo these", indent=2)
 
     def render_details(self) -> Iterator[Block]:
         """Yield who has requested the run, and why."""
         yield Text(f"Requested by {self.requested_by or 'an unnamed user'}: {self.reason or 'no reason given'}")
 
 
-def _common_fields(plan: SavedKeyPlan, options: RestoreKeys) -> dict[str, Any]:
+def _common_fields(cluster: Cluster, plan: SavedKeyPlan, options: RestoreKeys) -> dict[str, Any]:
     """The fields of :class:`KeysReport`."""
     snapshot_revision, compared_at_revision = plan.revisions
+    history_words = (*plan.header.omitted[:MAX_LISTED_KEYS], *registry_words(plan.header.registry))
     return {
         "cluster": plan.header.cluster,
         "plan": plan.short,
@@ -127,6 +140,8 @@ def _common_fields(plan: SavedKeyPlan, options: RestoreKeys) -> dict[str, Any]:
         "chosen": plan.header.words,
         "counts": {outcome: OutcomeTotals(key_count=keys, bytes=size) for outcome, (keys, size) in plan.counts.items()},
         "warnings": plan.warnings,
+        "omitted": plan.header.omitted,
+        "history_command": Command("history", *history_words, cluster=cluster),
         "requested_by": options.requested_by,
         "reason": options.reason,
     }
@@ -161,7 +176,10 @@ class KeysComparedReport(KeysReport):
         ]
         command = Command("restore-keys", "--apply", comparison.plan.short, "--confirm", cluster.name, cluster=cluster)
         return cls(
-            **_common_fields(comparison.plan, options), prefixes=prefixes, compared_keys=keys, apply_command=command
+            **_common_fields(cluster, comparison.plan, options),
+            prefixes=prefixes,
+            compared_keys=keys,
+            apply_command=command,
         )
 
     @property
@@ -180,6 +198,7 @@ class KeysComparedReport(KeysReport):
         if self.compared_keys:
             yield Verbatim("\n".join(key.format_diff_line() for key in self.compared_keys))
         yield Notes(self.warnings, label="note")
+        yield from self.render_omitted()
 
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""
@@ -230,6 +249,8 @@ class KeysWrittenReport(KeysReport):
     """Keys that already had the planned value."""
     left: int
     """Keys left unchanged because another client has changed them since."""
+    controlled: int
+    """Keys left to Kubernetes, which has written them since; that is no failure."""
     too_large: int
     lost: int
     """Keys that were written and deleted again before the end of the run."""
@@ -240,17 +261,23 @@ class KeysWrittenReport(KeysReport):
 
     @classmethod
     def from_progress(
-        cls, plan: SavedKeyPlan, progress: KeyWriteProgress, options: RestoreKeys, outcome: Outcome | None = None
+        cls,
+        cluster: Cluster,
+        plan: SavedKeyPlan,
+        progress: KeyWriteProgress,
+        options: RestoreKeys,
+        outcome: Outcome | None = None,
     ) -> KeysWrittenReport:
         """Describe an applied plan; ``outcome`` is None if it had nothing to write."""
         seconds = outcome.seconds_between(WRITE_KEYS, WRITE_KEYS) if outcome else None
         return cls(
-            **_common_fields(plan, options),
+            **_common_fields(cluster, plan, options),
             safety_snapshot=outcome.safety_snapshot if outcome else "",
             seconds=seconds or 0.0,
             done=progress.done,
             already=progress.already,
             left=progress.left,
+            controlled=progress.controlled,
             too_large=progress.too_large,
             lost=progress.lost,
             duplicates=progress.duplicates,
@@ -278,8 +305,12 @@ class KeysWrittenReport(KeysReport):
             yield Text(RESTART_CONTROLLERS_WARNING, "warning", indent=2)
         if taken_count := self.counts["taken"].key_count:
             yield Text(f"left out, as accepted: {plural(taken_count, 'key')}; the plan lists why", "warning", indent=2)
+        yield from self.render_omitted()
         if self.exit_code:
             yield from self._render_unrestored_keys()
+        elif self.controlled:
+            keys = list_keys([key.printable for key in self.keys_left])
+            yield Text(f"left to Kubernetes, which has written them since the plan was created: {keys}", indent=2)
 
     def _render_unrestored_keys(self) -> Iterator[Block]:
         counts = (

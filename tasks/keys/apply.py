@@ -1,14 +1,14 @@
 """Apply a plan in batches. A key is written only if it is unchanged since the plan was created.
 
 This also makes it safe to resume after a kill at any point: keys that were written before already have the planned
-value; keys that someone else has changed since are left unchanged and reported.
+value; keys that someone else has changed since are left unchanged and reported. A report of an object's
+status does not count as a change: controllers make these all the time, also in reaction to the run's earlier writes.
 """
 
 from __future__ import annotations
 
-import hashlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import methodcaller
@@ -24,10 +24,11 @@ from tasks.errors import (
 from tasks.etcd.failover import MemberClients
 from tasks.etcd.rpc import ConditionalWrite, KeyValue
 from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyWriteKind
-from tasks.keys.plan import PlannedWrite, SavedKeyPlan
+from tasks.keys.plan import PlannedWrite, SavedKeyPlan, hash_value
 from tasks.keys.reservations import Reservations
 from tasks.keys.volumes import is_volume_safe_to_write, parse_volume_claim
 from tasks.kubernetes.keys import parse_kubernetes_metadata
+from tasks.kubernetes.writers import hash_desired_state, is_managed_by_kubernetes
 from tasks.messages import Message, Options
 from tasks.output.units import plural
 
@@ -53,17 +54,18 @@ class KeyWriteProgress:
     # Keys not written: changed since the plan was created, a volume whose claim does not exist, or a Service whose
     # values were allocated to another one during the run.
     left: int = 0
+    controlled: int = 0  # keys not written because their controller was faster; that is no failure
     too_large: int = 0
     lost: int = 0  # keys that were written, but no longer existed at the end of the run
     duplicates: int = 0  # keys that were written, but shared an allocated value with another one at the end of the run
-    unwritten: set[bytes] = field(default_factory=set, repr=False)  # keys counted in `left` and `too_large`
-    # The first keys of `left`, `too_large`, `lost` and `duplicates`, with reasons.
+    unwritten: set[bytes] = field(default_factory=set, repr=False)  # keys of `left`, `controlled` and `too_large`
+    # The first keys of `left`, `controlled`, `too_large`, `lost` and `duplicates`, with reasons.
     unwritten_reasons: list[tuple[bytes, str]] = field(default_factory=list)
 
     @property
     def processed(self) -> int:
         """Number of keys processed so far."""
-        return sum(self.done.values()) + self.already + self.left + self.too_large
+        return sum(self.done.values()) + self.already + self.left + self.controlled + self.too_large
 
     def record_unwritten(self, key: bytes, why: str) -> None:
         """Record why a key does not have the planned value; only the first keys are kept."""
@@ -91,22 +93,22 @@ def apply_key_plan(
         SnapshotError: A value in the snapshot differs from the plan.
         EtcdFlowsError: The cluster failed; ``state`` reports the progress.
     """
-    progress = KeyWriteProgress()
-    kinds: dict[bytes, KeyWriteKind] = {}
+    progress, registry = KeyWriteProgress(), plan.header.registry
+    planned: dict[bytes, PlannedWrite] = {}
     reservations = Reservations.check_plan(plan, snapshot, live, limits.operations)
     try:
         for wave in range(max(plan.waves.values(), default=0) + 1):
             if wave and wave == plan.delayed_wave:
                 time.sleep(DEFINITION_PAUSE_SECONDS)
             written_before = sum(progress.done.values())
-            writes = _iter_wave_writes(plan, snapshot, kinds, wave)
+            writes = _iter_wave_writes(plan, snapshot, planned, wave)
             if wave:
                 writes = _skip_orphans(writes, _find_missing_uids(progress.unwritten, snapshot, live), progress)
             for batch in batch_writes(_skip_unclaimed_volumes(writes, live, progress), limits):
                 before_each(progress)
-                _apply_batch(_reserve_values(batch, reservations, progress), kinds, live, progress)
+                _apply_batch(_reserve_values(batch, reservations, progress), planned, live, progress, registry)
                 for write in batch:
-                    del kinds[write.key]
+                    del planned[write.key]
             if plan.waves and sum(progress.done.values()) > written_before:
                 time.sleep(pause)
         _finish_reservations(reservations, pause, progress)
@@ -165,7 +167,7 @@ def _count_lost_keys(
 
 
 def _iter_wave_writes(
-    plan: SavedKeyPlan, snapshot: Keyspace, kinds: dict[bytes, KeyWriteKind], wave: int
+    plan: SavedKeyPlan, snapshot: Keyspace, planned: dict[bytes, PlannedWrite], wave: int
 ) -> Iterator[ConditionalWrite]:
     """The writes of one wave, with their values; plan and snapshot are both read in the order of the keys."""
     if wave:
@@ -185,7 +187,7 @@ def _iter_wave_writes(
     )
     values = snapshot.items(spans)
     for planned_write in _iter_planned_writes(plan, wave):
-        kinds[planned_write.key] = planned_write.what
+        planned[planned_write.key] = planned_write
         yield ConditionalWrite(
             planned_write.key,
             planned_write.mod_revision,
@@ -234,7 +236,7 @@ def _iter_planned_writes(plan: SavedKeyPlan, wave: int) -> Iterator[PlannedWrite
 def _read_planned_value(planned_write: PlannedWrite, values: Iterator[KeyValue]) -> bytes:
     """The snapshot's value of a planned key; keys before it that are not in the plan are skipped."""
     value = next((item.value for item in values if item.key >= planned_write.key), b"")
-    if hashlib.sha256(value).hexdigest() == planned_write.sha256:
+    if hash_value(value) == planned_write.sha256:
         return value
     raise SnapshotError(
         "the snapshot differs from the one that the plan was created from",
@@ -243,7 +245,11 @@ def _read_planned_value(planned_write: PlannedWrite, values: Iterator[KeyValue])
 
 
 def _apply_batch(
-    batch: Sequence[ConditionalWrite], kinds: dict[bytes, KeyWriteKind], live: MemberClients, progress: KeyWriteProgress
+    batch: Sequence[ConditionalWrite],
+    planned: dict[bytes, PlannedWrite],
+    live: MemberClients,
+    progress: KeyWriteProgress,
+    registry: str,
 ) -> None:
     """Write a batch in one transaction, without keys that were changed since; split it if it is too large."""
     pending = list(batch)
@@ -253,7 +259,7 @@ def _apply_batch(
         except RequestTooLarge:
             if len(pending) > 1:
                 middle = len(pending) // 2
-                _apply_batch(pending[:middle], kinds, live, progress)
+                _apply_batch(pending[:middle], planned, live, progress, registry)
                 pending = pending[middle:]
                 continue
             progress.too_large += 1
@@ -262,38 +268,60 @@ def _apply_batch(
             return
         if written:
             for write in pending:
-                progress.done[kinds[write.key]] += 1
+                progress.done[planned[write.key].what] += 1
             return
-        pending = _drop_changed_keys(pending, live, progress)
+        pending = _drop_changed_keys(pending, planned, live, progress, registry)
 
 
 def _drop_changed_keys(
-    writes: Sequence[ConditionalWrite], live: MemberClients, progress: KeyWriteProgress
+    writes: Sequence[ConditionalWrite],
+    planned: Mapping[bytes, PlannedWrite],
+    live: MemberClients,
+    progress: KeyWriteProgress,
+    registry: str,
 ) -> list[ConditionalWrite]:
     """Count keys that were changed since the plan was created, and return the writes that have to be tried again."""
-    planned = {write.key: write for write in writes}
+    pending = {write.key: write for write in writes}
     current_items = dict(
-        zip(planned, live.call_with_failover(methodcaller("read", [*planned], keys_only=True)), strict=True)
+        zip(pending, live.call_with_failover(methodcaller("read", [*pending], keys_only=True)), strict=True)
     )
     changed_keys = [
         key
         for key, current in current_items.items()
-        if (current.mod_revision if current else 0) != planned[key].expected_mod_revision
+        if (current.mod_revision if current else 0) != pending[key].expected_mod_revision
     ]
     # Values of unchanged keys are not read: a transaction may delete 128 large ones, too many for one response.
-    if keys_to_compare := [key for key in changed_keys if current_items[key] and planned[key].value is not None]:
+    keys_to_compare = [
+        key
+        for key in changed_keys
+        if current_items[key] and (pending[key].value is not None or planned[key].current_state)
+    ]
+    if keys_to_compare:
         current_items |= zip(
             keys_to_compare, live.call_with_failover(methodcaller("read", keys_to_compare)), strict=True
         )
     for key in changed_keys:
-        current = current_items[key]
-        if (current.value if current else None) == planned[key].value:
+        current, write = current_items[key], pending.pop(key)
+        if _has_planned_state(current, write.value):
             progress.already += 1
+        elif later_write := planned[key].follow_status_report(current):
+            pending[key] = ConditionalWrite(key, later_write.mod_revision, write.value)
+        elif current and is_managed_by_kubernetes(key, current.value, registry):
+            progress.controlled += 1
+            progress.unwritten.add(key)
+            progress.record_unwritten(key, "left to Kubernetes, which has written it since the plan was created")
         else:
             progress.left += 1
             progress.unwritten.add(key)
             progress.record_unwritten(key, f"{'changed' if current else 'deleted'} since the plan was created")
-    return [write for key, write in planned.items() if key not in changed_keys]
+    return list(pending.values())
+
+
+def _has_planned_state(current: KeyValue | None, value: bytes | None) -> bool:
+    """A controller may have reported a status since an earlier run, or have reacted to an earlier wave."""
+    if current is None or value is None:
+        return current is None and value is None
+    return current.value == value or hash_desired_state(current.value) == hash_desired_state(value) != ""
 
 
 #: Bytes per key that a transaction needs in addition to keys and values: revisions, tags, lengths.

@@ -129,6 +129,14 @@ def compare_keyspaces(
 
     def decide(pair: OldAndNewKey) -> KeyOutcome:
         outcome = decide_key_outcome(pair, policy, undo.was_changed_again(pair) if undo else None)
+        is_named = any(item and item.key in selection.named_keys for item in pair)
+        if (
+            undo
+            and outcome in ("overwrite", "delete", "conflict")
+            and not is_named
+            and undo.is_left_to_controllers(pair)
+        ):
+            return "controlled"
         is_left_out = any(item and item.key in left_out.keys for item in pair)
         return "taken" if is_left_out and outcome in KEY_WRITE_KINDS else outcome
 

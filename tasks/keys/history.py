@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import accumulate
 from typing import Literal
 
@@ -29,6 +31,8 @@ from tasks.snapshots.format.age_keys import DecryptionKeys, load_decryption_keys
 
 #: ``terminating``: Kubernetes was asked to delete the object, and still has to delete what depends on it.
 KeyEventKind = Literal["created", "changed", "terminating", "deleted"]
+#: Returns whether a version of a selected key is needed; gets its revision too, which a deletion lacks.
+VersionFilter = Callable[[int, KeyValue], bool]
 _MAX_WATCHED_RANGES = 3
 
 
@@ -42,6 +46,7 @@ class KeyVersion:
     at: float | None  # Unix time of the change; None if it was not recorded
     value: bytes = field(repr=False)  # empty for a deletion
     before_restore: bool = False  # whether the cluster was restored since, perhaps to a state without this change
+    has_lease: bool = False
 
 
 @dataclass(frozen=True)
@@ -53,6 +58,22 @@ class KeyHistory:
     # included.
     known: Sequence[tuple[int, int]] = ()
     replaced: str = ""  # the newest stored state from before the last restore; empty if none of the keys is in it
+    compacted_revision: int = 0  # the members have all changes after it
+    stored_since: Mapping[int, float] = field(default_factory=dict)  # Unix times at which ranges of `known` start
+
+    @cached_property
+    def _gaps(self) -> list[tuple[int, int]]:
+        return list(find_revision_gaps([(0, 0), *self.known]))
+
+    @property
+    def complete_after(self) -> int:
+        """All changes after this revision are known."""
+        return self._gaps[-1][1] if self._gaps else 0
+
+    def find_known_start(self, revision: int) -> int | None:
+        """The revision after which all changes up to this one are known; None if this one's are not."""
+        after, until = max((gap for gap in self._gaps if gap[0] < revision), default=(0, 0))
+        return None if after < revision <= until else until
 
 
 @dataclass
@@ -63,15 +84,20 @@ class _CollectedChanges:
     marks: list[tuple[float | None, int]] = field(default_factory=list)
     unwatched: list[tuple[float, float]] = field(default_factory=list)
     ranges: list[tuple[int, int]] = field(default_factory=list)  # known changes: after a revision, until another one
+    start_times: dict[int, float] = field(default_factory=dict)  # of stored ranges, by the revision before them
+    is_needed: VersionFilter = lambda _revision, _item: True
 
     def add(self, changes: SegmentContents, end: int, selection: KeySelection) -> None:
         """Add the changes of the selected keys up to a revision."""
         self.marks += [mark for mark in changes.marks if mark[1] <= end]
         self.unwatched += changes.unwatched
+        self.ranges.append((changes.after, min(changes.until, end)))
+        self.start_times[changes.after] = min(changes.began, self.start_times.get(changes.after, math.inf))
         for name, record in changes.records:
             pair = parse_stored_key_value(record)
-            if pair.key in selection and parse_record_revision(name) <= end:
-                self.records[parse_record_revision(name), pair.key] = pair
+            revision = parse_record_revision(name)
+            if pair.key in selection and revision <= end and self.is_needed(revision, pair):
+                self.records[revision, pair.key] = pair
 
 
 def read_key_history(
@@ -80,28 +106,31 @@ def read_key_history(
     selection: KeySelection,
     since: RecoveryTarget,
     warn: Callable[[str | Message], None],
+    is_needed: VersionFilter = lambda _revision, _item: True,
 ) -> KeyHistory:
     """All known versions of the selected keys.
 
     Args:
         since: Stored changes from before this time or revision are not read.
         warn: Called with a message if stored changes can't be read; all others are still listed.
+        is_needed: Other versions are dropped as soon as they are read.
 
     Raises:
         EtcdFlowsError: No member responds.
     """
-    current_changes, first = _CollectedChanges(), max(since.revision, 1)
+    current_changes, first = _CollectedChanges(is_needed=is_needed), max(since.revision, 1)
     for span in _limit_ranges(selection.ranges_to_read):
         start, changes = live.call_with_failover(
             lambda client, span=span: client.read_history(_to_etcd_range(span), selection.__contains__, first)  # type: ignore[misc]
         )
         # A compaction also removes the deletions of its own revision.
         current_changes.ranges.append((start - (start == first), sys.maxsize))
-        current_changes.records |= {
-            (change.revision, change.key): parse_stored_key_value(change.record) for change in changes
-        }
+        for change in changes:
+            if is_needed(change.revision, item := parse_stored_key_value(change.record)):
+                current_changes.records[change.revision, change.key] = item
+    compacted_revision = max((after for after, _ in current_changes.ranges), default=0)
     if since.revision and all(after < since.revision for after, _ in current_changes.ranges):
-        return KeyHistory([*_iter_versions(current_changes)], current_changes.ranges)
+        return KeyHistory([*_iter_versions(current_changes)], current_changes.ranges, "", compacted_revision)
     changes_by_cluster, replaced = {live.cluster_id: current_changes}, ""
     if cluster.snapshots.stores:
         try:
@@ -117,7 +146,8 @@ def read_key_history(
         for collected in changes_by_cluster.values()
         for version in _iter_versions(collected, before_restore=collected is not current_changes)
     ]
-    return KeyHistory(versions, current_changes.ranges, replaced if versions and versions[-1].before_restore else "")
+    replaced = replaced if versions and versions[-1].before_restore else ""
+    return KeyHistory(versions, current_changes.ranges, replaced, compacted_revision, current_changes.start_times)
 
 
 def read_member_history(client: EtcdClient, selection: KeySelection) -> list[KeyVersion]:
@@ -178,8 +208,9 @@ def _add_stored_changes(
                 return read_segment(candidate, repository.stores[candidate.store], keys)
         return read_segment(last_copy, repository.stores[last_copy.store], keys)
 
+    is_needed = next(iter(changes_by_cluster.values())).is_needed
     for cluster_id in dict.fromkeys(segment_copies[0].cluster_id for segment_copies in copies.values()):
-        history = changes_by_cluster.setdefault(cluster_id, _CollectedChanges())
+        history = changes_by_cluster.setdefault(cluster_id, _CollectedChanges(is_needed=is_needed))
         ends = dict(
             iter_current_segments(
                 [segment_copies[0] for segment_copies in copies.values() if segment_copies[0].cluster_id == cluster_id]
@@ -201,7 +232,6 @@ def _add_stored_changes(
                 f"changes between revisions {end} and {begin + 1} are not in any store; continuous-backup may "
                 f"still be uploading them. The last stored state before them is 'at revision {end}'"
             )
-        history.ranges += stored
     if read_errors:
         warn(Message(f"{plural(len(read_errors), 'file')} of stored changes can't be read: ", read_errors[0].message))
 
@@ -222,9 +252,8 @@ def _iter_versions(changes: _CollectedChanges, *, before_restore: bool = False) 
         timestamp = _find_revision_time(revision, marks)
         if timestamp and any(begin < timestamp <= end for begin, end in changes.unwatched):
             timestamp = None
-        yield KeyVersion(
-            revision, key, event if pair.mod_revision else "deleted", timestamp, pair.value, before_restore
-        )
+        event = event if pair.mod_revision else "deleted"
+        yield KeyVersion(revision, key, event, timestamp, pair.value, before_restore, has_lease=bool(pair.lease))
 
 
 def _find_revision_time(revision: int, marks: Sequence[tuple[float | None, int]]) -> float | None:

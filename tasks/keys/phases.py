@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from tasks.cluster.keyspace import current_keyspace
 from tasks.cluster.locking import Locked, cluster_lock
@@ -21,6 +20,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.keys.apply import KeyWriteProgress, apply_key_plan, transaction_limits
 from tasks.keys.cascade import add_deleted_dependents
 from tasks.keys.compare import KeyComparison, compare_keyspaces
+from tasks.keys.omissions import RelatedKeys
 from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, SavedKeyPlan, key_plans_dir
 from tasks.keys.prerequisites import StillTerminating
 from tasks.keys.quota import check_quota
@@ -51,18 +51,29 @@ def compare_keys(
     policy: KeyRestorePolicy,
     undo: ChangesToUndo | None = None,
     show: int = 20,
+    related: RelatedKeys | None = None,
 ) -> KeyComparison:
     """Compare the selected keys, and save the plan in the state directory.
 
     For parameters and errors, see :func:`tasks.keys.compare.compare_keyspaces`. If the keys would fill the database,
-    the plan has a warning.
+    the plan has a warning. It names those of the ``related`` keys that it does not restore.
     """
     keyspaces, selection = add_deleted_dependents(keyspaces, selection, policy, undo)
     snapshot, live = keyspaces
     emit("phase", f"compare {snapshot.name} with the running cluster")
     words = (*selection.words, *format_policy_options(policy))
     undo_range = str(undo) if undo else ""
-    header = KeyPlanHeader(cluster.name, live.cluster_id, snapshot.name, words, selection.ranges_to_read, undo_range)
+    omitted = tuple(map(format_key, related.list_omitted(selection))) if related else ()
+    header = KeyPlanHeader(
+        cluster.name,
+        live.cluster_id,
+        snapshot.name,
+        words,
+        selection.ranges_to_read,
+        undo_range,
+        omitted,
+        selection.registry,
+    )
     plans_dir = key_plans_dir(cluster.pki)
     current, limits = current_keyspace(live), transaction_limits(cluster.etcd)
     try:
@@ -133,11 +144,6 @@ class KeyRestore:
     keyspaces: ComparedKeyspaces
     progress: KeyWriteProgress = field(default_factory=KeyWriteProgress)
 
-    @property
-    def started_marker(self) -> Path:
-        """The file that exists once a run may have written some of the keys."""
-        return self.plan.path.with_suffix(".begun")
-
 
 def lock_majority(state: ClusterState, flow: str) -> AbstractContextManager[Locked[dict[str, HostFacts]]]:
     """Return the cluster's lock, not yet acquired. A majority of the hosts is enough for it.
@@ -174,7 +180,7 @@ def check_key_restore_allowed(state: ClusterState, restore: KeyRestore) -> None:
                 f"{format_key(key)} was deleted after plan {plan.short}, and the restored objects need it",
                 remedy=Message("create a new plan: ", plan.header.build_command()),
             )
-    if not restore.started_marker.exists():  # otherwise the keys that are already written would count twice
+    if not plan.started_marker.exists():  # otherwise the keys that are already written would count twice
         check_quota(cluster, live, plan)
 
 
@@ -213,6 +219,6 @@ def write_keys(restore: KeyRestore, check_lock_held: Callable[[], None]) -> None
             last_reported = time.monotonic()
             emit("info", f"{progress.processed} of {plural(plan.write_count, 'key')}")
 
-    restore.started_marker.touch()
-    fsync_directory(restore.started_marker.parent)
+    plan.started_marker.touch()
+    fsync_directory(plan.started_marker.parent)
     restore.progress = apply_key_plan(plan, snapshot, live, transaction_limits(cluster.etcd), before_each=start_batch)

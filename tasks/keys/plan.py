@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
@@ -26,7 +26,8 @@ from tasks.etcd.rpc import KeyValue
 from tasks.keys.outcomes import KEY_OUTCOMES, KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
 from tasks.keys.volumes import parse_volume_claim
 from tasks.kubernetes.allocations import is_allocator_record
-from tasks.kubernetes.keys import parse_kubernetes_metadata
+from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, parse_kubernetes_metadata
+from tasks.kubernetes.writers import hash_desired_state
 from tasks.local.durable import rename_durably
 from tasks.local.state_dir import make_private_dir
 from tasks.messages import Command, Message, Options
@@ -55,6 +56,14 @@ class PlannedWrite:
     mod_revision: int  # of its last change, 0 if it did not exist; if that has changed, the key is not written
     sha256: str  # of the new value; empty if the key is deleted
     size: int  # bytes of the new value; of the current one if the key is deleted
+    # Of an object, see hash_desired_state: as long as this stays the same, a later change was only a status report.
+    current_state: str = ""
+
+    def follow_status_report(self, current_item: KeyValue | None) -> PlannedWrite | None:
+        """The same write for the current version of an object; None if more than its status was changed."""
+        if current_item and self.current_state and hash_desired_state(current_item.value) == self.current_state:
+            return replace(self, mod_revision=current_item.mod_revision)
+        return None
 
 
 def decide_key_outcome(
@@ -94,17 +103,23 @@ def plan_key_write(pair: OldAndNewKey, outcome: KeyOutcome) -> PlannedWrite | No
     """The write or deletion that follows from a decision; None if the key is left unchanged."""
     old_item, current_item = pair
     mod_revision = current_item.mod_revision if current_item else 0
+    current_state = hash_desired_state(current_item.value) if current_item and outcome in KEY_WRITE_KINDS else ""
     if old_item is not None and (outcome == "add" or outcome == "overwrite"):
-        return PlannedWrite(
-            old_item.key, outcome, mod_revision, hashlib.sha256(old_item.value).hexdigest(), len(old_item.value)
-        )
+        value = old_item.value
+        return PlannedWrite(old_item.key, outcome, mod_revision, hash_value(value), len(value), current_state)
     if current_item is not None and outcome == "delete":
-        return PlannedWrite(current_item.key, outcome, mod_revision, "", len(current_item.value))
+        return PlannedWrite(current_item.key, outcome, mod_revision, "", len(current_item.value), current_state)
     return None
 
 
+def hash_value(value: bytes) -> str:
+    """The checksum by which a plan refers to a value."""
+    return hashlib.sha256(value).hexdigest()
+
+
 #: Raise it with the format, and with every rule that refuses or changes plans: a saved plan may break the new rule.
-_FORMAT = 8
+_FORMAT = 9
+_STARTED_SUFFIX = ".begun"
 _SHORT_DIGEST_LENGTH = 12  # characters of the digest that operators type
 _RETENTION_SECONDS = 14 * 86400.0  # seconds for which a plan is kept
 
@@ -125,6 +140,8 @@ class KeyPlanHeader:
     words: tuple[str, ...]  # the selection and the rules, as command-line options
     spans: tuple[KeyRange, ...]
     undo: str = ""  # the revisions whose changes are undone; empty if keys are compared with a snapshot
+    omitted: tuple[str, ...] = ()  # keys that were changed together with the selected ones, but are not restored
+    registry: str = DEFAULT_KUBERNETES_PREFIX
 
     def build_command(self, *further_words: str) -> Command:
         """The command that creates such a plan again, with further options."""
@@ -153,6 +170,11 @@ class SavedKeyPlan:
     def short(self) -> str:
         """The digest as operators type it."""
         return self.digest[:_SHORT_DIGEST_LENGTH]
+
+    @property
+    def started_marker(self) -> Path:
+        """The file that exists once a run may have written some of the keys."""
+        return self.path.with_suffix(_STARTED_SUFFIX)
 
     @property
     def write_count(self) -> int:
@@ -286,6 +308,17 @@ def load_key_plan(directory: Path, digest: str) -> SavedKeyPlan:
         ) from error
 
 
+def iter_started_plans(directory: Path, cluster_id: str) -> Iterator[SavedKeyPlan]:
+    """Yield the readable plans that were applied to this etcd cluster, completely or not."""
+    for marker in directory.glob(f"*{_STARTED_SUFFIX}"):
+        try:
+            plan = load_key_plan(directory, marker.stem)
+        except InputError:
+            continue
+        if plan.header.cluster_id == cluster_id:
+            yield plan
+
+
 def _read_plan(path: Path) -> SavedKeyPlan:
     digest, first, last = hashlib.sha256(), b"", b""
     with path.open("rb") as file:
@@ -305,7 +338,7 @@ def _read_plan(path: Path) -> SavedKeyPlan:
         KeyRange(base64.b64decode(start), None if end is None else base64.b64decode(end))
         for start, end in head.pop("spans")
     )
-    header = KeyPlanHeader(**{**head, "words": tuple(head["words"])}, spans=spans)
+    header = KeyPlanHeader(**{**head, "words": tuple(head["words"]), "omitted": tuple(head["omitted"])}, spans=spans)
     counts: dict[KeyOutcome, tuple[int, int]] = {outcome: tuple(tail["counts"][outcome]) for outcome in KEY_OUTCOMES}
     revisions = (int(tail["revisions"][0]), int(tail["revisions"][1]))
     waves = {base64.b64decode(key): int(wave) for key, wave in tail["waves"].items()}

@@ -60,11 +60,13 @@ class Reservations:
         Raises:
             Refused: Other objects have got some of them since the plan was created.
         """
-        planned = PlannedAllocations()
+        planned, newest = PlannedAllocations(), current_keyspace(live)
         for write in plan.iter_writes():
             if list_competing_prefixes(write.key):
-                planned.record_write(write, snapshot.read_key(write.key) if write.sha256 else None)
-        current = read_allocations(current_keyspace(live), planned.by_key) if planned.by_key else {}
+                current_item = newest.read_key(write.key) if write.current_state else None
+                pending_write = write.follow_status_report(current_item) or write
+                planned.record_write(pending_write, snapshot.read_key(write.key) if write.sha256 else None)
+        current = read_allocations(newest, planned.by_key) if planned.by_key else {}
         if conflicts := planned.find_conflicts(current):
             raise allocation_conflict_error(conflicts)
         return cls(planned, live, max_operations, current, current)

@@ -48,6 +48,15 @@ class KeySelection:
         spans += map(single_key_range, self.added) if len(self.added) <= _MAX_SINGLE_KEYS else [registry_range]
         return merge_key_ranges(spans)
 
+    @property
+    def has_objects(self) -> bool:
+        """Whether Kubernetes objects may be among the selected keys."""
+        return bool(self.ranges_below(normalize_registry_prefix(self.registry)))
+
+    def covers_prefix(self, prefix: bytes) -> bool:
+        """Whether all keys with a prefix are selected by one option."""
+        return prefix_key_range(prefix) in self.ranges_below(prefix)
+
     def ranges_below(self, prefix: bytes) -> tuple[KeyRange, ...]:
         """The parts of :attr:`ranges_to_read` whose keys start with a prefix."""
         limit = prefix_key_range(prefix)
@@ -60,6 +69,15 @@ class KeySelection:
     def with_keys(self, keys: Iterable[bytes]) -> KeySelection:
         """The same selection with these Kubernetes objects, too."""
         return replace(self, added=self.added.union(keys))
+
+    def list_values(self, flag: str) -> list[str]:
+        """The values of one of :attr:`options`."""
+        return [value for option, value in self.options if option == flag]
+
+    def with_resources(self, resources: Sequence[str]) -> KeySelection:
+        """The selection that the same options make with other names of resources."""
+        keys, prefixes, namespaces, names = map(self.list_values, ("--key", "--prefix", "--namespace", "--name"))
+        return build_key_selection(keys, prefixes, resources, namespaces, names, self.registry)
 
     def is_matched_by(self, option: tuple[str, str], key: bytes) -> bool:
         """Whether one of :attr:`options` applies to a key."""

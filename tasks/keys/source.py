@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from tasks.cluster.keyspace import Keyspace, keyspace_at, open_snapshot_keyspace
 from tasks.config.cluster import Cluster
-from tasks.errors import InputError
+from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
 from tasks.messages import Command, Message
@@ -20,7 +20,7 @@ from tasks.output.units import format_size
 from tasks.run import task
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
+from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES, extend_entry_to_last_change
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 
 
@@ -126,6 +126,39 @@ def _drop_other_clusters(catalogs: tuple[Catalog, ...], cluster_id: str) -> tupl
     entries = [entry for catalog in catalogs for entry in catalog.entries]
     other_ids = {entry.id for entry in entries if entry.manifest.etcd_cluster_id != cluster_id}
     return tuple(catalog.without_snapshots(other_ids) for catalog in catalogs)
+
+
+def find_older_backup(
+    cluster: Cluster, cluster_id: str, revision: int, latest_time: float, warn: Callable[[str | Message], None]
+) -> CatalogEntry | None:
+    """Find the newest stored state of the running cluster from before its known changes.
+
+    Args:
+        cluster: Its stores are searched.
+        cluster_id: etcd's id of the running cluster.
+        revision: All changes after this one are known.
+        latest_time: Unix time; later states are ignored too.
+        warn: Called with a message if the stores can't be read.
+
+    Returns:
+        None if no readable store has one.
+    """
+    if not cluster.snapshots.stores:
+        return None
+    try:
+        with open_repository(cluster) as repository:
+            states = [
+                state
+                for catalog in repository.catalogs
+                for entry in catalog.entries
+                if entry.manifest.etcd_cluster_id == cluster_id and not entry.invalid_reason
+                for state in (entry, extend_entry_to_last_change(entry, catalog.segments))
+            ]
+    except EtcdFlowsError as error:
+        warn(Message("backups can't be listed: ", error.message))
+        return None
+    older_states = (state for state in states if state.revision < revision and state.as_of <= latest_time)
+    return max(older_states, key=lambda state: (state.revision, state.as_of), default=None)
 
 
 def snapshot_expiry_notes(cluster: Cluster, entry: CatalogEntry) -> tuple[str | Message, ...]:

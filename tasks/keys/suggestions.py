@@ -1,255 +1,191 @@
-"""The undo that ``history`` suggests for each of the newest incidents.
-
-An incident is the deletion of a Kubernetes object with all that it has caused, or a run of similar changes that
-directly follow each other, as one command makes them. If in doubt, changes are separate incidents: two suggestions cost
-little, while one that undoes an unrelated change does harm.
-"""
+"""What ``history`` says about each incident, and the one command that undoes it."""
 
 from __future__ import annotations
 
-import time
-from bisect import bisect_right
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import dropwhile, islice, takewhile
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 
-from tasks.keys.deletions import Deletion, DeletionTracer, find_deletions
-from tasks.keys.dependencies import is_container_key, is_namespace_key
-from tasks.keys.history import KeyVersion
-from tasks.keys.selection import KeySelection, registry_words, undelete_words
-from tasks.kubernetes.cleanup import find_cleanup_reason, find_replacing_controller
-from tasks.kubernetes.keys import KubernetesMetadata, parse_kubernetes_key, parse_kubernetes_metadata
-from tasks.kubernetes.objects import decode_kubernetes_object
+from tasks.config.cluster import Cluster
+from tasks.keys.change_log import ChangeLog
+from tasks.keys.changes import Change
+from tasks.keys.differences import Differences, find_differences
+from tasks.keys.incident_text import list_keys, summarize_incident
+from tasks.keys.incidents import Incident, find_incidents
+from tasks.keys.selection import KeySelection
+from tasks.keys.source import KeySource, open_keyspaces
+from tasks.keys.undo_options import (
+    build_restore_options,
+    build_undo_options,
+    can_be_undone,
+    format_revisions,
+    list_created_containers,
+)
+from tasks.kubernetes.keys import parse_kubernetes_key
+from tasks.kubernetes.writers import hash_desired_state, is_internal_key
 from tasks.output.keys import format_key
-from tasks.output.units import plural
-
-_MAX_SUGGESTED_DELETIONS = 10
-#: Up to this number, a suggestion names its keys; otherwise their prefix.
-_MAX_NAMED_KEYS = 10
-#: Changes of one incident are at most this far apart: in seconds, or in revisions if their times were not recorded.
-_MAX_GAP_SECONDS, _MAX_GAP_REVISIONS = 10.0, 20
-#: Maximum number of changed objects to decode in search of one whose change was not only in its status.
-_MAX_DECODED_CHANGES = 1000
-#: Kubernetes writes and deletes these all the time, for its own purposes.
-_INTERNAL_RESOURCES = frozenset({"events", "leases", "masterleases", "peerserverleases", "ipaddresses", "ranges"})
-#: The controller of a Deployment sets it with the status.
-_ROLLOUT_ANNOTATION = "deployment.kubernetes.io/revision"
+from tasks.snapshots.catalog.model import CatalogEntry
 
 
 @dataclass(frozen=True)
 class SuggestedUndo:
-    """A command that undoes one incident, or lists further ones."""
+    """An incident, and how to undo it."""
 
-    purpose: str
-    words: tuple[str, ...]
-    command: str = "restore-keys"
+    incident: Incident = field(repr=False)
+    summary: str
+    words: tuple[str, ...]  # the options of restore-keys; empty if there is nothing to undo
+    notes: tuple[str, ...] = ()
+    revisions: str = ""  # empty if its changes are compacted
+    is_undone: bool = False
+    is_superseded: bool = False  # whether all of its keys were changed again on purpose
+
+    @property
+    def time(self) -> float | None:
+        """Unix time of its first change, or the nearest known time; None if there is none."""
+        moments = (moment for change in self.incident.changes for moment in change.time or ())
+        return next(filter(math.isfinite, moments), None)
 
 
-def suggest_undos(
-    versions: Sequence[KeyVersion], selection: KeySelection, tracer: DeletionTracer
-) -> list[SuggestedUndo]:
-    """Suggest how to undo the newest deletions of Kubernetes objects, and the newest other changes.
+def suggest_undos(log: ChangeLog, selection: KeySelection) -> list[SuggestedUndo]:
+    """Find the incidents in the known changes.
 
     Args:
-        versions: Of the selected keys since the last restore, newest first.
+        log: The changes that were read for this selection.
+        selection: The keys that were asked for.
+
+    Returns:
+        All incidents that have affected one of these keys, newest first.
 
     Raises:
         EtcdFlowsError: No member responds.
     """
     registry = selection.registry
-    objects = [version for version in versions if _is_user_object(version.key, registry)]
-    tracer.add_versions(objects)
-    deletions_by_origin = _trace_deletions(objects, tracer, registry)
-    runs = list(_group_deletions(sorted(deletions_by_origin, key=lambda origin: -origin.first), objects, registry))
-    suggestions = [_suggest_undeletion(run, selection) for run in runs[:_MAX_SUGGESTED_DELETIONS]]
-    if older_count := sum(map(len, runs[_MAX_SUGGESTED_DELETIONS:])):
-        purpose = f"These commands leave out {plural(older_count, 'older deletion')}. Afterwards, get the next ones"
-        # history takes keys as arguments.
+    incidents = [incident for incident in find_incidents(log.changes, selection) if incident.effects]
+    last_restores = {change.key: change.revision for change in log.changes if change.role == "restored"}
+    last_requests = {change.key: change.revision for change in log.changes if change.role == "requested"}
+    routine_writes = {
+        (change.revision, change.key) for change in log.changes if change.role == "routine" and not change.is_deletion
+    }
+    suggestions = []
+    for incident in incidents:
+        is_undone = can_be_undone(incident) and _is_undone(incident, last_restores, log, registry)
+        words = tuple[str, ...]()
+        if can_be_undone(incident) and not is_undone:
+            other_keys = {
+                version.key
+                for version in log.list_versions(incident.first, incident.last)
+                if version.key not in incident.keys and not version.has_lease
+                if (version.revision, version.key) not in routine_writes and not is_internal_key(version.key, registry)
+            }
+            words = build_undo_options(incident, other_keys, selection)
         suggestions.append(
-            SuggestedUndo(purpose, tuple(word for word in selection.words if word != "--key"), "history")
+            SuggestedUndo(
+                incident,
+                summarize_incident(incident, registry),
+                words,
+                tuple(_iter_notes(incident, registry)) if words else (),
+                format_revisions(incident.first, incident.last),
+                is_undone,
+                is_superseded=all(last_requests.get(key, 0) > incident.last for key in incident.effects),
+            )
         )
-    steps = (deletion.end for deletions in deletions_by_origin.values() for deletion in deletions)
-    last_step = max(steps, key=lambda step: step.revision, default=None)
-    # Up to the last step of a deletion and just after it, other objects change because of it.
-    later_objects = list(takewhile(lambda version: not last_step or not _are_adjacent(version, last_step), objects))
-    suggestions += _suggest_object_changes(later_objects, tracer, registry)
-    return suggestions + _suggest_plain_changes(versions, selection)
+    return suggestions
 
 
-def _is_user_object(key: bytes, registry: str) -> bool:
-    object_name = parse_kubernetes_key(key, registry)
-    return object_name is not None and object_name.resource not in _INTERNAL_RESOURCES
+def _is_undone(incident: Incident, last_restores: dict[bytes, int], log: ChangeLog, registry: str) -> bool:
+    """Whether an undo has followed, and has left nothing out."""
+    restored_keys = {key for key in incident.effects if last_restores.get(key, 0) > incident.last}
+    if not restored_keys:
+        return False
+    kept_keys = list_created_containers(incident, registry)
+    deleted_keys = {key for key, effect in incident.effects.items() if effect == "deleted"}
+    if incident.effects.keys() - restored_keys - deleted_keys - set(kept_keys):
+        return False
+    deleted_keys |= {change.key for change in incident.consequences if change.role == "requested"}
+    # A key that was restored, and deleted again on purpose, belongs to a later incident.
+    later_deletions = {
+        change.key
+        for change in log.changes
+        if change.is_deletion and change.revision > last_restores.get(change.key, math.inf)
+        if change.cause is None or change.cause > incident.last
+    }
+    return not any(log.is_gone(key) for key in deleted_keys - later_deletions)
 
 
-def _are_adjacent(newer: KeyVersion, older: KeyVersion) -> bool:
-    """Whether a change has followed another one so closely that they may be one incident, or has even preceded it."""
-    if newer.at is not None and older.at is not None:
-        return newer.at - older.at <= _MAX_GAP_SECONDS
-    return newer.revision - older.revision <= _MAX_GAP_REVISIONS
+def _iter_notes(incident: Incident, registry: str) -> Iterator[str]:
+    if incident.doubtful_keys:
+        keys = list_keys([*map(format_key, incident.doubtful_keys)])
+        yield f"not included, since nothing shows that they belong to it: {keys}"
+    if containers := list_created_containers(incident, registry):
+        yield f"not included, since others may use them by now: {list_keys([*map(format_key, containers)])}"
 
 
-def _directory(key: bytes) -> bytes:
-    """The prefix of the objects of the same resource and namespace."""
-    return key[: key.rfind(b"/") + 1]
+def suggest_restores(differences: Differences, backup: str, selection: KeySelection) -> list[SuggestedUndo]:
+    """Say how to undo each incident among the differences from a backup. Pure.
+
+    Args:
+        differences: Of the selected keys.
+        backup: Its name for ``--from``.
+        selection: The keys that were asked for.
+
+    Returns:
+        One suggestion for each incident, in the same order.
+    """
+    suggestions = []
+    for incident in differences.incidents:
+        summary = summarize_incident(incident, selection.registry)
+        if can_be_undone(incident):
+            words = build_restore_options(incident, backup, differences.list_other_keys(incident), selection)
+            suggestions.append(
+                SuggestedUndo(incident, summary, words, tuple(_iter_notes(incident, selection.registry)))
+            )
+        else:
+            suggestions.append(SuggestedUndo(incident, summary, ()))
+    return suggestions
 
 
-def _trace_deletions(
-    versions: Sequence[KeyVersion], tracer: DeletionTracer, registry: str
-) -> dict[Deletion, list[Deletion]]:
-    """The deletions that were requested and are not undone yet, each with the listed ones that it has caused."""
-    deletions = list({deletion.key: deletion for deletion in reversed(find_deletions(versions, registry))}.values())
-    origins = tracer.find_origins([(deletion.key, deletion.first) for deletion in deletions])
-    deletions_by_origin = dict[Deletion, list[Deletion]]()
-    for deletion, origin in zip(deletions, origins, strict=True):
-        if origin:
-            deletions_by_origin.setdefault(origin, []).append(deletion)
-        elif is_namespace_key(deletion.key, registry):  # --undelete also searches the snapshots
-            deletions_by_origin[deletion] = [deletion]
+def compare_with_backup(
+    cluster: Cluster, backup: CatalogEntry, log: ChangeLog, selection: KeySelection
+) -> Sequence[SuggestedUndo]:
+    """Find the incidents between a backup and the known changes.
 
-    def is_missed(deletion: Deletion) -> bool:
-        return not deletion.successor and not _is_routine(deletion, tracer, registry)
+    Args:
+        cluster: Its stores have the backup.
+        backup: From :func:`tasks.keys.source.find_older_backup`.
+        log: What its changes explain is left out.
+        selection: The keys that were asked for.
 
-    return {
-        origin: caused
-        for origin, caused in deletions_by_origin.items()
-        if not _is_routine(origin, tracer, registry) and (not _is_undone(origin, tracer) or any(map(is_missed, caused)))
+    Returns:
+        See :func:`suggest_restores`.
+
+    Raises:
+        EtcdFlowsError: The backup can't be read, or no member responds.
+    """
+    known_changes = [change for change in log.changes if change.revision > log.history.complete_after]
+    first_changes = {change.key: change for change in reversed(known_changes)}
+    heartbeat_keys = {
+        key for incident in find_incidents(known_changes, selection) if incident.repetitions for key in incident.keys
     }
 
-
-def _read_deleted_metadata(deletion: Deletion, tracer: DeletionTracer) -> KubernetesMetadata:
-    return tracer.read_metadata(deletion.key, deletion.first - 1) or KubernetesMetadata()
-
-
-def _is_undone(deletion: Deletion, tracer: DeletionTracer) -> bool:
-    uid = _read_deleted_metadata(deletion, tracer).uid
-    return bool(uid and deletion.successor and parse_kubernetes_metadata(deletion.successor.value).uid == uid)
-
-
-def _is_routine(deletion: Deletion, tracer: DeletionTracer, registry: str) -> bool:
-    """Whether Kubernetes replaces the object, or would remove it again."""
-    if find_replacing_controller(deletion.key, _read_deleted_metadata(deletion, tracer), registry):
-        return True
-    value = tracer.read_value(deletion.key, deletion.first - 1) or deletion.start.value
-    return bool(find_cleanup_reason(deletion.key, value, registry, tracer.exists, time.time()))
-
-
-def _group_deletions(
-    origins: Sequence[Deletion], versions: Sequence[KeyVersion], registry: str
-) -> Iterator[list[Deletion]]:
-    """Yield the runs of deletions, like those of ``kubectl delete --all``; all are ordered newest first."""
-    write_revisions = defaultdict[bytes, list[int]](list)  # by directory, ascending
-    for version in reversed(versions):
-        if version.what in ("created", "changed"):
-            write_revisions[_directory(version.key)].append(version.revision)
-    counts_by_revision = Counter(origin.first for origin in origins)
-
-    def continues(newer: Deletion, older: Deletion) -> bool:
-        # An API server deletes one key at a time, so a revision with several is an incident of its own, with etcdctl.
-        if counts_by_revision[newer.first] > 1 or counts_by_revision[older.first] > 1:
-            return newer.first == older.first
-        directory = _directory(newer.key)
-        if is_container_key(newer.key, registry) or _directory(older.key) != directory:
+    def is_explained(difference: Change) -> bool:
+        first_change = first_changes.get(difference.key)
+        if first_change is None:
             return False
-        revisions = write_revisions[directory]
-        has_write_between = bisect_right(revisions, older.first) != bisect_right(revisions, newer.first)
-        return _are_adjacent(newer.start, older.start) and not has_write_between
+        if difference.key in heartbeat_keys and not difference.is_deletion:
+            return True
+        return _have_same_content(difference, first_change.previous, selection.registry)
 
-    run = list[Deletion]()
-    for origin in origins:
-        if run and not continues(run[-1], origin):
-            yield run
-            run = []
-        run.append(origin)
-    if run:
-        yield run
+    with ExitStack() as stack:
+        old = open_keyspaces(stack, cluster, KeySource(backup.name, backup.manifest.etcd_cluster_id)).snapshot
+        return suggest_restores(find_differences(old, log.newest, selection, is_explained), backup.name, selection)
 
 
-def _suggest_undeletion(run: Sequence[Deletion], selection: KeySelection) -> SuggestedUndo:
-    key, revision, registry = run[0].key, run[0].first, selection.registry
-    if len(run) > 1 and run[-1].first == revision:
-        words = (*_undo_words(revision, revision), *selection.words)
-        return SuggestedUndo(_describe_changes(revision, revision), words)
-    if is_namespace_key(key, registry):
-        name = format_key(key.rpartition(b"/")[2])
-        return SuggestedUndo(f"To restore the deleted namespace {name}", undelete_words(name, registry))
-    what = format_key(key) if len(run) == 1 else f"{plural(len(run), 'object')} in {format_key(_directory(key))}"
-    words = (*_undo_words(run[-1].first, run[0].first), *_object_words([deletion.key for deletion in run], registry))
-    return SuggestedUndo(f"To undo the deletion of {what}, and all that it has caused", words)
-
-
-def _suggest_object_changes(
-    versions: Sequence[KeyVersion], tracer: DeletionTracer, registry: str
-) -> list[SuggestedUndo]:
-    """Suggest undoing the newest changes that are more than a controller's report of a status."""
-    changes = islice((version for version in versions if version.what == "changed"), _MAX_DECODED_CHANGES)
-    run = _take_run(change for change in changes if not _is_controllers_change(change, tracer, registry))
-    run = list(takewhile(lambda change: _directory(change.key) == _directory(run[0].key), run))
-    keys = [change.key for change in run]
-    # Later versions of these keys are status changes, which would otherwise count as conflicts.
-    steps = [version for version in versions if version.key in keys and version.revision >= run[-1].revision]
-    if not run or any(step.what != "changed" for step in steps):
-        return []
-    first, last = run[-1].revision, steps[0].revision
-    return [SuggestedUndo(_describe_changes(first, last), (*_undo_words(first, last), *_object_words(keys, registry)))]
-
-
-def _is_controllers_change(change: KeyVersion, tracer: DeletionTracer, registry: str) -> bool:
-    """Whether a controller has reported a status, or has changed an object that it manages."""
-    if find_replacing_controller(change.key, parse_kubernetes_metadata(change.value), registry):
+def _have_same_content(difference: Change, value: bytes | None, registry: str) -> bool:
+    """Whether a key had this value in the backup, apart from the status of an object."""
+    old_value = difference.previous
+    if old_value == value:
         return True
-    values = (tracer.read_value(change.key, change.revision - 1) or b"", change.value)
-    before, after = map(decode_kubernetes_object, values)
-    if before is None or after is None:
+    if not (old_value and value and parse_kubernetes_key(difference.key, registry)):
         return False
-    for document in (before, after):
-        document.pop("status", None)
-        document["metadata"].pop("managedFields", None)
-        annotations = document["metadata"].pop("annotations", None)
-        if isinstance(annotations, dict):
-            annotations.pop(_ROLLOUT_ANNOTATION, None)
-        document["metadata"]["annotations"] = annotations or {}
-    return before == after
-
-
-def _suggest_plain_changes(versions: Sequence[KeyVersion], selection: KeySelection) -> list[SuggestedUndo]:
-    """Suggest undoing the newest changes, and the newest deletions, of keys that are not Kubernetes objects."""
-
-    def is_plain(version: KeyVersion) -> bool:
-        return parse_kubernetes_key(version.key, selection.registry) is None
-
-    suggestions = []
-    for kinds in (("changed", "terminating", "deleted"), ("deleted",)):
-        candidates = dropwhile(lambda version: not (is_plain(version) and version.what in kinds), versions)  # noqa: B023
-        if run := _take_run(takewhile(is_plain, candidates)):
-            first, last = run[-1].revision, run[0].revision
-            words = (*_undo_words(first, last), *selection.words)
-            suggestions.append(SuggestedUndo(_describe_changes(first, last), words))
-    return list(dict.fromkeys(suggestions))
-
-
-def _take_run(versions: Iterable[KeyVersion]) -> list[KeyVersion]:
-    """The newest changes, up to a gap, the creation of a key, or a second change of the same key."""
-    run, keys = list[KeyVersion](), set[bytes]()
-    for version in versions:
-        is_repeated = version.key in keys and version.what != "terminating"
-        if version.what == "created" or is_repeated or (run and not _are_adjacent(run[-1], version)):
-            break
-        run.append(version)
-        keys.add(version.key)
-    return run
-
-
-def _describe_changes(first: int, last: int) -> str:
-    return f"To undo what was changed in revision {first}" + (f" to {last}" if last != first else "")
-
-
-def _undo_words(first: int, last: int) -> tuple[str, str]:
-    return "--undo", str(first) if first == last else f"{first}..{last}"
-
-
-def _object_words(keys: Sequence[bytes], registry: str) -> tuple[str, ...]:
-    """Options that select these objects, which have the same resource and namespace."""
-    if len(keys) > _MAX_NAMED_KEYS:
-        return ("--prefix", format_key(_directory(keys[0])), *registry_words(registry))
-    return (*(word for key in sorted(keys) for word in ("--key", format_key(key))), *registry_words(registry))
+    return hash_desired_state(old_value) == hash_desired_state(value) != ""

@@ -48,6 +48,11 @@ class DeletedNamespace(NamedTuple):
         """The key of the Namespace object."""
         return namespace_key(self.name, self.registry)
 
+    @property
+    def selection(self) -> KeySelection:
+        """Only the Namespace object."""
+        return KeySelection((single_key_range(self.key),), registry=self.registry)
+
 
 @task("find-namespace")
 def open_state_before_deletion(
@@ -136,7 +141,7 @@ def _iter_candidates(
     Args:
         exists: Whether the namespace exists now. If not, a deletion after which it has existed was not the last one.
     """
-    selection, revisions = KeySelection((single_key_range(namespace.key),)), set[int]()
+    selection, revisions = namespace.selection, set[int]()
     for since in (time.time() - _RECENT_SECONDS, 0.0):
         start = RecoveryTarget(time=since)
         history = read_key_history(cluster, members, selection, start, partial(emit, "warning"))
@@ -213,7 +218,7 @@ def _choose_snapshot_revision(snapshot: Keyspace, namespace: DeletedNamespace, c
         return replace(snapshot, notes=(note, *snapshot.notes))
     if snapshot.member is None:
         return snapshot
-    versions = read_member_history(snapshot.member, KeySelection((single_key_range(namespace.key),)))
+    versions = read_member_history(snapshot.member, namespace.selection)
     tracer = DeletionTracer(snapshot, partial(read_member_history, snapshot.member), namespace.registry)
     tracer.add_versions(versions)
     revisions = [snapshot.revision, *(deletion.first for deletion in find_deletions(versions, namespace.registry)[:1])]

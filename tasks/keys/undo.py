@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from tasks.cluster.keyspace import OldAndNewKey
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
+from tasks.keys.changes import NEARBY_REVISIONS
 from tasks.keys.deletions import find_deletions
+from tasks.keys.dependencies import list_container_keys
 from tasks.keys.history import KeyHistory, KeyVersion, find_revision_gaps, read_key_history
+from tasks.keys.resource_names import resolve_past_resources
 from tasks.keys.selection import KeySelection
-from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, parse_kubernetes_metadata
+from tasks.keys.undo_options import format_revisions
+from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, parse_kubernetes_key, parse_kubernetes_metadata
+from tasks.kubernetes.writers import describe_write, is_internal_key
 from tasks.messages import Command, Message, Options
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
@@ -37,6 +42,10 @@ class ChangesToUndo:
     # their dependents, which is the default.
     deleted: frozenset[bytes] = field(default=frozenset(), repr=False)
     cascading: frozenset[bytes] = field(default=frozenset(), repr=False)
+    # The Kubernetes objects that existed after these revisions, with their values then; and those that were new.
+    results: Mapping[bytes, bytes] = field(default_factory=dict, repr=False)
+    created: frozenset[bytes] = field(default=frozenset(), repr=False)
+    registry: str = DEFAULT_KUBERNETES_PREFIX
 
     @property
     def before(self) -> str:
@@ -52,12 +61,63 @@ class ChangesToUndo:
             metadata = parse_kubernetes_metadata(now.value if now else b"")
             if now is None or (metadata.terminating and metadata.uid == parse_kubernetes_metadata(old.value).uid):
                 return False
+        if now and now.key in self.results and self._has_only_reacted(now.key, self.results[now.key], now.value):
+            return False
         return bool(now and now.mod_revision > self.last) or any(
             item and item.key in self.changed_again for item in pair
         )
 
+    def is_left_to_controllers(self, pair: OldAndNewKey) -> bool:
+        """Whether only Kubernetes itself has changed an existing key in these revisions.
+
+        It corrects that once the cause is undone, and would race with a run that writes the key.
+        """
+        old, now = pair
+        if now is None or now.key not in self.keys:
+            return False
+        if is_internal_key(now.key, self.registry):
+            return True
+        if now.key not in self.results or parse_kubernetes_metadata(now.value).terminating:
+            return False
+        if old is None:  # a namespace can only be deleted together with all of its objects
+            is_kept = self.created.isdisjoint(list_container_keys(now.key, self.registry))
+            return is_kept and describe_write(now.key, None, self.results[now.key], self.registry).is_reaction
+        return _is_same_object(old.value, now.value) and self._has_only_reacted(
+            now.key, old.value, self.results[now.key]
+        )
+
+    def _has_only_reacted(self, key: bytes, earlier: bytes, later: bytes) -> bool:
+        return _is_same_object(earlier, later) and describe_write(key, earlier, later, self.registry).is_reaction
+
     def __str__(self) -> str:
-        return str(self.first) if self.first == self.last else f"{self.first}..{self.last}"
+        return format_revisions(self.first, self.last)
+
+
+def _is_same_object(earlier: bytes, later: bytes) -> bool:
+    before, after = map(parse_kubernetes_metadata, (earlier, later))
+    return bool(before.uid) and (before.uid, before.terminating) == (after.uid, after.terminating)
+
+
+def resolve_undo_resources(cluster: Cluster, selection: KeySelection, text: str) -> tuple[str, ...]:
+    """Find the selected resources, also if their definitions were deleted in the changes to undo.
+
+    Args:
+        cluster: The running cluster, and its stores.
+        selection: With the names that the operator has given.
+        text: See :func:`parse_undo_range`.
+
+    Returns:
+        See :func:`tasks.keys.resource_names.resolve_resources`.
+
+    Raises:
+        InputError: A name is unknown, or several resources have it.
+        EtcdFlowsError: No member responds.
+    """
+    first, _ = parse_undo_range(text)
+    # Kubernetes marks a definition, which shows its names, some time before it deletes the last object.
+    since = replace(first, revision=max(1, first.revision - NEARBY_REVISIONS)) if first.revision else first
+    with connect_to_members(cluster) as members:
+        return resolve_past_resources(cluster, members, selection.list_values("--resource"), selection.registry, since)
 
 
 def read_changes_to_undo(cluster: Cluster, selection: KeySelection, text: str) -> ChangesToUndo:
@@ -135,7 +195,23 @@ def find_changes_to_undo(
     orphaning = {
         deletion.key for deletion in deletions if "orphan" in parse_kubernetes_metadata(deletion.start.value).finalizers
     }
-    return ChangesToUndo(begin, end, keys, changed_again, deleted=deleted, cascading=deleted - orphaning)
+    objects = [
+        version
+        for version in reversed(current)
+        if begin <= version.revision <= end and parse_kubernetes_key(version.key, registry)
+    ]
+    last_values = {version.key: version.value for version in objects}
+    return ChangesToUndo(
+        begin,
+        end,
+        keys,
+        changed_again,
+        deleted=deleted,
+        cascading=deleted - orphaning,
+        results={key: value for key, value in last_values.items() if value},
+        created=frozenset(version.key for version in objects if version.what == "created"),
+        registry=registry,
+    )
 
 
 def resolve_revision_range(history: KeyHistory, first: RecoveryTarget, last: RecoveryTarget) -> tuple[int, int]:

@@ -22,6 +22,7 @@ class ResourceDefinition:
     # An API server can't list any object of the resource if one is stored in another version (seen on 1.34.3).
     versions: frozenset[str]
     stored_versions: frozenset[str]  # in which objects may have been stored
+    names: frozenset[str]  # by which kubectl knows it, in lower case
 
 
 def definition_key(resource: str, registry: str) -> bytes:
@@ -38,6 +39,8 @@ def parse_resource_definition(value: bytes) -> ResourceDefinition | None:
     group, plural = get_field(document, "spec", "group"), get_field(document, "spec", "names", "plural")
     if not (group and plural):
         return None
+    names = [get_field(document, "spec", "names", field) for field in ("plural", "singular", "kind")]
+    names += get_items(document, "spec", "names", "shortNames")
     return ResourceDefinition(
         group=str(group),
         kind=str(get_field(document, "spec", "names", "kind")),
@@ -45,6 +48,7 @@ def parse_resource_definition(value: bytes) -> ResourceDefinition | None:
         is_namespaced=get_field(document, "spec", "scope") != "Cluster",
         versions=frozenset(str(get_field(version, "name")) for version in get_items(document, "spec", "versions")),
         stored_versions=frozenset(map(str, get_items(document, "status", "storedVersions"))),
+        names=frozenset(str(name).lower() for name in names if name),
     )
 
 

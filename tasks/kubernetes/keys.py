@@ -31,7 +31,8 @@ _STORED_AS = {
 }
 _RESOURCE_BY_STORED_NAME = {stored: called for called, stored in _STORED_AS.items()}
 
-_RESOURCE_ALIASES = {
+#: The short names of built-in resources (`kubectl api-resources`), and names that lack the group of their keys.
+RESOURCE_ALIASES = {
     "po": "pods",
     "svc": "services",
     "ep": "endpoints",
@@ -47,6 +48,19 @@ _RESOURCE_ALIASES = {
     "ds": "daemonsets",
     "cj": "cronjobs",
     "ing": "ingresses",
+    "ev": "events",
+    "limits": "limitranges",
+    "quota": "resourcequotas",
+    "rc": "replicationcontrollers",
+    "hpa": "horizontalpodautoscalers",
+    "csr": "certificatesigningrequests",
+    "ip": "ipaddresses",
+    "netpol": "networkpolicies",
+    "pdb": "poddisruptionbudgets",
+    "psp": "podsecuritypolicies",
+    "pc": "priorityclasses",
+    "sc": "storageclasses",
+    "vac": "volumeattributesclasses",
     "crd": "customresourcedefinitions.apiextensions.k8s.io",
     "crds": "customresourcedefinitions.apiextensions.k8s.io",
     "customresourcedefinitions": "customresourcedefinitions.apiextensions.k8s.io",
@@ -90,7 +104,7 @@ def resource_key_prefixes(resource: str, registry: str = DEFAULT_KUBERNETES_PREF
         resource: ``pods``, ``po``, ``deployments.apps``, ``widgets.example.com``.
     """
     head = normalize_registry_prefix(registry)
-    plural, _, group = _RESOURCE_ALIASES.get(resource, resource).partition(".")
+    plural, _, group = RESOURCE_ALIASES.get(resource, resource).partition(".")
     directories = []
     # Built-in resources are stored without their group. Other groups have a dot, and may end in .k8s.io, too.
     if "." not in group or group.endswith(".k8s.io"):

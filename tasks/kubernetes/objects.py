@@ -82,10 +82,15 @@ def get_items(document: Any, *path: str) -> list[Any]:
     return items if isinstance(items, list) else []
 
 
+def list_built_in_kinds() -> list[tuple[str, str]]:
+    """Group and kind of all that Kubernetes itself defines; the core group is empty."""
+    names = (name.partition(" ") for name in _load_table()["kinds"])
+    return [(api.rpartition("/")[0], kind) for api, _, kind in names]
+
+
 def is_built_in_kind(group: str, kind: str) -> bool:
     """Whether Kubernetes itself defines a kind. Only its own groups may have no dot."""
-    names = (name.partition(" ") for name in _load_table()["kinds"])
-    groups = {api.rpartition("/")[0] for api, _, known_kind in names if known_kind == kind}
+    groups = {known_group for known_group, known_kind in list_built_in_kinds() if known_kind == kind}
     return group in groups or (bool(groups) and "." not in group)
 
 

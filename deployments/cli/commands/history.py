@@ -1,8 +1,8 @@
-"""``etcd-flows history``: all versions of keys, and the command that restores one."""
+"""``etcd-flows history``: what has happened to keys, and the command that undoes it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -15,86 +15,32 @@ from deployments.cli.command_builder import (
     json_option,
     with_flow_options,
 )
+from deployments.cli.commands.history_report import (
+    BackupComparison,
+    HistoryReport,
+    IncidentEntry,
+    KeyHistoryEntry,
+    format_iso_time,
+)
 from deployments.cli.commands.history_values import print_changes, print_version
 from deployments.cli.options import show_secrets_option
-from deployments.cli.output import print_message, print_report, truncate_rows
+from deployments.cli.output import print_message, print_report
 from flows.declarations.backups import RestoreKeys
-from tasks.errors import InputError
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_to_members
-from tasks.keys.deletions import DeletionTracer
-from tasks.keys.history import KeyEventKind, KeyHistory, KeyVersion, read_key_history
+from tasks.etcd.failover import MemberClients
+from tasks.keys.change_log import ChangeLog, read_change_log
+from tasks.keys.history import read_key_history
+from tasks.keys.resource_names import resolve_past_resources
 from tasks.keys.selection import KeySelection, build_key_selection
-from tasks.keys.suggestions import suggest_undos
+from tasks.keys.source import find_older_backup
+from tasks.keys.suggestions import compare_with_backup, suggest_undos
 from tasks.keys.value_text import ValueFormatter
+from tasks.kubernetes.keys import parse_kubernetes_key
 from tasks.messages import Command, Message
-from tasks.output.blocks import Block, CommandLine, Headline, Table, Text
-from tasks.output.keys import KeyName
-from tasks.output.report import RenderOnly, Report
-from tasks.output.units import format_size
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-
-
-class KeyHistoryEntry(KeyName):
-    """A key after one change."""
-
-    revision: int
-    what: KeyEventKind
-    at: str | None
-    """When it happened, ISO 8601, UTC; null if that was not recorded."""
-    bytes: int
-    """Size of the value."""
-    before_restore: bool
-    """Whether the cluster was restored since, perhaps to a state without this change."""
-
-    @classmethod
-    def from_version(cls, version: KeyVersion) -> KeyHistoryEntry:
-        """Describe a version, without its value."""
-        return cls(
-            **KeyName.from_bytes(version.key).model_dump(),
-            revision=version.revision,
-            what=version.what,
-            at=None if version.at is None else datetime.fromtimestamp(version.at, UTC).isoformat(),
-            bytes=len(version.value),
-            before_restore=version.before_restore,
-        )
-
-
-class HistoryReport(Report):
-    """Output of ``history``."""
-
-    cluster: str
-    versions: list[KeyHistoryEntry]
-    """Newest first."""
-    undo_commands: RenderOnly[list[CommandLine]]
-
-    def render(self) -> Iterator[Block]:
-        """Yield one row per version, and how to undo the newest changes."""
-        if not self.versions:
-            yield Text(
-                "no change of these keys was found; for older ones that continuous-backup has stored, set --since"
-            )
-            return
-        headings = ["revision", "time (UTC)", "what", "value"]
-        rows = [_format_cells(version) for version in self.versions]
-        if len({(version.key, version.key_base64) for version in self.versions}) == 1:
-            yield Headline(f"{self.versions[0].printable}:")
-        else:
-            headings.append("key")
-            rows = [[*row, version.printable] for row, version in zip(rows, self.versions, strict=True)]
-        yield Table.of(headings, truncate_rows(rows))
-        for command in self.undo_commands:
-            yield Text("")
-            yield command
-
-
-def _format_cells(version: KeyHistoryEntry) -> list[str]:
-    return [
-        str(version.revision),
-        f"{datetime.fromisoformat(version.at):%Y-%m-%d %H:%M:%S}" if version.at else "",
-        f"{version.what} (before a restore)" if version.before_restore else version.what,
-        "" if version.what == "deleted" else format_size(version.bytes),
-    ]
 
 
 @click.command(
@@ -102,6 +48,7 @@ def _format_cells(version: KeyHistoryEntry) -> list[str]:
     cls=CommandWithProgress,
     examples=(
         "prod-a /config/shop",
+        "prod-a --namespace shop",
         "prod-a --resource configmaps --namespace shop --name settings",
         "prod-a /config/shop --diff 57904",
         "prod-a --resource deployments --namespace shop --diff 57904..58211",
@@ -110,7 +57,7 @@ def _format_cells(version: KeyHistoryEntry) -> list[str]:
 @cluster_argument
 @click.argument("keys", nargs=-1, metavar="[KEY]...")
 @with_flow_options(RestoreKeys, "prefixes", "resources", "namespaces", "names", "kubernetes_prefix")
-@click.option("--since", default="", metavar="TIME", help="Read stored changes since TIME (UTC); default: last day.")
+@click.option("--since", default="", metavar="TIME", help="Look back to TIME (UTC); default: the last day.")
 @click.option("--show", default=0, metavar="REVISION", help="Print the value of one key at this revision.")
 @click.option("--diff", default="", metavar="REVISION[..REVISION]", help="Show what these changes did to the values.")
 @show_secrets_option
@@ -136,10 +83,10 @@ def run_history(
     out: Path | None,
     as_json: bool,
 ) -> int:
-    """List all versions of keys, and how to restore one.
+    """List what has happened to keys, and how to undo it.
 
-    Versions since the last compaction are read from the cluster. Older versions, and when each was written, come from
-    the changes that continuous-backup stored.
+    Changes since the last compaction are read from the cluster. Older ones, and when each was made, come from
+    continuous-backup. Without those, the keys are compared with the newest backup from before the compaction.
     """
     if bool(show) + bool(diff) + as_json > 1:
         raise InputError("--show, --diff and --json each print something else", remedy="give only one of them")
@@ -149,36 +96,69 @@ def run_history(
     cluster = load_cluster_with_secrets(cluster_name)
     start = parse_utc_time(since) if since else datetime.now(UTC) - timedelta(days=1)
     target = RecoveryTarget(time=start.timestamp())
+    latest_backup_time = target.time if since else math.inf
     with connect_to_members(cluster) as members:
-        history = read_key_history(
-            cluster,
-            members,
-            selection,
-            target,
-            lambda text: print_message(Message("versions may be missing: ", text), "warning", stderr=True),
-        )
-        tracer = DeletionTracer.for_cluster(cluster, members, target, kubernetes_prefix)
-        undo_commands = [] if diff or show or as_json else list(suggest_undo_commands(history, selection, tracer))
+        resources = resolve_past_resources(cluster, members, resources, kubernetes_prefix, target, latest_backup_time)
+        selection = selection.with_resources(resources)
+        if not (diff or show):
+            report = build_history_report(cluster, members, selection, target, latest_backup_time)
+            return print_report(report, as_json=as_json)
+        history = read_key_history(cluster, members, selection, target, _warn)
     formatter = ValueFormatter(show_secrets, kubernetes_prefix)
     if diff:
         return print_changes(cluster, members.cluster_id, history, diff, formatter)
-    if show:
-        return print_version(history.versions, show, out, formatter)
-    report = HistoryReport(
+    return print_version(history.versions, show, out, formatter)
+
+
+def build_history_report(
+    cluster: Cluster, members: MemberClients, selection: KeySelection, since: RecoveryTarget, latest_backup_time: float
+) -> HistoryReport:
+    """Find the incidents in the known changes, and compare with a backup if those don't reach back far enough.
+
+    Args:
+        cluster: Its stores have older changes and backups.
+        members: The running cluster.
+        selection: The keys that were asked for.
+        since: The time to look back to.
+        latest_backup_time: Unix time; later backups are not compared.
+
+    Returns:
+        The report; what can't be read from the stores is printed as a warning.
+
+    Raises:
+        EtcdFlowsError: No member responds.
+    """
+    log = read_change_log(cluster, members, selection, since, _warn)
+    history = log.history
+    incidents = [IncidentEntry.from_suggestion(suggestion) for suggestion in suggest_undos(log, selection)]
+    is_complete = not history.complete_after or history.stored_since.get(history.complete_after, math.inf) <= since.time
+    return HistoryReport(
         cluster=cluster.name,
+        incidents=incidents,
         versions=[KeyHistoryEntry.from_version(version) for version in history.versions],
-        undo_commands=undo_commands,
+        known_after_revision=history.complete_after,
+        known_since=format_iso_time(log.find_start_time(selection.registry)),
+        is_complete=is_complete,
+        comparison=None if is_complete else _compare_with_backup(cluster, members, log, selection, latest_backup_time),
+        has_objects=any(parse_kubernetes_key(version.key, selection.registry) for version in history.versions),
+        lost_keys_command=history.replaced and Command("restore-keys", "--from", history.replaced, *selection.words),
     )
-    return print_report(report, as_json=as_json)
 
 
-def suggest_undo_commands(
-    history: KeyHistory, selection: KeySelection, tracer: DeletionTracer
-) -> Iterator[CommandLine]:
-    """Yield how to undo the newest incidents, and how to find what a restore has replaced."""
-    versions = [version for version in history.versions if not version.before_restore]
-    for suggestion in suggest_undos(versions, selection, tracer):
-        yield CommandLine(Command(suggestion.command, *suggestion.words), suggestion.purpose)
-    if history.replaced:
-        command = Command("restore-keys", "--from", history.replaced, *selection.words)
-        yield CommandLine(command, "The cluster was restored since. To find, and restore, what was lost then")
+def _compare_with_backup(
+    cluster: Cluster, members: MemberClients, log: ChangeLog, selection: KeySelection, latest_time: float
+) -> BackupComparison | None:
+    backup = find_older_backup(cluster, members.cluster_id, log.history.complete_after, latest_time, _warn)
+    if backup is None:
+        return None
+    try:
+        suggestions = compare_with_backup(cluster, backup, log, selection)
+    except EtcdFlowsError as error:
+        _warn(Message(f"backup {backup.name} can't be compared: ", error.message))
+        return None
+    incidents = [IncidentEntry.from_suggestion(suggestion) for suggestion in suggestions]
+    return BackupComparison(backup=backup.name, at=format_iso_time(backup.as_of), incidents=incidents)
+
+
+def _warn(text: str | Message) -> None:
+    print_message(Message("changes may be missing: ", text), "warning", stderr=True)

@@ -31,7 +31,7 @@ _REPORTS = {
     "client-certificate": "client_certificate:ClientCertificateReport",
     "deploy": "deploy:DeployReport",
     "doctor": "doctor:DoctorReport",
-    "history": "history:HistoryReport",
+    "history": "history_report:HistoryReport",
     "locks": "locks:LocksReport",
     "logs": "logs:LogsReport",
     "monitoring": "monitoring:MonitoringExportReport",

@@ -33,6 +33,7 @@ from tasks.cluster.keyspace import (
 from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.rpc import KeyValue
+from tasks.keys.resource_names import resolve_resources
 from tasks.keys.selection import KeySelection, build_key_selection
 from tasks.keys.value_text import ValueFormatter, ValueNotShown
 from tasks.messages import Command, Message
@@ -155,6 +156,7 @@ def run_snapshots_get(
     selection = build_key_selection(keys, prefixes, resources, namespaces, names, kubernetes_prefix)
     formatter = ValueFormatter(show_secrets, kubernetes_prefix)
     with _open_keyspace(cluster_name, snapshot, store, scratch) as keyspace:
+        selection = selection.with_resources(resolve_resources(resources, [keyspace], kubernetes_prefix))
         items = _iter_selected(keyspace, selection)
         if diff:
             with connect_to_members(load_cluster_with_secrets(cluster_name)) as members:

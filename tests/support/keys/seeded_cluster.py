@@ -132,12 +132,9 @@ def create_seeded_cluster(root: Path, releases: Path) -> SeededCluster:
 def back_up_with_changes(seeded: SeededCluster) -> Iterator[None]:
     """Take a snapshot, and store the changes after it."""
     with seeded.client() as client:
-        lineage, after, started = (
-            f"{client.status().cluster_id}.{seeded.back_up()}",
-            client.newest_revision(),
-            time.time(),
-        )
-        with ChangeWatcher(client, lineage, after, started) as follower:
+        manifest = run_backup([seeded.member], seeded.store).manifest
+        lineage = f"{client.status().cluster_id}.{manifest.id}"
+        with ChangeWatcher(client, lineage, manifest.revision_min, time.time()) as follower:
             yield
             changes = follower.next_segment()
             assert changes

@@ -32,7 +32,7 @@ from tasks.keys.apply import (
 from tasks.keys.compare import KeyComparison, compare_keyspaces
 from tasks.keys.plan import KeyRestorePolicy, decide_key_outcome, load_key_plan
 from tasks.keys.selection import KeySelection, build_key_selection
-from tests.support.config.etcd_specs import make_etcd_settings
+from tests.support.config.etcd_specs import make_cluster, make_etcd_settings
 from tests.support.keys.key_spaces import json_object, make_key_value, protobuf_object
 from tests.support.keys.plan_model import (
     EVERYTHING,
@@ -303,7 +303,9 @@ def test_owners_are_written_before_their_dependents(tmp_path: Path) -> None:
         plan, as_snapshot(make_etcd({**old, **encrypted, b"/plain": b"x"})), now.live(), TransactionLimits(), pause=0.0
     )
     assert (applied.done["add"], applied.lost) == (5, 0)
-    assert "restart kube-controller-manager" in str(KeysWrittenReport.from_progress(plan, applied, RestoreKeys()))
+    assert "restart kube-controller-manager" in str(
+        KeysWrittenReport.from_progress(make_cluster(), plan, applied, RestoreKeys())
+    )
     written_keys = sorted(now.data, key=lambda key: now.data[key].mod_revision)
     assert written_keys[-1] == b"/registry/a/s/pod"
     assert written_keys.index(deployment_key) < written_keys.index(set_key)
