@@ -39,6 +39,7 @@ class Burst:
     hints: set[Hashable] = field(default_factory=set)
     cluster_wide_hints: set[Hashable] = field(default_factory=set)
     is_cluster_wide: bool = False  # whether all of its objects are
+    encrypted_keys: set[bytes] = field(default_factory=set)  # of written objects, which join the nearest writer
 
     def __post_init__(self) -> None:
         self.keys = {change.key for change in self.changes}
@@ -67,6 +68,7 @@ class Burst:
         self.first = min(self.first, other.first, key=attrgetter("revision"))
         self.last = max(self.last, other.last, key=attrgetter("revision"))
         self.writer = other.writer if self.writer is None else self.writer
+        self.encrypted_keys |= other.encrypted_keys
         self.ties |= other.ties
         self.hints |= other.hints
         self.cluster_wide_hints |= other.cluster_wide_hints
@@ -106,6 +108,7 @@ def start_burst(change: Change, registry: str) -> Burst:
         hints,
         cluster_wide_hints=set() if namespace else set(hints),
         is_cluster_wide=not namespace,
+        encrypted_keys={change.key} if is_encrypted else set(),
     )
 
 
@@ -172,11 +175,13 @@ def merge_object_bursts(bursts: Sequence[Burst]) -> list[Burst]:
 
 
 def find_doubtful_keys(burst: Burst, others: Iterable[Burst]) -> list[bytes]:
-    """The keys that the same command may have changed, although they have nothing in common with the burst."""
-    return sorted(
-        key
-        for other in others
-        if other is not burst and other.has_same_actor(burst) and (other.is_cluster_wide or other.action == "delete")
-        if burst.may_continue_with(other) and other.may_continue_with(burst)
-        for key in other.keys - burst.keys
-    )
+    """The keys of other bursts that the same command may have changed, although nothing shows that."""
+    keys = set[bytes]()
+    for other in others:
+        if other is burst or not (burst.may_continue_with(other) and other.may_continue_with(burst)):
+            continue
+        if other.has_same_actor(burst) and (other.is_cluster_wide or other.action == "delete"):
+            keys |= other.keys
+        elif other.action == burst.action and other.is_related(burst):
+            keys |= other.encrypted_keys
+    return sorted(keys - burst.keys)

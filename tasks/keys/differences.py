@@ -14,7 +14,7 @@ from tasks.cluster.keyspace import (
     pair_by_key,
     prefix_key_range,
 )
-from tasks.keys.bursts import merge_object_bursts, start_burst
+from tasks.keys.bursts import Burst, merge_object_bursts, start_burst
 from tasks.keys.changes import Change, TimeSpan, is_routine_deletion
 from tasks.keys.dependencies import list_container_keys
 from tasks.keys.history import KeyEventKind, KeyVersion
@@ -81,7 +81,7 @@ def find_differences(
     # The compaction may have happened in the middle of a deletion, which can only be undone as a whole.
     objects = [change for change in objects if change.is_deletion or not is_explained(change)]
     objects.sort(key=lambda change: change.time or _ANY_TIME)
-    incidents += build_incidents(merge_object_bursts([start_burst(change, registry) for change in objects]))
+    incidents += build_incidents(merge_object_bursts([_start_burst(change, registry) for change in objects]))
     plain_changes = [
         change
         for change in requested
@@ -133,6 +133,18 @@ def _describe_difference(key: bytes, pair: OldAndNewKey, current: Keyspace, regi
     )
 
 
+def _is_unreadable_write(change: Change) -> bool:
+    """Nothing shows when an encrypted object was written, or by whom: it may have been at any time since the backup."""
+    return not change.is_deletion and change.document is None
+
+
+def _start_burst(change: Change, registry: str) -> Burst:
+    burst = start_burst(change, registry)
+    if _is_unreadable_write(change):
+        burst.action = change.version.what
+    return burst
+
+
 def _extract_releases(changes: Sequence[Change], registry: str) -> tuple[list[Incident], list[Change]]:
     """Return an incident for each release whose records differ, and all other changes."""
     deleted_keys = {change.key for change in changes if change.is_deletion}
@@ -143,7 +155,8 @@ def _extract_releases(changes: Sequence[Change], registry: str) -> tuple[list[In
             changes_by_release[release] = []
     other_changes = list[Change]()
     for change in changes:
-        release = find_release(change, changes_by_release, registry) if changes_by_release else None
+        may_belong = not _is_unreadable_write(change) or parse_record_key(change.key, registry)
+        release = find_release(change, changes_by_release, registry) if may_belong else None
         (changes_by_release[release] if release else other_changes).append(change)
     incidents = [
         Incident(sorted(release_changes, key=lambda change: change.revision), release=release)

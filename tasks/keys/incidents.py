@@ -115,7 +115,9 @@ def find_incidents(changes: Sequence[Change], selection: KeySelection) -> list[I
 
 def build_incidents(bursts: Sequence[Burst]) -> Iterator[Incident]:
     """Yield an incident for each burst of changes of objects."""
-    candidates = [burst for burst in bursts if burst.is_cluster_wide or burst.action == "delete"]
+    candidates = [
+        burst for burst in bursts if burst.is_cluster_wide or burst.action == "delete" or burst.encrypted_keys
+    ]
     for burst in bursts:
         yield Incident(_sort_changes(burst.changes), doubtful_keys=find_doubtful_keys(burst, candidates))
 

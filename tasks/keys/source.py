@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -137,7 +138,7 @@ def find_older_backup(
         cluster: Its stores are searched.
         cluster_id: etcd's id of the running cluster.
         revision: All changes after this one are known.
-        latest_time: Unix time; later states are ignored too.
+        latest_time: Unix time; later states are ignored too, unless there are only such. Then it is the oldest.
         warn: Called with a message if the stores can't be read.
 
     Returns:
@@ -157,8 +158,9 @@ def find_older_backup(
     except EtcdFlowsError as error:
         warn(Message("backups can't be listed: ", error.message))
         return None
-    older_states = (state for state in states if state.revision < revision and state.as_of <= latest_time)
-    return max(older_states, key=lambda state: (state.revision, state.as_of), default=None)
+    older_states = sorted((state for state in states if state.revision < revision), key=attrgetter("revision", "as_of"))
+    candidates = [state for state in older_states if state.as_of <= latest_time] or older_states[:1]
+    return candidates[-1] if candidates else None
 
 
 def snapshot_expiry_notes(cluster: Cluster, entry: CatalogEntry) -> tuple[str | Message, ...]:

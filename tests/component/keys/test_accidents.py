@@ -88,7 +88,7 @@ def wait_until_running(cluster: KubernetesCluster, namespace: str) -> dict[str, 
 
     def is_running() -> bool:
         phases = cluster.api.kubectl("-n", namespace, "get", "pvc,pods", "-ojsonpath={..status.phase}").split()
-        return phases == ["Bound", *["Pending"] * 4]
+        return phases[:5] == ["Bound", *["Pending"] * 4]  # without nodes, the Pods of a rollout stay too
 
     wait_until("the application runs", is_running, 180, max_interval=2)
     return describe_objects(cluster, namespace)

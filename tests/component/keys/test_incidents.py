@@ -159,7 +159,7 @@ def test_the_suggestion_for_a_deleted_crd_restores_its_objects_and_nothing_else(
     cluster.api.kubectl("label", "crd", "tenants.example.com", "unrelated=yes")
     cluster.api.kubectl("delete", "crd", "gateways.acme.io")
     wait_until_gone(cluster, "edge", [settings])
-    (suggestion,) = list_suggestions(cluster, "--resource", "crd")
+    suggestion, _ = list_suggestions(cluster, "--resource", "crd")
     assert list_suggestions(cluster, "--resource", "gateways.acme.io", "--namespace", "edge") == [suggestion]
     assert list_suggestions(cluster, "--resource", "configmaps", "--namespace", "edge") == [suggestion]
     too_late = f"{int(suggestion[1]) + 1}..{cluster.read_revision()}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 import subprocess
@@ -154,9 +155,10 @@ def run(*words: str) -> str:
 
 
 def run_printed_command(seeded: SeededCluster, prefix: str) -> str:
-    """Run the only command that ``history`` prints, and apply its plan; return the listing before the command."""
+    """Run the only command that ``history`` prints, and apply its plan; return all that it has printed."""
     file = str(seeded.file)
-    listing, command = run("history", file, "--prefix", prefix).split("etcd-flows ")
+    listing = run("history", file, "--prefix", prefix)
+    (command,) = re.findall("etcd-flows (restore-keys .*)", listing)
     plan_report = json.loads(run(*shlex.split(command), "--json"))
     run("restore-keys", file, "--apply", plan_report["plan"], "--confirm", "prod-a")
     return listing
@@ -172,6 +174,30 @@ def test_the_command_that_history_prints_undoes_the_change(seeded: SeededCluster
         raw_client(client).delete(b"/config/shop/replicas")
         run_printed_command(seeded, "/config/")
         assert {item.key: item.value for item in client.get_prefix(b"/config/shop/")} == before
+    listing = run("history", str(seeded.file), "--prefix", "/config/")
+    assert "an undo: 2 keys restored by restore-keys" in listing
+    assert "etcd-flows restore-keys" not in listing
+
+
+def test_compacted_changes_are_found_by_comparing_with_a_backup(tmp_path: Path, etcd_release_dir: Path) -> None:
+    seeded = create_seeded_cluster(tmp_path, etcd_release_dir)
+    words, before = ("history", str(seeded.file), "--prefix", "/app/"), {b"/app/a": b"good", b"/app/b": b"good"}
+    try:
+        with seeded.client() as client:
+            assert run(*words) == "No change of these keys was found.\n"
+            write(client, dict.fromkeys(map(bytes.decode, before), "good"))
+            seeded.member.etcdctl("compact", str(client.put(b"/later", b"")))
+            result = invoke(words)
+            assert (result.exit_code, "It is unknown what they did" in result.stdout) == (1, True)
+            backup = seeded.back_up()
+            write(client, {"/app/a": "wrong", "/app/b": None, "/app/new": "kept"})
+            revision = client.put(b"/later", b"")
+            seeded.member.etcdctl("compact", str(revision))
+            listing = run_printed_command(seeded, "/app/")
+            assert f"compacted the changes up to revision {revision}.\nBetween backup {backup}" in listing
+            assert {item.key: item.value for item in client.get_prefix(b"/app/")} == before | {b"/app/new": b"kept"}
+    finally:
+        seeded.member.stop()
 
 
 def test_keys_deleted_by_a_cluster_restore_can_be_restored(seeded: SeededCluster) -> None:

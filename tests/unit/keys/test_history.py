@@ -1,22 +1,18 @@
-"""All versions of keys, wherever they are stored, and the commands that undo the last changes and nothing else."""
+"""All versions of keys, wherever they are stored, and the ranges of them that can be undone."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from deployments.cli.commands.history import suggest_undo_commands
 from deployments.cli.commands.history_values import print_changes
 from tasks.errors import InputError, StoreError
 from tasks.etcd.failover import MemberClients
 from tasks.etcd.watch import KeyChange
-from tasks.keys.deletions import DeletionTracer
 from tasks.keys.history import (
-    KeyEventKind,
     KeyHistory,
     KeyVersion,
     _add_stored_changes,
@@ -24,7 +20,7 @@ from tasks.keys.history import (
     _iter_versions,
     read_key_history,
 )
-from tasks.keys.selection import KeySelection, build_key_selection
+from tasks.keys.selection import build_key_selection
 from tasks.keys.source import snapshot_expiry_notes
 from tasks.keys.undo import find_changes_to_undo, parse_undo_range
 from tasks.keys.value_text import ValueFormatter
@@ -36,116 +32,12 @@ from tasks.snapshots.catalog.segments import encode_segment
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config import etcd_specs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
-from tests.support.keys.key_spaces import make_key_value, make_keyspace, protobuf_object
+from tests.support.keys.key_spaces import make_key_value, protobuf_object
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add_segments, make_changes, put_record
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, only_snapshot, read_store_catalog
 
-NAMESPACE, POD, SETTINGS = (b"/registry/%b" % name for name in (b"namespaces/s", b"pods/s/a", b"configmaps/s/c"))
+NAMESPACE = b"/registry/namespaces/s"
 DAY = RecoveryTarget(time=NOW.timestamp() - 86400)
-MANY: list[tuple[int, bytes, KeyEventKind]] = [
-    (1000 + number, b"/%03d" % number, "deleted") for number in range(1, 301)
-]
-
-
-def suggest(versions: list[KeyVersion], selection: KeySelection) -> list[str]:
-    """The options of the commands for the selected keys, if the history has these versions, newest first."""
-    tracer = DeletionTracer(
-        make_keyspace({NAMESPACE: b"{}"}),
-        lambda keys: [version for version in versions if version.key in keys],
-        selection.registry,
-    )
-    history = KeyHistory([version for version in versions if version.key in selection])
-    return [
-        str(undo.command)[str(undo.command).index("--") :] for undo in suggest_undo_commands(history, selection, tracer)
-    ]
-
-
-@pytest.mark.parametrize(
-    ("changes", "expected_undo"),
-    [
-        ([(1, b"/a", "created"), (2, b"/b", "created"), (3, b"/a", "changed"), (4, b"/b", "deleted")], ["3..4"]),
-        ([(1, b"/a", "created"), (5, b"/b", "changed"), (9, b"/b", "changed")], ["9"]),
-        ([(900, b"/a", "deleted"), (1000, b"/a", "created"), *MANY], ["1001..1300"]),
-        ([(50, b"/a", "changed"), (100, b"/a", "deleted"), (105, b"/a", "created")], ["100"]),
-        ([*MANY, (1305, b"/alive", "changed"), (1306, b"/alive", "changed")], ["1306", "1001..1300"]),
-        ([(5, b"/a", "created")], []),
-        ([(5, b"/a", "changed"), (848, b"/b", "deleted")], ["848"]),
-    ],
-    ids=["mistakes", "changed", "many-deleted", "created-again", "heartbeats", "new", "far-apart"],
-)
-def test_undoing_the_newest_changes_is_suggested(
-    changes: list[tuple[int, bytes, KeyEventKind]], expected_undo: list[str]
-) -> None:
-    versions = [KeyVersion(number, key, change_kind, None, b"") for number, key, change_kind in reversed(changes)]
-    commands = suggest(versions, build_key_selection(prefixes=[""]))
-    assert commands == [f"--undo {undo} --prefix ''" for undo in expected_undo]
-
-
-DELETION: list[tuple[int, bytes, KeyEventKind]] = [
-    (5, NAMESPACE, "terminating"),
-    (6, POD, "changed"),
-    (7, SETTINGS, "deleted"),
-    (8, POD, "deleted"),
-    (10, NAMESPACE, "deleted"),
-]
-
-
-@pytest.mark.parametrize(
-    ("changes", "options"),
-    [
-        (DELETION, ["--undelete s"]),
-        (DELETION[:3], ["--undelete s"]),
-        (DELETION[2:], ["--undelete s"]),
-        ([*DELETION, (11, NAMESPACE, "created"), (12, b"/a", "changed")], ["--undelete s", "--undo 12 --prefix ''"]),
-    ],
-    ids=["deleted", "terminating", "start-compacted", "later-change"],
-)
-def test_no_revisions_are_suggested_for_a_deleted_namespace(
-    changes: list[tuple[int, bytes, KeyEventKind]], options: list[str]
-) -> None:
-    assert suggest(make_versions(changes), build_key_selection(prefixes=[""])) == options
-
-
-def make_versions(changes: list[tuple[int, bytes, KeyEventKind]]) -> list[KeyVersion]:
-    """Versions, newest first. Each key is its own UID, and only the Pod has an owner."""
-    versions = []
-    for revision, key, kind in reversed(changes):
-        owners = [("ConfigMap", "c", SETTINGS.decode())] if key == POD else []
-        value = protobuf_object(f"r{revision}", key.decode(), *owners, deleted=9 if kind == "terminating" else 0)
-        versions.append(KeyVersion(revision, key, kind, None, b"" if kind == "deleted" else value))
-    return versions
-
-
-A, B = (b"/registry/secrets/s/" + name for name in (b"a", b"b"))
-CRD, WIDGET = b"/registry/apiextensions.k8s.io/customresourcedefinitions/ws.a.io", b"/registry/a.io/ws/s/w"
-CRD_DELETION = [(3, CRD + b"2", "changed"), (5, CRD, "terminating"), (6, WIDGET, "deleted"), (7, CRD, "deleted")]
-
-
-@pytest.mark.parametrize(
-    ("changes", "resource", "expected"),
-    [
-        (CRD_DELETION, "crd", [("5", CRD)]),
-        (CRD_DELETION, "ws.a.io", [("5", CRD)]),
-        ([(5, SETTINGS, "deleted"), (6, POD, "terminating"), (7, POD, "deleted")], "pods", [("5", SETTINGS)]),
-        ([(6, POD, "terminating"), (7, POD, "deleted")], "pods", []),
-        ([(5, A, "deleted"), (6, B, "deleted")], "secrets", [("5..6", A, B)]),
-        ([(5, A, "deleted"), (99, B, "deleted")], "secrets", [("99", B), ("5", A)]),
-        ([(5, A, "deleted"), (6, A, "created"), (99, B, "changed")], "secrets", [("99", B)]),
-    ],
-    ids=["crd", "custom-resource", "owner", "replaced-pod", "one-command", "two-incidents", "undone"],
-)
-def test_each_suggestion_starts_with_the_cause_of_one_incident(
-    changes: list[tuple[int, bytes, KeyEventKind]], resource: str, expected: list[tuple[Any, ...]]
-) -> None:
-    created: list[tuple[int, bytes, KeyEventKind]] = [(1, key, "created") for key in (A, B, CRD, WIDGET, POD, SETTINGS)]
-    assert suggest(make_versions(created + changes), build_key_selection(resources=[resource])) == [
-        " --key ".join([f"--undo {undo}", *(key.decode() for key in keys)]) for undo, *keys in expected
-    ]
-
-
-def test_objects_that_were_deleted_in_one_revision_are_one_incident() -> None:
-    versions = make_versions([(1, A, "created"), (1, SETTINGS, "created"), (5, A, "deleted"), (5, SETTINGS, "deleted")])
-    assert suggest(versions, build_key_selection(namespaces=["s"])) == ["--undo 5 --namespace s"]
 
 
 TIMES = {50: 500.9, 45: 450.0, 40: 400.0, 30: None, 20: 200.0}
@@ -186,14 +78,6 @@ def test_a_comparison_with_a_value_from_before_a_restore_says_so(capsys: pytest.
     heading, _, *lines = capsys.readouterr().out.splitlines()
     assert heading == "revision 1005: /a changed, compared with its value before a restore"
     assert lines == ["  -old", "  +new"]
-
-
-def test_the_printed_commands_have_the_prefix_of_the_api_server() -> None:
-    versions = make_versions(
-        [(1, b"/b/roles/a", "created"), (5, b"/b/roles/a", "deleted"), (99, b"/b/roles/b", "changed")]
-    )
-    commands = suggest(versions, build_key_selection(resources=["roles"], registry="/b"))
-    assert ["--kubernetes-prefix /b" in command for command in commands] == [True, True]
 
 
 def test_objects_that_kubernetes_is_deleting_are_shown() -> None:
@@ -241,6 +125,7 @@ def test_changes_that_one_store_lacks_are_read_from_another(tmp_path: Path) -> N
         "store third is unavailable",
         "1 file of stored changes can't be read",
     ]
+    assert KeyHistory([], old.ranges).complete_after == 106
 
 
 def test_changes_compacted_before_they_were_stored_are_reported_as_a_gap(tmp_path: Path) -> None:

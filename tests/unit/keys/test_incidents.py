@@ -1,0 +1,189 @@
+"""Each incident gets one command, which undoes all of it and nothing that others have changed."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import replace
+
+import pytest
+
+from tasks.keys.differences import find_differences
+from tasks.keys.selection import build_key_selection
+from tasks.keys.suggestions import suggest_restores
+from tests.support.keys.recorded_changes import CONTROLLERS, KUBECTL, Recording
+
+EVERYTHING, SHOP = build_key_selection(prefixes=[""]), build_key_selection(namespaces=["shop"])
+NAMESPACE, SETTINGS, WEB, POD = "namespaces/shop", "configmaps/shop/settings", "deployments/shop/web", "pods/shop/web"
+ROLE, RECORD = "clusterroles/reader", "secrets/shop/sh.helm.release.v1.app.v1"
+IN_RELEASE = {"annotations": {"meta.helm.sh/release-name": "app", "meta.helm.sh/release-namespace": "shop"}}
+OWNED = {
+    "ownerReferences": [{"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": WEB, "controller": True}]
+}
+ENCRYPTED = b"k8s:enc:aescbc:v1:key1:"
+
+
+@pytest.fixture
+def shop() -> Recording:
+    """A namespace with a Deployment and its Pod, and a ClusterRole from the same file."""
+    recording = Recording()
+    recording.create(NAMESPACE, SETTINGS, WEB, ROLE)
+    recording.write(POD, CONTROLLERS, metadata=OWNED)
+    recording.create("namespaces/lab", "configmaps/lab/settings", "configmaps/shop/other", "clusterroles/other")
+    return recording
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected_ranges"),
+    [
+        ("+a +b +a -b", ["3..4"]),
+        ("+a +a +a", ["3", "2"]),
+        ("+a -a +a", ["2"]),
+        ("+a", []),
+        ("+a +b +a ... -b", ["34", "3"]),
+        ("+a +b +beat +beat -a +beat +beat -b +beat", ["5..8 --key /a --key /b", "9"]),
+    ],
+    ids=["mistakes", "changed-twice", "created-again", "new", "far-apart", "heartbeat"],
+)
+def test_plain_keys_are_undone_in_bursts(changes: str, expected_ranges: list[str]) -> None:
+    recording = Recording()
+    for change in changes.split():
+        if change == "...":
+            recording.wait()
+        elif change.startswith("+"):
+            recording.put(f"/{change[1:]}", b"value")
+        else:
+            recording.delete(f"/{change[1:]}")
+    commands = [command.removesuffix(" --prefix ''") for command in recording.list_commands(EVERYTHING)]
+    assert commands == [f"--undo {revisions}" for revisions in expected_ranges]
+
+
+def test_an_apply_is_one_incident_without_reactions_and_the_changes_of_others(shop: Recording) -> None:
+    first = shop.write(SETTINGS, spec="wrong")
+    shop.put("secrets/shop/db", ENCRYPTED)
+    shop.write("configmaps/shop/other", "operator", spec="new")
+    shop.put("secrets/shop/other", ENCRYPTED)
+    shop.write("configmaps/lab/settings", spec="new")
+    shop.write("clusterroles/other", spec="new")
+    last = shop.write(WEB, spec="wrong")
+    shop.write(WEB, CONTROLLERS, status="rolling out")
+    shop.delete(POD)
+    other, suggestion, *_ = shop.suggest(SHOP)
+    keys = [f"--key /registry/{path}" for path in (SETTINGS, WEB, "secrets/shop/db")]
+    assert shlex.join(suggestion.words) == f"--undo {first}..{last} {' '.join(keys)}"
+    assert suggestion.summary.startswith(f"2 objects changed, 1 created by {KUBECTL}")
+    assert suggestion.notes == (
+        "not included, since nothing shows that they belong to it: "
+        "/registry/clusterroles/other, /registry/secrets/shop/other",
+    )
+    assert other.incident.writer == "operator"
+
+
+def test_a_second_apply_and_a_later_deletion_are_incidents_of_their_own(shop: Recording) -> None:
+    revisions = [shop.write(path, spec=spec) for spec in ("wrong", "worse") for path in (SETTINGS, WEB)]
+    deletions = [shop.delete(SETTINGS)]
+    shop.wait(10)
+    deletions.append(shop.delete(WEB))
+    ranges = [*reversed(deletions), "{2}..{3}".format(*revisions), "{}..{}".format(*revisions)]
+    assert shop.list_commands(SHOP) == [f"--undo {revision}" for revision in ranges]
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_an_uninstall_includes_the_record_and_cluster_wide_objects(shop: Recording, is_encrypted: bool) -> None:
+    def write_record(status: str) -> int:
+        if is_encrypted:
+            return shop.put(RECORD, ENCRYPTED + status.encode())
+        return shop.write(RECORD, "helm", metadata={"labels": {"status": status}})
+
+    paths = ["clusterroles/app", "roles/lab/app", "services/specs/shop/app"]
+    write_record("pending-install")
+    for path in paths:
+        shop.write(path, "helm", metadata=IN_RELEASE)
+    write_record("deployed")
+    first = write_record("uninstalling")
+    shop.delete("configmaps/shop/other")
+    for path in paths:
+        shop.delete(path)
+    shop.wait()
+    last = shop.delete(RECORD)
+    (suggestion,) = [
+        suggestion for suggestion in shop.suggest(build_key_selection(resources=["svc"])) if suggestion.words
+    ]
+    assert suggestion.revisions == f"{first}..{last}"
+    assert set(suggestion.words[3::2]) == {f"/registry/{path}" for path in (RECORD, *paths)}
+
+
+@pytest.mark.parametrize("with_role", [False, True])
+def test_a_namespace_is_restored_with_what_was_deleted_from_the_same_file(shop: Recording, with_role: bool) -> None:
+    shop.delete("clusterroles/other")
+    first = shop.delete(ROLE) if with_role else 0
+    last = shop.mark(NAMESPACE)
+    shop.wait()
+    for path in (SETTINGS, WEB, POD, "configmaps/shop/other", NAMESPACE):
+        shop.delete(path)
+    assert shop.list_commands(SHOP) == [f"--undo {first}..{last}" if with_role else "--undelete shop"]
+
+
+def test_the_command_for_a_deleted_pod_restores_its_owner_but_a_replaced_pod_needs_none(shop: Recording) -> None:
+    pods = build_key_selection(resources=["pods"])
+    shop.delete(POD)
+    shop.write(POD, CONTROLLERS, metadata=OWNED | {"uid": "second"})
+    assert shop.list_commands(pods) == []
+    revision = shop.delete(WEB)
+    shop.delete(POD)
+    assert shop.list_commands(pods) == [f"--undo {revision}"]
+
+
+def test_a_deletion_with_etcdctl_is_an_incident_of_its_own(shop: Recording) -> None:
+    earlier, revision = shop.delete("configmaps/shop/other"), shop.delete(SETTINGS)
+    shop.delete(ROLE)
+    shop.versions[-1] = replace(shop.versions[-1], revision=revision)
+    assert shop.list_commands(SHOP) == [f"--undo {revision}", f"--undo {earlier}"]
+
+
+def test_the_temporary_objects_of_a_busy_program_are_not_restored(shop: Recording) -> None:
+    shop.write("configmaps/shop/job-1", "runner", spec="")
+    shop.delete("configmaps/shop/job-1")
+    revision = shop.delete(SETTINGS)
+    shop.write("configmaps/shop/job-2", "runner", spec="")
+    assert shop.list_commands(SHOP)[0] == f"--undo {revision}"
+
+
+def test_an_undo_from_another_machine_is_labelled_and_gets_no_command(shop: Recording) -> None:
+    old_values = dict(shop.values)
+    shop.write(WEB, spec="wrong")
+    shop.delete(SETTINGS)
+    shop.wait()
+    for path in (WEB, SETTINGS):
+        shop.put(path, old_values[shop.to_key(path)])
+    undo, deletion, change, *_ = shop.suggest(SHOP)
+    assert (undo.incident.is_restore, deletion.is_undone, change.is_undone) == (True, True, True)
+    assert shop.list_commands(SHOP) == []
+
+
+def test_a_namespace_that_a_bad_apply_has_created_stays_and_is_named(shop: Recording) -> None:
+    first = shop.write("namespaces/new", spec="")
+    last = shop.write(ROLE, spec={"namespace": "new"})
+    suggestion = shop.suggest(EVERYTHING)[0]
+    assert shlex.join(suggestion.words) == f"--undo {first}..{last} --key /registry/{ROLE}"
+    assert "/registry/namespaces/new" in suggestion.notes[0]
+
+
+def test_the_commands_have_the_prefix_of_the_api_server() -> None:
+    recording = Recording("/b")
+    recording.create(NAMESPACE, "roles/shop/a")
+    revision = recording.delete("roles/shop/a")
+    selection = build_key_selection(resources=["roles"], registry="/b")
+    assert recording.list_commands(selection) == [f"--undo {revision} --kubernetes-prefix /b"]
+
+
+def test_the_differences_from_a_backup_are_grouped_like_changes(shop: Recording) -> None:
+    backup = shop.take_backup()
+    for path in (WEB, POD, ROLE, "clusterroles/other"):
+        shop.delete(path)
+    shop.write(SETTINGS, spec="wrong")
+    shop.write("configmaps/shop/other", CONTROLLERS, status="seen")
+    differences = find_differences(backup, shop.take_backup(), SHOP)
+    assert [shlex.join(suggestion.words) for suggestion in suggest_restores(differences, "B", SHOP)] == [
+        f"--from B --key /registry/{ROLE} --key /registry/{WEB}",
+        f"--from B --key /registry/{SETTINGS} --on-conflict overwrite",
+    ]
