@@ -95,7 +95,7 @@ def read_change_log(
     ]
     with ExitStack() as stack:
         reader = _PreviousVersions(stack, cluster, members, history, versions, selection.registry, warn)
-        plans = _find_plan_writes(cluster, members.cluster_id, versions)
+        plans = _find_plan_writes(cluster, members.cluster_id, history, versions)
         classified = ChangeClassifier(versions, selection, newest, reader.read, plans).classify()
     changes = list[Change]()
     for start, known_changes in groupby(classified, lambda change: history.find_known_start(change.revision)):
@@ -120,12 +120,14 @@ def _is_needed(selection: KeySelection, until: int, revision: int, item: KeyValu
 
 
 def _find_plan_writes(
-    cluster: Cluster, cluster_id: str, versions: Sequence[KeyVersion]
+    cluster: Cluster, cluster_id: str, history: KeyHistory, versions: Sequence[KeyVersion]
 ) -> dict[tuple[int, bytes], str]:
     """For the versions that a plan on this machine has written, its name; by revision and key."""
     versions_by_key, plan_names = _group_by_key(versions), dict[tuple[int, bytes], str]()
     for plan in iter_started_plans(key_plans_dir(cluster.pki), cluster_id):
         _, compared_revision = plan.revisions
+        if history.find_known_start(compared_revision + 1) is None:
+            continue  # its writes may be compacted, and later ones may look the same
         for write in plan.iter_writes():
             for version in versions_by_key.get(write.key, ()):
                 digest = "" if version.what == "deleted" else hash_value(version.value)

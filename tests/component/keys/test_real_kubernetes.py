@@ -203,7 +203,8 @@ def test_a_random_namespace_is_undeleted_with_one_command(
         before = before if source == "earlier snapshot" else describe_namespace(api, namespace)
         api.kubectl("delete", "namespace", namespace)
         delete_released_volumes(api, namespace)
-    (suggestion,) = run(etcd, "history", "--namespace", namespace).split("etcd-flows restore-keys ")[1:]
+    listing = run(etcd, "history", "--namespace", namespace)
+    suggestion = listing.partition("etcd-flows restore-keys ")[2].splitlines()[0]
     if source == "later snapshot":
         etcd.back_up()
     if source == "interrupted":

@@ -28,7 +28,8 @@ def shop() -> Recording:
     recording = Recording()
     recording.create(NAMESPACE, SETTINGS, WEB, ROLE)
     recording.write(POD, CONTROLLERS, metadata=OWNED)
-    recording.create("namespaces/lab", "configmaps/lab/settings", "configmaps/shop/other", "clusterroles/other")
+    recording.create("namespaces/lab", "configmaps/lab/settings", "configmaps/shop/other")
+    recording.create("clusterroles/other")
     return recording
 
 
