@@ -103,8 +103,8 @@ def _iter_changes(
     for pair in pair_by_key(old.items(spans), current.items(spans)):
         key = next(item.key for item in pair if item)
         is_wanted = key in selection or (with_all_objects and parse_kubernetes_key(key, registry))
-        is_bookkeeping = is_internal_key(key, registry) or any(item and item.lease for item in pair)
-        if is_wanted and not is_bookkeeping and classify_key_change(pair) != "unchanged":
+        has_lease = any(item and item.lease for item in pair)  # a plan skips these anyway
+        if is_wanted and not has_lease and classify_key_change(pair) != "unchanged":
             yield _describe_difference(key, pair, current, registry)
 
 
@@ -116,7 +116,8 @@ def _describe_difference(key: bytes, pair: OldAndNewKey, current: Keyspace, regi
         value = previous or b""
         service = find_endpoints_service(key, registry)
         is_routine = (
-            bool(parse_kubernetes_metadata(value).terminating)
+            is_internal_key(key, registry)
+            or bool(parse_kubernetes_metadata(value).terminating)
             or bool(service and not current.read_key(service))
             or is_routine_deletion(key, value, registry, current)
         )

@@ -85,9 +85,8 @@ class _CollectedChanges:
     unwatched: list[tuple[float, float]] = field(default_factory=list)
     ranges: list[tuple[int, int]] = field(default_factory=list)  # known changes: after a revision, until another one
     start_times: dict[int, float] = field(default_factory=dict)  # of stored ranges, by the revision before them
-    is_needed: VersionFilter = lambda _revision, _item: True
 
-    def add(self, changes: SegmentContents, end: int, selection: KeySelection) -> None:
+    def add(self, changes: SegmentContents, end: int, selection: KeySelection, is_needed: VersionFilter) -> None:
         """Add the changes of the selected keys up to a revision."""
         self.marks += [mark for mark in changes.marks if mark[1] <= end]
         self.unwatched += changes.unwatched
@@ -96,7 +95,7 @@ class _CollectedChanges:
         for name, record in changes.records:
             pair = parse_stored_key_value(record)
             revision = parse_record_revision(name)
-            if pair.key in selection and revision <= end and self.is_needed(revision, pair):
+            if pair.key in selection and revision <= end and is_needed(revision, pair):
                 self.records[revision, pair.key] = pair
 
 
@@ -118,7 +117,7 @@ def read_key_history(
     Raises:
         EtcdFlowsError: No member responds.
     """
-    current_changes, first = _CollectedChanges(is_needed=is_needed), max(since.revision, 1)
+    current_changes, first = _CollectedChanges(), max(since.revision, 1)
     for span in _limit_ranges(selection.ranges_to_read):
         start, changes = live.call_with_failover(
             lambda client, span=span: client.read_history(_to_etcd_range(span), selection.__contains__, first)  # type: ignore[misc]
@@ -135,9 +134,8 @@ def read_key_history(
     if cluster.snapshots.stores:
         try:
             with open_repository(cluster) as repository:
-                _add_stored_changes(
-                    changes_by_cluster, repository, load_decryption_keys(cluster.snapshots), selection, since, warn
-                )
+                age_keys = load_decryption_keys(cluster.snapshots)
+                _add_stored_changes(changes_by_cluster, repository, age_keys, selection, since, warn, is_needed)
                 replaced = _find_newest_state(repository, [*changes_by_cluster][1:2])
         except EtcdFlowsError as error:
             warn(Message("stored changes can't be read: ", error.message))
@@ -187,6 +185,7 @@ def _add_stored_changes(
     selection: KeySelection,
     since: RecoveryTarget,
     warn: Callable[[str | Message], None],
+    is_needed: VersionFilter = lambda _revision, _item: True,
 ) -> None:
     """Add the stored changes by etcd's cluster id, which every restore changes. A store may lack some changes."""
     for store, failure in repository.failed.items():
@@ -208,9 +207,8 @@ def _add_stored_changes(
                 return read_segment(candidate, repository.stores[candidate.store], keys)
         return read_segment(last_copy, repository.stores[last_copy.store], keys)
 
-    is_needed = next(iter(changes_by_cluster.values())).is_needed
     for cluster_id in dict.fromkeys(segment_copies[0].cluster_id for segment_copies in copies.values()):
-        history = changes_by_cluster.setdefault(cluster_id, _CollectedChanges(is_needed=is_needed))
+        history = changes_by_cluster.setdefault(cluster_id, _CollectedChanges())
         ends = dict(
             iter_current_segments(
                 [segment_copies[0] for segment_copies in copies.values() if segment_copies[0].cluster_id == cluster_id]
@@ -224,7 +222,7 @@ def _add_stored_changes(
                 read_errors.append(error)
                 history.marks.append((None, min(segment.until, end)))
                 continue
-            history.add(changes, end, selection)
+            history.add(changes, end, selection, is_needed)
         stored = [(segment.after, min(segment.until, end)) for segment, end in ends.items()]
         history.marks += [(None, begin) for _, begin in find_revision_gaps(stored)]
         for end, begin in find_revision_gaps([*stored, *history.ranges]):

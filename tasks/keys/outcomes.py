@@ -10,9 +10,8 @@ from typing import Literal, get_args
 #: everything that it contains now; a volume together with its disk); ``controlled``, a Pod, Job or ReplicaSet that is
 #: missing although its controller exists, since it was replaced: with the old one, there would be one too many, and
 #: Kubernetes might delete the one that works; in an undo, also a key that only Kubernetes itself has changed;
-#: ``allocator``, a record of the node ports or cluster IPs in use, which
-#: follows the Services instead; ``taken``, an object whose allocated values are no longer available, or one that
-#: depends on it.
+#: ``allocator``, a record of the node ports or cluster IPs in use, which follows the Services instead; ``taken``, an
+#: object whose allocated values are no longer available, or one that depends on it.
 #: ``obsolete``: Kubernetes would delete it again, since it has expired, or its owner was already being deleted.
 KeyOutcome = Literal[
     "add",

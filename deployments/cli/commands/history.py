@@ -157,7 +157,8 @@ def _compare_with_backup(
         _warn(Message(f"backup {backup.name} can't be compared: ", error.message))
         return None
     incidents = [IncidentEntry.from_suggestion(suggestion) for suggestion in suggestions]
-    return BackupComparison(backup=backup.name, at=format_iso_time(backup.as_of), incidents=incidents)
+    backup_time = datetime.fromtimestamp(backup.as_of, UTC)
+    return BackupComparison(backup=backup.name, at=backup_time.isoformat(), incidents=incidents)
 
 
 def _warn(text: str | Message) -> None:

@@ -114,7 +114,7 @@ def test_a_stuck_namespace_is_released_by_the_printed_commands(cluster: Kubernet
     message, remedy = get_refusal(cluster, "--undelete", "stuck")
     for blocker in ("configmaps settings (finalizer example.com/wait)", "pods lost", "example.com/spec"):
         assert blocker in message
-    (suggestion,) = list_suggestions(cluster, "--namespace", "stuck")
+    suggestion, _ = list_suggestions(cluster, "--namespace", "stuck")  # the other one is for its finalizer
     assert get_refusal(cluster, *suggestion)[0] == message
     path = f"{kubernetes_program('kubectl').parent}:{os.defpath}"
     environ = {"PATH": path, "KUBECONFIG": str(cluster.api.kubeconfig), "HOME": str(cluster.api.directory)}
@@ -159,7 +159,7 @@ def test_the_suggestion_for_a_deleted_crd_restores_its_objects_and_nothing_else(
     cluster.api.kubectl("label", "crd", "tenants.example.com", "unrelated=yes")
     cluster.api.kubectl("delete", "crd", "gateways.acme.io")
     wait_until_gone(cluster, "edge", [settings])
-    suggestion, _ = list_suggestions(cluster, "--resource", "crd")
+    suggestion, _ = list_suggestions(cluster, "--resource", "crd")  # the other one is for the label
     assert list_suggestions(cluster, "--resource", "gateways.acme.io", "--namespace", "edge") == [suggestion]
     assert list_suggestions(cluster, "--resource", "configmaps", "--namespace", "edge") == [suggestion]
     too_late = f"{int(suggestion[1]) + 1}..{cluster.read_revision()}"
