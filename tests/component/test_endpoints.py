@@ -92,7 +92,7 @@ def test_the_readme_backs_up_drills_and_undoes_a_deletion(reader: EndpointsReade
     assert endpoints == reader.cluster.endpoints
     reader.cluster.etcdctl("del", "--prefix", SHOP)
     output = reader.readme.run_commands(f"etcd-flows history kube-prod.yaml --prefix {SHOP}")
-    undo = output.partition("To undo what was changed in revision ")[2].partition(": ")[2].splitlines()[0]
+    undo = output.partition("To undo it: ")[2].splitlines()[0]
     plan = reader.run("restore-keys", *shlex.split(undo)[3:])
     assert reader.keys() == []
     result = reader.run("restore-keys", "--apply", plan["plan"], "--confirm", "kube-prod")

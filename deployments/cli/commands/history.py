@@ -16,7 +16,7 @@ from deployments.cli.command_builder import (
     with_flow_options,
 )
 from deployments.cli.commands.history_report import (
-    BackupComparison,
+    CompactedIncidents,
     HistoryReport,
     IncidentEntry,
     KeyHistoryEntry,
@@ -147,7 +147,7 @@ def build_history_report(
 
 def _compare_with_backup(
     cluster: Cluster, members: MemberClients, log: ChangeLog, selection: KeySelection, latest_time: float
-) -> BackupComparison | None:
+) -> CompactedIncidents | None:
     backup = find_older_backup(cluster, members.cluster_id, log.history.complete_after, latest_time, _warn)
     if backup is None:
         return None
@@ -158,7 +158,7 @@ def _compare_with_backup(
         return None
     incidents = [IncidentEntry.from_suggestion(suggestion) for suggestion in suggestions]
     backup_time = datetime.fromtimestamp(backup.as_of, UTC)
-    return BackupComparison(backup=backup.name, at=backup_time.isoformat(), incidents=incidents)
+    return CompactedIncidents(backup=backup.name, at=backup_time.isoformat(), incidents=incidents)
 
 
 def _warn(text: str | Message) -> None:

@@ -92,7 +92,7 @@ class IncidentEntry(ReportPart):
         yield CommandLine(self.command, "To undo it", indent=2)
 
 
-class BackupComparison(ReportPart):
+class CompactedIncidents(ReportPart):
     """How the selected keys differ from the newest backup before the known changes."""
 
     backup: str
@@ -126,7 +126,7 @@ class HistoryReport(Report):
     """The time of that revision, or of a later one, ISO 8601, UTC; null if it is unknown."""
     is_complete: bool
     """Whether the known changes reach back as far as was asked for."""
-    comparison: BackupComparison | None
+    comparison: CompactedIncidents | None
     """Null if the changes are complete, or if no older backup could be read."""
     has_objects: RenderOnly[bool]
     lost_keys_command: RenderOnly[str | Message]
