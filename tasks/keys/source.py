@@ -134,6 +134,8 @@ def find_older_backup(
 ) -> CatalogEntry | None:
     """Find the newest stored state of the running cluster from before its known changes.
 
+    Safety snapshots don't count: they are taken because of a mistake, and contain it.
+
     Args:
         cluster: Its stores are searched.
         cluster_id: etcd's id of the running cluster.
@@ -153,6 +155,7 @@ def find_older_backup(
                 for catalog in repository.catalogs
                 for entry in catalog.entries
                 if entry.manifest.etcd_cluster_id == cluster_id and not entry.invalid_reason
+                if entry.kind != "safety"
                 for state in (entry, extend_entry_to_last_change(entry, catalog.segments))
             ]
     except EtcdFlowsError as error:

@@ -196,6 +196,8 @@ def test_compacted_changes_are_found_by_comparing_with_a_backup(tmp_path: Path, 
             listing = run_printed_command(seeded, "/app/")
             assert f"compacted the changes up to revision {revision}.\nBetween backup {backup}" in listing
             assert {item.key: item.value for item in client.get_prefix(b"/app/")} == before | {b"/app/new": b"kept"}
+            seeded.member.etcdctl("compact", str(client.newest_revision()))
+            assert "To undo it" not in run(*words), "the safety snapshot has the mistake"
     finally:
         seeded.member.stop()
 
