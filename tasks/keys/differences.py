@@ -88,10 +88,18 @@ def find_differences(
         if change.key in unexplained_keys and change.previous is not None
         if not parse_kubernetes_key(change.key, registry)
     ]
-    incidents += [Incident(plain_changes)] if plain_changes else []
+    incidents += _group_plain_changes(plain_changes)
     incidents = [incident for incident in incidents if not unexplained_keys.isdisjoint(incident.keys)]
     incidents.sort(key=lambda incident: -(incident.first or math.inf))
     return Differences(incidents, changes)
+
+
+def _group_plain_changes(changes: Sequence[Change]) -> list[Incident]:
+    """One incident for each kind of difference, so that restoring a deleted key overwrites no other one."""
+    changes_by_event = dict[KeyEventKind, list[Change]]()
+    for change in changes:
+        changes_by_event.setdefault(change.version.what, []).append(change)
+    return [Incident(event_changes) for event_changes in changes_by_event.values()]
 
 
 def _iter_changes(

@@ -137,9 +137,9 @@ def suggest_restores(differences: Differences, backup: str, selection: KeySelect
         summary = summarize_incident(incident, selection.registry)
         if can_be_undone(incident):
             words = build_restore_options(incident, backup, differences.list_other_keys(incident), selection)
-            suggestions.append(
-                SuggestedUndo(incident, summary, words, tuple(_iter_notes(incident, selection.registry)))
-            )
+            notes = ["these may be several changes since the backup's time; the command undoes all of them"]
+            notes += _iter_notes(incident, selection.registry)
+            suggestions.append(SuggestedUndo(incident, summary, words, tuple(notes)))
         else:
             suggestions.append(SuggestedUndo(incident, summary, ()))
     return suggestions

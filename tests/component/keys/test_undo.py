@@ -154,13 +154,15 @@ def run(*words: str) -> str:
     return result.stdout
 
 
-def run_printed_command(seeded: SeededCluster, prefix: str) -> str:
-    """Run the only command that ``history`` prints, and apply its plan; return all that it has printed."""
+def run_printed_command(seeded: SeededCluster, prefix: str, count: int = 1) -> str:
+    """Run the commands that ``history`` prints, and apply their plans; return all that it has printed."""
     file = str(seeded.file)
     listing = run("history", file, "--prefix", prefix)
-    (command,) = re.findall("etcd-flows (restore-keys .*)", listing)
-    plan_report = json.loads(run(*shlex.split(command), "--json"))
-    run("restore-keys", file, "--apply", plan_report["plan"], "--confirm", "prod-a")
+    commands = re.findall("etcd-flows (restore-keys .*)", listing)
+    assert len(commands) == count, listing
+    for command in commands:
+        plan_report = json.loads(run(*shlex.split(command), "--json"))
+        run("restore-keys", file, "--apply", plan_report["plan"], "--confirm", "prod-a")
     return listing
 
 
@@ -193,7 +195,7 @@ def test_compacted_changes_are_found_by_comparing_with_a_backup(tmp_path: Path, 
             write(client, {"/app/a": "wrong", "/app/b": None, "/app/new": "kept"})
             revision = client.put(b"/later", b"")
             seeded.member.etcdctl("compact", str(revision))
-            listing = run_printed_command(seeded, "/app/")
+            listing = run_printed_command(seeded, "/app/", count=2)  # for the deleted key, and the changed one
             assert f"compacted the changes up to revision {revision}.\nBetween backup {backup}" in listing
             assert {item.key: item.value for item in client.get_prefix(b"/app/")} == before | {b"/app/new": b"kept"}
             seeded.member.etcdctl("compact", str(client.newest_revision()))

@@ -7,9 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from tasks.cluster.keyspace import Keyspace
 from tasks.keys.differences import find_differences
-from tasks.keys.selection import build_key_selection
-from tasks.keys.suggestions import suggest_restores
+from tasks.keys.selection import KeySelection, build_key_selection
+from tasks.keys.suggestions import SuggestedUndo, suggest_restores
 from tests.support.keys.recorded_changes import CONTROLLERS, KUBECTL, Recording
 
 EVERYTHING, SHOP = build_key_selection(prefixes=[""]), build_key_selection(namespaces=["shop"])
@@ -188,3 +189,20 @@ def test_the_differences_from_a_backup_are_grouped_like_changes(shop: Recording)
         f"--from B --key /registry/{ROLE} --key /registry/{WEB}",
         f"--from B --key /registry/{SETTINGS} --on-conflict overwrite",
     ]
+
+
+def compare(recording: Recording, backup: Keyspace, selection: KeySelection) -> list[SuggestedUndo]:
+    return suggest_restores(find_differences(backup, recording.take_backup(), selection), "B", selection)
+
+
+def test_deleted_plain_keys_are_restored_from_a_backup_without_overwriting_edits() -> None:
+    recording = Recording()
+    recording.create("/app/a", "/app/b", "/app/c")
+    backup = recording.take_backup()
+    recording.put("/app/a", b"edited")
+    recording.put("/app/b", b"edited")
+    recording.delete("/app/c")
+    deletion, edits = compare(recording, backup, build_key_selection(prefixes=["/app/"]))
+    assert shlex.join(deletion.words) == "--from B --prefix /app/"
+    assert edits.incident.keys == {b"/app/a", b"/app/b"}
+    assert all("several changes since the backup" in suggestion.notes[0] for suggestion in (deletion, edits))
