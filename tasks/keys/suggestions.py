@@ -21,6 +21,7 @@ from tasks.keys.undo_options import (
     can_be_undone,
     format_revisions,
     list_created_containers,
+    may_undo_later_writes,
 )
 from tasks.kubernetes.keys import parse_kubernetes_key
 from tasks.kubernetes.writers import hash_desired_state, is_internal_key
@@ -138,6 +139,11 @@ def suggest_restores(differences: Differences, backup: str, selection: KeySelect
         if can_be_undone(incident):
             words = build_restore_options(incident, backup, differences.list_other_keys(incident), selection)
             notes = ["these may be several changes since the backup's time; the command undoes all of them"]
+            if may_undo_later_writes(words):
+                notes.append(
+                    "these are too many keys to name, so the command also undoes whatever others write in the same "
+                    "namespaces or prefixes before you run it; check its plan"
+                )
             notes += _iter_notes(incident, selection.registry)
             suggestions.append(SuggestedUndo(incident, summary, words, tuple(notes)))
         else:

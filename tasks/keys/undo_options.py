@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Set
+from collections.abc import Collection, Iterable, Iterator, Set
 
 from tasks.keys.bursts import find_namespace
 from tasks.keys.dependencies import is_container_key, is_namespace_key, list_container_keys
@@ -14,6 +14,8 @@ from tasks.output.keys import format_key
 
 #: Up to this number, keys of one namespace or directory are named one by one.
 _MAX_NAMED_KEYS = 3
+#: A command that overwrites or deletes keys names up to this number of them; more are too long to paste.
+_MAX_KEYS_IN_COMMAND = 200
 
 
 def format_revisions(first: int, last: int) -> str:
@@ -68,12 +70,28 @@ def build_restore_options(
     """
     registry = selection.registry
     kept_keys = {*other_keys, *list_created_containers(incident, registry)}
-    words = ["--from", backup, *_select_keys(_drop_contents(incident, registry) - kept_keys, kept_keys, selection)]
+    keys = _drop_contents(incident, registry) - kept_keys
+    words = ["--from", backup]
+    # A namespace or prefix would include what others write there until the command is run.
+    if set(incident.effects.values()) != {"deleted"} and len(keys) <= _MAX_KEYS_IN_COMMAND:
+        words += [*_name_keys(sorted(keys)), *registry_words(registry)]
+    else:
+        words += _select_keys(keys, kept_keys, selection)
     if "changed" in incident.effects.values():
         words += ["--on-conflict", "overwrite"]
     if "created" in incident.effects.values():
         words.append("--delete-extra")
     return tuple(words)
+
+
+def may_undo_later_writes(words: Collection[str]) -> bool:
+    """Whether the options of :func:`build_restore_options` overwrite or delete keys that they don't name."""
+    is_wide = any(option in words for option in ("--prefix", "--namespace", "--resource"))
+    return is_wide and ("--on-conflict" in words or "--delete-extra" in words)
+
+
+def _name_keys(keys: Iterable[bytes]) -> Iterator[str]:
+    return (word for key in keys for word in ("--key", format_key(key)))
 
 
 def _drop_contents(incident: Incident, registry: str) -> set[bytes]:
@@ -113,4 +131,4 @@ def _iter_key_options(keys: Collection[bytes], kept_keys: Collection[bytes], sel
         if len(directory_keys) > _MAX_NAMED_KEYS and was_read and not (is_shared or needs_names):
             yield from ("--prefix", format_key(directory))
         else:
-            yield from (word for key in directory_keys for word in ("--key", format_key(key)))
+            yield from _name_keys(directory_keys)

@@ -206,3 +206,16 @@ def test_deleted_plain_keys_are_restored_from_a_backup_without_overwriting_edits
     assert shlex.join(deletion.words) == "--from B --prefix /app/"
     assert edits.incident.keys == {b"/app/a", b"/app/b"}
     assert all("several changes since the backup" in suggestion.notes[0] for suggestion in (deletion, edits))
+
+
+@pytest.mark.parametrize("directory", ["/app/", "configmaps/shop/"])
+@pytest.mark.parametrize("count", [5, 201])
+def test_a_command_that_overwrites_names_its_keys_or_warns(directory: str, count: int) -> None:
+    recording, paths = Recording(), [f"{directory}{number}" for number in range(count)]
+    recording.create(*paths)
+    backup = recording.take_backup()
+    for path in paths:
+        recording.write(path, spec="wrong")
+    (suggestion,) = compare(recording, backup, EVERYTHING)
+    has_warning = any("whatever others write" in note for note in suggestion.notes)
+    assert (suggestion.words.count("--key"), has_warning) == ((5, False) if count == 5 else (0, True))
