@@ -138,6 +138,11 @@ def find_release(change: Change, releases: Iterable[HelmRelease], registry: str)
     return None
 
 
+def is_guess(change: Change, registry: str) -> bool:
+    """Whether a change in an operation of Helm may be someone else's, since its object can't be read."""
+    return change.document is None and parse_record_key(change.key, registry) is None
+
+
 def _is_hook(change: Change) -> bool:
     return b"helm.sh/hook" in change.value
 
@@ -169,7 +174,24 @@ def _extract_helm_operations(changes: Sequence[Change], registry: str) -> tuple[
         elif unfinished[release] == change.key:
             del unfinished[release]
         (newest_operations[release] if release else other_changes).append(change)
-    return [Incident(operation, release=release) for release, operation in operations], other_changes
+    incidents = []
+    for release, operation in operations:
+        own_changes, distant_changes = _split_off_distant_guesses(operation, registry)
+        incidents.append(Incident(own_changes, release=release))
+        other_changes += distant_changes
+    return incidents, _sort_changes(other_changes)
+
+
+def _split_off_distant_guesses(operation: Sequence[Change], registry: str) -> tuple[list[Change], list[Change]]:
+    """Return Helm's changes with the unreadable ones right before or after them, and the other unreadable ones."""
+    known_changes = [change for change in operation if not is_guess(change, registry)]
+    own_changes, distant_changes = list[Change](), list[Change]()
+    for change in operation:
+        is_own = not is_guess(change, registry) or any(
+            follows_closely(known, change) and follows_closely(change, known) for known in known_changes
+        )
+        (own_changes if is_own else distant_changes).append(change)
+    return own_changes, distant_changes
 
 
 def _starts_uninstall(change: Change, release: HelmRelease, unfinished: Container[HelmRelease]) -> bool:

@@ -12,7 +12,7 @@ from tasks.keys.change_log import ChangeLog
 from tasks.keys.changes import Change
 from tasks.keys.differences import Differences, find_differences
 from tasks.keys.incident_text import list_keys, summarize_incident
-from tasks.keys.incidents import Incident, find_incidents
+from tasks.keys.incidents import Incident, find_incidents, is_guess
 from tasks.keys.selection import KeySelection
 from tasks.keys.source import KeySource, open_keyspaces
 from tasks.keys.undo_options import (
@@ -115,11 +115,16 @@ def _is_undone(incident: Incident, last_restores: dict[bytes, int], log: ChangeL
 
 
 def _iter_notes(incident: Incident, registry: str) -> Iterator[str]:
+    if incident.release and (guesses := {change.key for change in incident.changes if is_guess(change, registry)}):
+        yield f"included as a guess, since they can't be read: {_format_keys(sorted(guesses))}"
     if incident.doubtful_keys:
-        keys = list_keys([*map(format_key, incident.doubtful_keys)])
-        yield f"not included, since nothing shows that they belong to it: {keys}"
+        yield f"not included, since nothing shows that they belong to it: {_format_keys(incident.doubtful_keys)}"
     if containers := list_created_containers(incident, registry):
-        yield f"not included, since others may use them by now: {list_keys([*map(format_key, containers)])}"
+        yield f"not included, since others may use them by now: {_format_keys(containers)}"
+
+
+def _format_keys(keys: Sequence[bytes]) -> str:
+    return list_keys([format_key(key) for key in keys])
 
 
 def suggest_restores(differences: Differences, backup: str, selection: KeySelection) -> list[SuggestedUndo]:

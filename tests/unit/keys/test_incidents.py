@@ -219,3 +219,17 @@ def test_a_command_that_overwrites_names_its_keys_or_warns(directory: str, count
     (suggestion,) = compare(recording, backup, EVERYTHING)
     has_warning = any("whatever others write" in note for note in suggestion.notes)
     assert (suggestion.words.count("--key"), has_warning) == ((5, False) if count == 5 else (0, True))
+
+
+def test_helm_gets_only_the_encrypted_objects_next_to_its_own_writes(shop: Recording) -> None:
+    shop.put(RECORD, ENCRYPTED + b"pending")
+    shop.wait()  # for a hook
+    shop.put("secrets/shop/app", ENCRYPTED)
+    shop.write(WEB, "helm", metadata=IN_RELEASE, spec="wrong")
+    shop.wait()
+    shop.put("secrets/shop/colleague", ENCRYPTED)
+    shop.wait()
+    shop.put(RECORD, ENCRYPTED + b"deployed")
+    (suggestion,) = [suggestion for suggestion in shop.suggest(SHOP) if suggestion.incident.release]
+    assert set(suggestion.words[3::2]) == {f"/registry/{path}" for path in (RECORD, WEB, "secrets/shop/app")}
+    assert suggestion.notes == ("included as a guess, since they can't be read: /registry/secrets/shop/app",)
