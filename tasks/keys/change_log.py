@@ -45,6 +45,11 @@ class ChangeLog:
         start = bisect_left(self.versions, first, key=_get_revision)
         return self.versions[start : bisect_right(self.versions, last, key=_get_revision)]
 
+    def list_changes(self, first: int, last: int) -> Sequence[Change]:
+        """The changes of a range of revisions, both included."""
+        start = bisect_left(self.changes, first, key=_get_revision)
+        return self.changes[start : bisect_right(self.changes, last, key=_get_revision)]
+
     def find_start_time(self, registry: str) -> float | None:
         """The earliest known Unix time since which no change is missing; None if there is none."""
         start = self.history.complete_after

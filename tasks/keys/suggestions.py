@@ -71,7 +71,7 @@ def suggest_undos(log: ChangeLog, selection: KeySelection) -> list[SuggestedUndo
     suggestions = []
     for incident in incidents:
         is_undone = can_be_undone(incident) and _is_undone(incident, last_restores, log, registry)
-        words = tuple[str, ...]()
+        words, notes = tuple[str, ...](), list[str]()
         if can_be_undone(incident) and not is_undone:
             other_keys = {
                 version.key
@@ -80,18 +80,34 @@ def suggest_undos(log: ChangeLog, selection: KeySelection) -> list[SuggestedUndo
                 if (version.revision, version.key) not in routine_writes and not is_internal_key(version.key, registry)
             }
             words = build_undo_options(incident, other_keys, selection)
+            if shared_keys := _list_shared_keys(incident, log):
+                notes.append(f"also undoes what others have changed in these revisions: {_format_keys(shared_keys)}")
+            notes += _iter_notes(incident, registry)
         suggestions.append(
             SuggestedUndo(
                 incident,
                 summarize_incident(incident, registry),
                 words,
-                tuple(_iter_notes(incident, registry)) if words else (),
+                tuple(notes),
                 format_revisions(incident.first, incident.last),
                 is_undone,
                 is_superseded=all(last_requests.get(key, 0) > incident.last for key in incident.effects),
             )
         )
     return suggestions
+
+
+def _list_shared_keys(incident: Incident, log: ChangeLog) -> list[bytes]:
+    """The keys of an incident that someone else has changed too, between its first and its last revision."""
+    own_versions = {(change.revision, change.key) for change in (*incident.changes, *incident.consequences)}
+    return sorted(
+        {
+            change.key
+            for change in log.list_changes(incident.first, incident.last)
+            if change.role == "requested" and change.key in incident.keys
+            if (change.revision, change.key) not in own_versions
+        }
+    )
 
 
 def _is_undone(incident: Incident, last_restores: dict[bytes, int], log: ChangeLog, registry: str) -> bool:

@@ -233,3 +233,12 @@ def test_helm_gets_only_the_encrypted_objects_next_to_its_own_writes(shop: Recor
     (suggestion,) = [suggestion for suggestion in shop.suggest(SHOP) if suggestion.incident.release]
     assert set(suggestion.words[3::2]) == {f"/registry/{path}" for path in (RECORD, WEB, "secrets/shop/app")}
     assert suggestion.notes == ("included as a guess, since they can't be read: /registry/secrets/shop/app",)
+
+
+def test_an_edit_by_a_colleague_that_is_undone_too_is_named(shop: Recording) -> None:
+    shop.write(SETTINGS, spec="wrong")
+    shop.write(SETTINGS, "kubectl-edit", data="wanted")
+    shop.write(WEB, spec="wrong")
+    edit, apply, *_ = shop.suggest(SHOP)
+    assert edit.notes == ()
+    assert apply.notes == (f"also undoes what others have changed in these revisions: /registry/{SETTINGS}",)
