@@ -19,6 +19,7 @@ from tasks.keys.bursts import (
     start_burst,
 )
 from tasks.keys.changes import Change
+from tasks.keys.dependencies import is_namespace_key
 from tasks.keys.selection import KeySelection
 from tasks.kubernetes.helm import HELM_WRITER, HelmRelease, find_object_release, may_start_uninstall, parse_record_key
 from tasks.kubernetes.keys import parse_kubernetes_key
@@ -27,6 +28,8 @@ from tasks.kubernetes.keys import parse_kubernetes_key
 _MIN_REPETITIONS, _MAX_REPETITION_SECONDS = 5, 30.0
 #: Helm's default --timeout. After a longer pause, it was probably killed before it could write its record.
 _HELM_TIMEOUT_SECONDS = 300.0
+#: Deletions of objects that go on for longer than this are probably those of several commands.
+_MAX_DELETION_SECONDS = 30.0
 
 
 @dataclass(frozen=True)
@@ -85,7 +88,8 @@ def find_incidents(changes: Sequence[Change], selection: KeySelection) -> list[I
 
     Args:
         changes: Oldest first.
-        selection: Only incidents that affect one of these keys are returned, but with all of their keys.
+        selection: Only incidents that affect one of these keys are returned, but with all of their keys,
+            except for a long series of deletions.
 
     Returns:
         The incidents, newest first. A heartbeat counts from its start, so that it does not hide the others.
@@ -108,9 +112,37 @@ def find_incidents(changes: Sequence[Change], selection: KeySelection) -> list[I
         revisions = sorted({change.revision for change in incident.changes})
         consequences = [change for revision in revisions for change in consequences_by_cause.get(revision, ())]
         complete_incident = replace(incident, consequences=consequences)
-        if any(key in selection for key in complete_incident.keys):
+        if not any(key in selection for key in complete_incident.keys):
+            continue
+        if is_long_deletion(complete_incident, registry):
+            selected_incidents.append(_limit_to_selection(complete_incident, selection))
+        else:
             selected_incidents.append(complete_incident)
     return sorted(selected_incidents, key=lambda incident: -(incident.repetitions or incident.changes)[0].revision)
+
+
+def is_long_deletion(incident: Incident, registry: str) -> bool:
+    """Whether objects were deleted for longer than one command takes, other than with a namespace or by Helm."""
+    changes = incident.changes
+    if incident.release or incident.is_restore or any(is_namespace_key(change.key, registry) for change in changes):
+        return False
+    has_only_deletions = all(change.is_deletion and parse_kubernetes_key(change.key, registry) for change in changes)
+    return has_only_deletions and not follows_closely(changes[0], changes[-1], _MAX_DELETION_SECONDS)
+
+
+def _limit_to_selection(incident: Incident, selection: KeySelection) -> Incident:
+    """Keep the deletions that have removed a selected key, directly or as its cause; the others become doubtful."""
+    revisions = {
+        change.cause or change.revision
+        for change in (*incident.changes, *incident.consequences)
+        if change.key in selection
+    }
+    other_keys = [change.key for change in incident.changes if change.revision not in revisions]
+    return Incident(
+        [change for change in incident.changes if change.revision in revisions],
+        [change for change in incident.consequences if change.cause in revisions],
+        doubtful_keys=[*other_keys, *incident.doubtful_keys],
+    )
 
 
 def build_incidents(bursts: Sequence[Burst]) -> Iterator[Incident]:

@@ -12,7 +12,7 @@ from tasks.keys.change_log import ChangeLog
 from tasks.keys.changes import Change
 from tasks.keys.differences import Differences, find_differences
 from tasks.keys.incident_text import list_keys, summarize_incident
-from tasks.keys.incidents import Incident, find_incidents, is_guess
+from tasks.keys.incidents import Incident, find_incidents, is_guess, is_long_deletion
 from tasks.keys.selection import KeySelection
 from tasks.keys.source import KeySource, open_keyspaces
 from tasks.keys.undo_options import (
@@ -133,6 +133,8 @@ def _is_undone(incident: Incident, last_restores: dict[bytes, int], log: ChangeL
 def _iter_notes(incident: Incident, registry: str) -> Iterator[str]:
     if incident.release and (guesses := {change.key for change in incident.changes if is_guess(change, registry)}):
         yield f"included as a guess, since they can't be read: {_format_keys(sorted(guesses))}"
+    if is_long_deletion(incident, registry):
+        yield "these deletions have taken so long that they may be those of several commands; all of them are undone"
     if incident.doubtful_keys:
         yield f"not included, since nothing shows that they belong to it: {_format_keys(incident.doubtful_keys)}"
     if containers := list_created_containers(incident, registry):

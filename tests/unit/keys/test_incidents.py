@@ -242,3 +242,17 @@ def test_an_edit_by_a_colleague_that_is_undone_too_is_named(shop: Recording) -> 
     edit, apply, *_ = shop.suggest(SHOP)
     assert edit.notes == ()
     assert apply.notes == (f"also undoes what others have changed in these revisions: /registry/{SETTINGS}",)
+
+
+def test_a_long_series_of_deletions_is_undone_only_for_the_selected_keys(shop: Recording) -> None:
+    jobs = [f"jobs/shop/ci-{number}" for number in range(10)]
+    shop.create(*jobs)
+    for job in jobs:
+        shop.delete(job)
+        if job == jobs[5]:
+            revision = shop.delete(SETTINGS)
+        shop.wait(6)
+    suggestion = shop.suggest(build_key_selection(resources=["configmaps"], namespaces=["shop"], names=["settings"]))[0]
+    assert shlex.join(suggestion.words) == f"--undo {revision}"
+    assert all(job in suggestion.notes[0] for job in jobs)
+    assert "several commands" in shop.suggest(SHOP)[0].notes[0]
