@@ -65,6 +65,7 @@ def suggest_undos(log: ChangeLog, selection: KeySelection) -> list[SuggestedUndo
     incidents = [incident for incident in find_incidents(log.changes, selection) if incident.effects]
     last_restores = {change.key: change.revision for change in log.changes if change.role == "restored"}
     last_requests = {change.key: change.revision for change in log.changes if change.role == "requested"}
+    last_deletions = {change.key: change.revision for change in log.changes if change.is_deletion}
     routine_writes = {
         (change.revision, change.key) for change in log.changes if change.role == "routine" and not change.is_deletion
     }
@@ -79,7 +80,7 @@ def suggest_undos(log: ChangeLog, selection: KeySelection) -> list[SuggestedUndo
                 if version.key not in incident.keys and not version.has_lease
                 if (version.revision, version.key) not in routine_writes and not is_internal_key(version.key, registry)
             }
-            words = build_undo_options(incident, other_keys, selection)
+            words = build_undo_options(incident, other_keys, last_deletions, selection)
             if shared_keys := _list_shared_keys(incident, log):
                 notes.append(f"also undoes what others have changed in these revisions: {_format_keys(shared_keys)}")
             notes += _iter_notes(incident, registry)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 
 from tasks.keys.bursts import find_namespace
 from tasks.keys.dependencies import is_container_key, is_namespace_key, list_container_keys
@@ -33,12 +33,15 @@ def list_created_containers(incident: Incident, registry: str) -> list[bytes]:
     return [key for key, effect in incident.effects.items() if effect == "created" and is_container_key(key, registry)]
 
 
-def build_undo_options(incident: Incident, other_keys: Set[bytes], selection: KeySelection) -> tuple[str, ...]:
+def build_undo_options(
+    incident: Incident, other_keys: Set[bytes], last_deletions: Mapping[bytes, int], selection: KeySelection
+) -> tuple[str, ...]:
     """The options that undo an incident whose revisions are known.
 
     Args:
         incident: Of the selected keys.
         other_keys: Those that were changed in its revisions too, and that an undo of all keys would write.
+        last_deletions: The revision in which the newest deletion of each key has started.
         selection: If it has no objects, nothing is known about the keys outside it.
 
     Returns:
@@ -46,7 +49,9 @@ def build_undo_options(incident: Incident, other_keys: Set[bytes], selection: Ke
     """
     registry, (first_key, *further_keys) = selection.registry, incident.effects
     if not further_keys and is_namespace_key(first_key, registry) and incident.effects[first_key] == "deleted":
-        return undelete_words(format_key(first_key.rpartition(b"/")[2]), registry)
+        undelete = undelete_words(format_key(first_key.rpartition(b"/")[2]), registry)
+        is_newest = last_deletions[first_key] <= incident.last
+        return undelete if is_newest else (*undelete, "--from", f"revision {incident.first - 1}")
     kept_keys = {*other_keys, *list_created_containers(incident, registry)}
     undo = ("--undo", format_revisions(incident.first, incident.last))
     if not kept_keys and parse_kubernetes_key(first_key, registry):

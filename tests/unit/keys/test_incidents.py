@@ -256,3 +256,14 @@ def test_a_long_series_of_deletions_is_undone_only_for_the_selected_keys(shop: R
     assert shlex.join(suggestion.words) == f"--undo {revision}"
     assert all(job in suggestion.notes[0] for job in jobs)
     assert "several commands" in shop.suggest(SHOP)[0].notes[0]
+
+
+def test_the_command_for_an_earlier_deletion_of_a_namespace_names_its_revision() -> None:
+    recording, revisions = Recording(), []
+    for uid in ("lost", "empty"):
+        recording.write(NAMESPACE, metadata={"uid": uid})
+        recording.wait()
+        revisions.append(recording.mark(NAMESPACE))
+        recording.delete(NAMESPACE)
+        recording.wait()
+    assert recording.list_commands(SHOP) == ["--undelete shop", f"--undelete shop --from 'revision {revisions[0] - 1}'"]
