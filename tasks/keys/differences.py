@@ -85,8 +85,7 @@ def find_differences(
     plain_changes = [
         change
         for change in requested
-        if change.key in unexplained_keys and change.previous is not None
-        if not parse_kubernetes_key(change.key, registry)
+        if change.key in unexplained_keys and not parse_kubernetes_key(change.key, registry)
     ]
     incidents += _group_plain_changes(plain_changes)
     incidents = [incident for incident in incidents if not unexplained_keys.isdisjoint(incident.keys)]

@@ -267,3 +267,11 @@ def test_the_command_for_an_earlier_deletion_of_a_namespace_names_its_revision()
         recording.delete(NAMESPACE)
         recording.wait()
     assert recording.list_commands(SHOP) == ["--undelete shop", f"--undelete shop --from 'revision {revisions[0] - 1}'"]
+
+
+def test_a_plain_key_that_is_newer_than_the_backup_is_listed_without_a_command() -> None:
+    recording = Recording()
+    backup = recording.take_backup()
+    recording.put("/app/new", b"value")
+    (suggestion,) = compare(recording, backup, EVERYTHING)
+    assert (suggestion.summary, suggestion.words) == ("1 key created: /app/new", ())
