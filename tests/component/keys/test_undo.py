@@ -192,14 +192,18 @@ def test_compacted_changes_are_found_by_comparing_with_a_backup(tmp_path: Path, 
             result = invoke(words)
             assert (result.exit_code, "It is unknown what they did" in result.stdout) == (1, True)
             backup = seeded.back_up()
-            write(client, {"/app/a": "wrong", "/app/b": None, "/app/new": "kept"})
+            write(client, {"/app/a": "wrong", "/app/b": "wrong", "/app/new": "kept"})
             revision = client.put(b"/later", b"")
             seeded.member.etcdctl("compact", str(revision))
-            listing = run_printed_command(seeded, "/app/", count=2)  # for the deleted key, and the changed one
+            listing = run_printed_command(seeded, "/app/")
             assert f"compacted the changes up to revision {revision}.\nBetween backup {backup}" in listing
             assert {item.key: item.value for item in client.get_prefix(b"/app/")} == before | {b"/app/new": b"kept"}
             seeded.member.etcdctl("compact", str(client.newest_revision()))
             assert "To undo it" not in run(*words), "the safety snapshot has the mistake"
+            write(client, {"/app/a": "wrong", "/app/b": None})
+            seeded.member.etcdctl("compact", str(client.put(b"/later", b"")))
+            run_printed_command(seeded, "/app/", count=2)  # for the deleted key, and for the changed one
+            assert {item.key: item.value for item in client.get_prefix(b"/app/")} == before | {b"/app/new": b"kept"}
     finally:
         seeded.member.stop()
 
