@@ -10,6 +10,7 @@ from typing import Literal
 
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
+from tasks.advice.model import Advice
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.errors import EtcdFlowsError
@@ -71,7 +72,7 @@ class ClusterOverview:
         if advice.is_healthy:
             self.state = "healthy"
         else:
-            self.attention.append(advice.summary)
+            self.attention += _list_problems(evidence, advice)
         if evidence.is_quorum_lost:
             self.state = "no quorum"
         elif statuses and not advice.is_healthy:
@@ -159,6 +160,12 @@ class ClusterOverview:
             "last drill, took": drill,
             "certificate": "-" if self.certificate_days is None else f"{self.certificate_days:.0f} d",
         }
+
+
+def _list_problems(evidence: Evidence, advice: Advice) -> list[str | Message]:
+    """The diagnosis, and then what the members that respond have reported."""
+    reports = [error.summary for error in evidence.health_errors if error.host not in evidence.state.member_errors]
+    return list(dict.fromkeys([advice.summary, *map(Message, reports)]))
 
 
 def publish_member_overview(overview: ClusterOverview, observed: datetime) -> None:
