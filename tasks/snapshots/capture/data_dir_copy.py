@@ -33,8 +33,9 @@ from tasks.untrusted_input import UInt64, build_validated, translate_parse_error
 #: An etcd that can't use its data exits within this time, unless the database is large.
 _EXIT_SECONDS = 3.0
 
-#: Files that etcd reads when it starts; incomplete and damaged files have other names.
-_ETCD_FILE_PATTERNS = ("*.wal", "*.snap", "db")
+#: Files that etcd reads when it starts; incomplete and damaged files, and copies such as ``snap.bak/db``, have other
+#: paths. A bare ``db`` is for a directory that has only a database.
+_ETCD_FILE_PATTERNS = ("wal/*.wal", "snap/*.snap", "snap/db", "db")
 
 
 @dataclass(frozen=True)
@@ -73,15 +74,15 @@ class DataDirListing:
     @property
     def database_path(self) -> str:
         """Path of the database below the directory; empty if there is none."""
-        return next((file.path for file in self.files if file.path.rpartition("/")[2] == "db"), "")
+        return next((file.path for file in self.files if file.path in ("snap/db", "db")), "")
 
 
 def _build_listing_script(directory: str) -> str:
     """A script that prints size, time and path of each file that etcd reads."""
-    names = " -o ".join(f"-name {shlex.quote(name)}" for name in _ETCD_FILE_PATTERNS)
+    paths = " -o ".join(f"-path ./{shlex.quote(pattern)}" for pattern in _ETCD_FILE_PATTERNS)
     return (
         f"cd -- {shlex.quote(directory)}\n[ ! -d member ] || cd member\npwd\n"
-        f"find . -maxdepth 2 -type f \\( {names} \\) -printf '%s\\t%T@\\t%P\\n' | LC_ALL=C sort -k 3\n"
+        f"find . -maxdepth 2 -type f \\( {paths} \\) -printf '%s\\t%T@\\t%P\\n' | LC_ALL=C sort -k 3\n"
     )
 
 
@@ -102,12 +103,7 @@ def list_local_data_dir(directory: Path) -> DataDirListing:
     """List the files of a data directory, or a copy of one, on this machine."""
     try:
         member_dir = directory / "member" if (directory / "member").is_dir() else directory
-        paths = sorted(
-            path
-            for name in _ETCD_FILE_PATTERNS
-            for path in (*member_dir.glob(name), *member_dir.glob(f"*/{name}"))
-            if path.is_file()
-        )
+        paths = sorted(path for pattern in _ETCD_FILE_PATTERNS for path in member_dir.glob(pattern) if path.is_file())
         lines = [f"{path.stat().st_size}\t{path.stat().st_mtime}\t{path.relative_to(member_dir)}" for path in paths]
     except OSError as error:
         raise _unreadable_error(directory, error.strerror or error) from error
@@ -127,6 +123,8 @@ def _parse_listing(where: str, host: str, text: str) -> DataDirListing:
         member_dir, *lines = text.splitlines()
         parts = [line.split("\t", 2) for line in lines if line]
         files = [build_validated(DataDirFile, path=path, bytes=size, stamp=stamp) for size, stamp, path in parts]
+    if any(file.path == "snap/db" for file in files):
+        files = [file for file in files if file.path != "db"]
     listing = DataDirListing(where, host, member_dir, tuple(files))
     if not listing.database_path and not listing.has_wal:
         raise InputError(

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import random
 import shutil
+import subprocess
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.errors import SnapshotDamaged
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
 from tasks.snapshots.capture.importing import check_database_file
 from tasks.snapshots.database.contents import read_database_contents
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tasks.ssh.shell import ScriptOutput
 from tests.lab.system import wait_until
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.etcd.members import Member
@@ -167,3 +171,17 @@ def test_a_young_cluster_that_has_lost_a_member_can_be_read(
     assert copy.has_whole_log
     with reader.serve(copy) as client:
         assert client.get(b"kept")
+
+
+def test_copies_that_were_made_inside_of_a_data_directory_are_not_listed(tmp_path: Path) -> None:
+    live_paths = ["snap/1-1.snap", "snap/db", "wal/0-0.wal"]
+    for path in (*live_paths, "db", "snap.bak/db", "snap.bak/1-1.snap", "wal.bak/0-0.wal", "wal/db", "old snap/db"):
+        (tmp_path / "member" / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "member" / path).touch()
+
+    def run_script(script: str, **_: object) -> ScriptOutput:
+        return ScriptOutput(0, subprocess.check_output(["bash", "-c", script]), "", 0.0)
+
+    for listing in (list_local_data_dir(tmp_path), list_remote_data_dir(Mock(run=run_script), str(tmp_path))):
+        assert ([file.path for file in listing.files], listing.database_path) == (live_paths, "snap/db")
+    assert list_local_data_dir(tmp_path / "member/snap.bak").database_path == "db"
