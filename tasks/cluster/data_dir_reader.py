@@ -23,7 +23,7 @@ from tasks.install.identity import timeline_to_sign
 from tasks.local.state_dir import make_private_dir
 from tasks.messages import Message
 from tasks.output.progress import emit
-from tasks.output.units import format_size
+from tasks.output.units import format_size, plural
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.releases.etcd_versions import minor_version_of, parse_version
 from tasks.snapshots.capture import data_dir_copy
@@ -35,7 +35,7 @@ from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.database.bolt_file import BoltFile
 from tasks.snapshots.database.contents import append_checksum, check_local_disk_space, read_database_contents
 from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
-from tasks.snapshots.replay.member_log import read_member_log
+from tasks.snapshots.replay.member_log import read_member_log, read_requests
 from tasks.snapshots.replay.scratch_member import replay_log
 from tasks.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay, select_all_entries, select_entries
 from tasks.snapshots.verify.temporary_member import (
@@ -60,7 +60,8 @@ class DataDirCopy:
         database: With all entries of the log that could be replayed.
         status: According to that database; of it, compare only cluster id, term, index and revision with others.
         binaries: The programs that read it.
-        has_whole_log: Whether the database has all that the member knew to be committed. Only then it has a checksum.
+        has_whole_log: Whether the database has all that the member knew to be committed, as far as can be seen.
+            Only then it has a checksum.
         keys: Number of live keys.
         hashkv: Of its newest revision; None if etcd does not start on the database.
         timeline: Of the data; None if unknown.
@@ -223,14 +224,14 @@ class DataDirReader:
         status = data_dir_copy.member_status_from_database(host, contents, database.stat().st_size)
         cluster_id = f"{replay.log.cluster_id:x}" if replay.log.cluster_id else ""
         status = replace(status, cluster_id=cluster_id, version=binaries.version)
-        copy = DataDirCopy(host, listing, database, status, binaries, replay.is_complete, contents.keys)
+        loss = _describe_possible_loss(replay)
+        copy = DataDirCopy(host, listing, database, status, binaries, has_whole_log=not loss, keys=contents.keys)
         hashkv = self._read_hash(copy)
-        if replay.is_complete:
+        if not loss:
             append_checksum(database)
             emit("info", f"{listing.where}: revision {contents.revision}")
         else:
-            lack = "the write-ahead log is damaged, or lacks entries"
-            emit("warning", f"{listing.where}: writes after revision {contents.revision} may be missing, since {lack}")
+            emit("warning", f"{listing.where}: writes after revision {contents.revision} may be missing, since {loss}")
         return replace(copy, hashkv=hashkv)
 
     def _inspect_database(
@@ -285,6 +286,23 @@ def _list_replays(paths: list[Path], database: Path, buckets: Buckets | None) ->
     if replay and replay.is_complete:
         # A disk that has damaged the database may have zeroed the end of the log, too, which looks like a torn write.
         yield replace(replay, is_complete=replay.log.end == "intact"), None
+
+
+def _describe_possible_loss(replay: Replay) -> str:
+    """Why the member may have acknowledged writes that a replay lacks; empty if there is no sign of that."""
+    log = replay.log
+    if not replay.is_complete:
+        return "the write-ahead log is damaged, or lacks entries"
+    if not replay.replaces_lost_database:
+        return ""
+    # etcd flushes a commit only with the next write, so only the lost database showed whether these were applied.
+    # They are not replayed: a later leader may have replaced them, and this copy would then contradict newer ones.
+    if count := sum(1 for _ in read_requests(log, range(replay.last_index + 1, log.last_index + 1))):
+        return (
+            f"the database is lost or outdated, and the write-ahead log ends with {plural(count, 'request')} that "
+            "may have been acknowledged, but can't be replayed without a record of the commit"
+        )
+    return ""
 
 
 def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:

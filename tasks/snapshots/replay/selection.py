@@ -37,6 +37,12 @@ class Replay:
         """Of the last entry that the database includes after the replay."""
         return self.indexes.stop - 1
 
+    @property
+    def replaces_lost_database(self) -> bool:
+        """Whether it starts from nothing, or from a database that is older than any that a crash leaves."""
+        start_index = self.indexes.start - 1
+        return start_index == 0 or start_index < self.log.snapshot_index
+
 
 def select_entries(log: MemberLog, buckets: Buckets) -> Replay | None:
     """Select the entries to replay onto an intact database.

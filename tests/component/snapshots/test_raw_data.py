@@ -18,12 +18,19 @@ from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSI
 from tasks.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
 from tasks.snapshots.capture.importing import check_database_file
 from tasks.snapshots.database.contents import read_database_contents
+from tasks.snapshots.replay import records
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.ssh.shell import ScriptOutput
 from tests.lab.system import wait_until
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.etcd.members import Member
-from tests.support.snapshots.real_databases import RealDatabase, read_keys, run_etcd, write_real_database
+from tests.support.snapshots.real_databases import (
+    RealDatabase,
+    list_log_files,
+    read_keys,
+    run_etcd,
+    write_real_database,
+)
 from tests.support.snapshots.salvage_trials import DAMAGES, Disk, get_release, measure_log, overwrite_log, write_input
 
 pytestmark = pytest.mark.component
@@ -185,3 +192,38 @@ def test_copies_that_were_made_inside_of_a_data_directory_are_not_listed(tmp_pat
     for listing in (list_local_data_dir(tmp_path), list_remote_data_dir(Mock(run=run_script), str(tmp_path))):
         assert ([file.path for file in listing.files], listing.database_path) == (live_paths, "snap/db")
     assert list_local_data_dir(tmp_path / "member/snap.bak").database_path == "db"
+
+
+def list_entry_records(data_dir: Path) -> list[records.LogRecord]:
+    all_records = records.read_records(list_log_files(data_dir)[-1])
+    return [item for item in all_records if isinstance(item, records.LogRecord) and item.kind == records.ENTRY_RECORD]
+
+
+def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_reported(
+    make_members: Callable[..., list[Member]], reader: DataDirReader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = make_members(members=2)
+    first.start(ready=False)
+    second.start()
+    first.wait()
+    for key in ("/kept", "/last"):
+        assert first.etcdctl("put", key, "x").returncode == 0
+    first.stop()
+    data_dir = Path(first.host.paths.data_dir)
+    (last_write,) = (record for record in list_entry_records(data_dir) if b"/last" in record.data)
+    offsets = [record.offset for record in records.read_records(list_log_files(data_dir)[-1])]
+    # A kill loses the record of its commit, which etcd flushes only with the next write.
+    overwrite_log(data_dir, offsets[offsets.index(last_write.offset) + 1], bytes(measure_log(data_dir)))
+    shutil.rmtree(data_dir / "member/snap")
+    emit = Mock()
+    monkeypatch.setattr("tasks.cluster.data_dir_reader.emit", emit)
+
+    copy = read_directory(reader, data_dir)
+    assert (copy.has_whole_log, copy.keys) == (False, 1)
+    level, text = emit.call_args.args
+    assert (level, "1 request" in text) == ("warning", True)
+
+    (data_dir / MEMBER_DB_PATH).parent.mkdir()
+    shutil.copyfile(copy.database, data_dir / MEMBER_DB_PATH)
+    assert read_directory(reader, data_dir).has_whole_log, "an intact database shows that it was not applied"
+    assert emit.call_args.args[0] == "info"
