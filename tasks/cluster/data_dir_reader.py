@@ -200,17 +200,18 @@ class DataDirReader:
     def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Replay the log of a copy; if etcd can use none of it, read only the database."""
         database = copy / "member" / listing.database_path if listing.database_path else copy / "db"
-        buckets = _read_buckets(database)
-        data_version = buckets[b"cluster"].get(b"clusterVersion", b"").decode(errors="replace") if buckets else ""
+        received = copy / "member" / listing.received_database_path if listing.received_database_path else None
+        bases = _list_bases(database, received)
+        data_version = bases[0].cluster_version if bases else ""
         binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
         paths = [copy / "member" / file.path for file in listing.files]
         reason: str | Message = "it has no write-ahead log"
         if listing.has_wal:
             reason = "the write-ahead log is damaged, or does not continue the database"
-        for replay, base in _list_replays(paths, database, buckets) if listing.has_wal else ():
+        for replay, base in _list_replays(paths, bases) if listing.has_wal else ():
             try:
-                replay_log(replay, base, database, binaries)
-                return self._inspect_replayed(host, listing, database, replay, binaries)
+                replay_log(replay, base, base or database, binaries)
+                return self._inspect_replayed(host, listing, base or database, replay, binaries)
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 reason = Message("etcd does not start on a copy: ", error.message)
         if not database.exists():
@@ -266,23 +267,48 @@ class DataDirReader:
             progress.done()
 
 
-def _read_buckets(database: Path) -> Buckets | None:
-    """The buckets about the cluster; None if the database is missing or damaged."""
+@dataclass(frozen=True)
+class _Base:
+    """A database that a log may be replayed onto, and its buckets about the cluster."""
+
+    path: Path
+    buckets: Buckets
+
+    @property
+    def applied_index(self) -> int:
+        """Of the last entry that it includes."""
+        return int.from_bytes(self.buckets[b"meta"].get(b"consistent_index", b""), "big")
+
+    @property
+    def cluster_version(self) -> str:
+        """Empty if it has none."""
+        return self.buckets[b"cluster"].get(b"clusterVersion", b"").decode(errors="replace")
+
+
+def _list_bases(database: Path, received: Path | None) -> list[_Base]:
+    """Those that can be read, the newest first; the database from the leader only if it is newer than the member's."""
+    own_base, received_base = _read_base(database), _read_base(received) if received else None
+    bases = [own_base] if own_base else []
+    if received_base and received_base.applied_index > (own_base.applied_index if own_base else 0):
+        bases.insert(0, received_base)
+    return bases
+
+
+def _read_base(database: Path) -> _Base | None:
+    """None if the database is missing or damaged."""
     with suppress(FileNotFoundError, SnapshotDamaged), BoltFile(database) as file:
-        return {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")}
+        return _Base(database, {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")})
     return None
 
 
-def _list_replays(paths: list[Path], database: Path, buckets: Buckets | None) -> Iterator[tuple[Replay, Path | None]]:
+def _list_replays(paths: list[Path], bases: list[_Base]) -> Iterator[tuple[Replay, Path | None]]:
     """Yield the ways to replay a log, each with the database to start from: first the one that takes less time."""
-    applied_index = 0
-    if buckets:
-        applied_index = int.from_bytes(buckets[b"meta"].get(b"consistent_index", b""), "big")
-        replay = select_entries(read_member_log(paths, since=applied_index), buckets)
+    for base in bases:
+        replay = select_entries(read_member_log(paths, since=base.applied_index), base.buckets)
         if replay and (replay.indexes or replay.is_complete):
-            yield replay, database
+            yield replay, base.path
     # With only a part of the log, a salvage may find much more in the damaged database.
-    replay = select_all_entries(read_member_log(paths), applied_index)
+    replay = select_all_entries(read_member_log(paths), bases[0].applied_index if bases else 0)
     if replay and replay.is_complete:
         # A disk that has damaged the database may have zeroed the end of the log, too, which looks like a torn write.
         yield replace(replay, is_complete=replay.log.end == "intact"), None

@@ -35,7 +35,7 @@ _EXIT_SECONDS = 3.0
 
 #: Files that etcd reads when it starts; incomplete and damaged files, and copies such as ``snap.bak/db``, have other
 #: paths. A bare ``db`` is for a directory that has only a database.
-_ETCD_FILE_PATTERNS = ("wal/*.wal", "snap/*.snap", "snap/db", "db")
+_ETCD_FILE_PATTERNS = ("wal/*.wal", "snap/*.snap", "snap/*.snap.db", "snap/db", "db")
 
 
 @dataclass(frozen=True)
@@ -75,6 +75,11 @@ class DataDirListing:
     def database_path(self) -> str:
         """Path of the database below the directory; empty if there is none."""
         return next((file.path for file in self.files if file.path in ("snap/db", "db")), "")
+
+    @property
+    def received_database_path(self) -> str:
+        """Path of the newest database from a leader that etcd has not renamed to ``db``; empty if there is none."""
+        return max((file.path for file in self.files if file.path.endswith(".snap.db")), default="")
 
 
 def _build_listing_script(directory: str) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -48,11 +49,12 @@ class _Attempt:
 
 @contextmanager
 def replay_if_better(
-    original: Reading, log: MemberLog, release: ReleaseSpec, directory: Path
+    original: Reading, received: Path | None, log: MemberLog, release: ReleaseSpec, directory: Path
 ) -> Iterator[ReplayOutcome]:
     """Replay the log in the way that gives back the most.
 
     Args:
+        received: A database from the leader that etcd has not renamed to ``db``, if there is one.
         release: The source of etcd, which is only fetched if there is something to replay.
         directory: In which a scratch directory is created until the block ends.
 
@@ -64,7 +66,7 @@ def replay_if_better(
         SnapshotError: This machine lacks disk space or memory.
     """
     failures = list[str]()
-    for attempt in _list_attempts(original, log):
+    for attempt in _list_attempts(original, received, log):
         tools = _fetch_etcd(release, original, log)
         with local_scratch_directory(directory) as scratch, ExitStack() as stack:
             try:
@@ -84,7 +86,7 @@ def replay_if_better(
     yield ReplayOutcome(None, failures)
 
 
-def _list_attempts(original: Reading, log: MemberLog) -> Iterator[_Attempt]:
+def _list_attempts(original: Reading, received: Path | None, log: MemberLog) -> Iterator[_Attempt]:
     """Yield the replays that may give more than the pages of the database, the best first."""
     from_nothing = select_all_entries(log, original.consistent_index)
     partial_index = 0  # up to which a replay onto nothing gets, if that is not the end
@@ -92,7 +94,7 @@ def _list_attempts(original: Reading, log: MemberLog) -> Iterator[_Attempt]:
         yield _Attempt(from_nothing, None)
     elif from_nothing:
         partial_index = from_nothing.last_index
-    for state in _list_intact_states(original):
+    for state in chain(_list_received_states(original, received), _list_intact_states(original)):
         replay = select_entries(log, state.buckets.contents)
         if replay is None or replay.last_index <= partial_index:
             continue
@@ -102,6 +104,15 @@ def _list_attempts(original: Reading, log: MemberLog) -> Iterator[_Attempt]:
     is_behind_intact_state = original.is_intact and partial_index < original.consistent_index
     if from_nothing and partial_index and not is_behind_intact_state:
         yield _Attempt(from_nothing, None)
+
+
+def _list_received_states(original: Reading, received: Path | None) -> Iterator[Reading]:
+    """Yield the state of the database from the leader, if it is intact, and newer than the member's own."""
+    if received is None:
+        return
+    with received.open("rb", buffering=0) as file, read_database(DamagedFile(file)) as state:
+        if state.is_intact and state.consistent_index > original.consistent_index:
+            yield state
 
 
 def _list_intact_states(original: Reading) -> Iterator[Reading]:

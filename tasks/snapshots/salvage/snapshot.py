@@ -46,13 +46,13 @@ def salvage_database(
         SnapshotDamaged: No key can be recovered.
         SnapshotError: The log can't be read, or the snapshot or a temporary file can't be written.
     """
-    database, paths = _find_files(source)
+    database, received, paths = _find_files(source)
     with _open_database(database or Path(os.devnull)) as file, _translate_write_errors(target), ExitStack() as stack:
         original = stack.enter_context(read_database(DamagedFile(file)))
         log, outcome = None, ReplayOutcome(None, [])
         if any(path.suffix == ".wal" for path in paths):
             log = read_member_log(paths)
-            outcome = stack.enter_context(replay_if_better(original, log, release, target.parent))
+            outcome = stack.enter_context(replay_if_better(original, received, log, release, target.parent))
         elif paths:
             outcome = ReplayOutcome(None, ["the data directory has no write-ahead log"])
         evidence = Evidence(original, log, outcome.replayed)
@@ -65,13 +65,14 @@ def salvage_database(
     return replace(salvage, damage=[*salvage.damage, *outcome.failures])
 
 
-def _find_files(source: Path) -> tuple[Path | None, list[Path]]:
-    """The database, unless it is missing in a data directory; and all files of a data directory."""
+def _find_files(source: Path) -> tuple[Path | None, Path | None, list[Path]]:
+    """The database, unless it is missing in a data directory; one from the leader; all files of a data directory."""
     if not os.path.isdir(source):  # noqa: PTH112 - Path.is_dir raises an error if a permission is missing
-        return source, []
+        return source, None, []
     listing = list_local_data_dir(source)
     database = Path(listing.directory, listing.database_path) if listing.database_path else None
-    return database, [Path(listing.directory, file.path) for file in listing.files]
+    received = Path(listing.directory, listing.received_database_path) if listing.received_database_path else None
+    return database, received, [Path(listing.directory, file.path) for file in listing.files]
 
 
 def _check_has_data(source: Path, evidence: Evidence) -> None:

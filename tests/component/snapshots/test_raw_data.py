@@ -31,7 +31,15 @@ from tests.support.snapshots.real_databases import (
     run_etcd,
     write_real_database,
 )
-from tests.support.snapshots.salvage_trials import DAMAGES, Disk, get_release, measure_log, overwrite_log, write_input
+from tests.support.snapshots.salvage_trials import (
+    DAMAGES,
+    Disk,
+    Trial,
+    get_release,
+    measure_log,
+    overwrite_log,
+    write_input,
+)
 
 pytestmark = pytest.mark.component
 
@@ -227,3 +235,16 @@ def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_reporte
     shutil.copyfile(copy.database, data_dir / MEMBER_DB_PATH)
     assert read_directory(reader, data_dir).has_whole_log, "an intact database shows that it was not applied"
     assert emit.call_args.args[0] == "info"
+
+
+def test_a_database_from_the_leader_that_was_not_renamed_yet_is_used(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path
+) -> None:
+    data_dir = write_damaged_directory(truth, "an older copy of the database", tmp_path)
+    index = read_database_contents(truth.database).consistent_index
+    shutil.copyfile(truth.database, data_dir / f"member/snap/{index:016x}.snap.db")
+    overwrite_log(data_dir, list_entry_records(data_dir)[-20].offset, b"\xaa" * 16)  # a follower has a gap here
+    copy = read_directory(reader, data_dir)
+    assert (copy.has_whole_log, copy.hashkv) == (True, truth.hash)
+    trial = Trial.salvage_input(truth, data_dir)
+    assert (trial.read_keys(), trial.find_false_claims()) == (truth.keys, [])
