@@ -310,14 +310,14 @@ def _list_replays(paths: list[Path], bases: list[_Base]) -> Iterator[tuple[Repla
     # With only a part of the log, a salvage may find much more in the damaged database.
     replay = select_all_entries(read_member_log(paths), bases[0].applied_index if bases else 0)
     if replay and replay.is_complete:
-        # A disk that has damaged the database may have zeroed the end of the log, too, which looks like a torn write.
-        yield replace(replay, is_complete=replay.log.end == "intact"), None
+        yield replay, None
 
 
 def _describe_possible_loss(replay: Replay) -> str:
     """Why the member may have acknowledged writes that a replay lacks; empty if there is no sign of that."""
     log = replay.log
-    if not replay.is_complete:
+    # A disk that has lost the database may have zeroed the end of the log, too, which looks like a torn write.
+    if not replay.is_complete or (replay.replaces_lost_database and log.end != "intact"):
         return "the write-ahead log is damaged, or lacks entries"
     if not replay.replaces_lost_database:
         return ""

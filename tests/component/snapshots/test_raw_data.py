@@ -17,7 +17,8 @@ from tasks.errors import SnapshotDamaged
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
 from tasks.snapshots.capture.importing import check_database_file
-from tasks.snapshots.database.contents import read_database_contents
+from tasks.snapshots.database.bolt_file import create_empty_bolt_file
+from tasks.snapshots.database.contents import SECTOR_BYTES, read_database_contents
 from tasks.snapshots.replay import records
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.ssh.shell import ScriptOutput
@@ -248,3 +249,19 @@ def test_a_database_from_the_leader_that_was_not_renamed_yet_is_used(
     assert (copy.has_whole_log, copy.hashkv) == (True, truth.hash)
     trial = Trial.salvage_input(truth, data_dir)
     assert (trial.read_keys(), trial.find_false_claims()) == (truth.keys, [])
+
+
+@pytest.mark.parametrize("is_empty", [True, False], ids=["empty", "older"])
+def test_a_torn_log_is_not_called_whole_if_the_database_has_lost_writes(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path, *, is_empty: bool
+) -> None:
+    data_dir = write_damaged_directory(truth, "an older copy of the database", tmp_path)
+    if is_empty:
+        create_empty_bolt_file(data_dir / MEMBER_DB_PATH)
+    for raft_snapshot in data_dir.glob("member/snap/*.snap"):  # the newest one may be later than the damage
+        raft_snapshot.unlink()
+    offset = max(record.offset for record in list_entry_records(data_dir) if len(record.data) > 2 * SECTOR_BYTES)
+    overwrite_log(data_dir, (offset // SECTOR_BYTES + 2) * SECTOR_BYTES, bytes(measure_log(data_dir)))
+    copy = read_directory(reader, data_dir)
+    assert copy.keys
+    assert not copy.has_whole_log
