@@ -6,10 +6,11 @@ that is damaged. The result is stored as a snapshot, and restored as usual.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -35,7 +36,7 @@ from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.database.bolt_file import BoltFile
 from tasks.snapshots.database.contents import append_checksum, check_local_disk_space, read_database_contents
 from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
-from tasks.snapshots.replay.member_log import read_member_log, read_requests
+from tasks.snapshots.replay.member_log import MemberLog, read_member_log, read_requests
 from tasks.snapshots.replay.scratch_member import replay_log
 from tasks.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay, select_all_entries, select_entries
 from tasks.snapshots.verify.temporary_member import (
@@ -202,13 +203,13 @@ class DataDirReader:
         database = copy / "member" / listing.database_path if listing.database_path else copy / "db"
         received = copy / "member" / listing.received_database_path if listing.received_database_path else None
         bases = _list_bases(database, received)
+        read_log = cache(partial(read_member_log, [copy / "member" / file.path for file in listing.files]))
         data_version = bases[0].cluster_version if bases else ""
         binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
-        paths = [copy / "member" / file.path for file in listing.files]
         reason: str | Message = "it has no write-ahead log"
         if listing.has_wal:
             reason = "the write-ahead log is damaged, or does not continue the database"
-        for replay, base in _list_replays(paths, bases) if listing.has_wal else ():
+        for replay, base in _list_replays(read_log, bases) if listing.has_wal else ():
             try:
                 replay_log(replay, base, base or database, binaries)
                 return self._inspect_replayed(host, listing, base or database, replay, binaries)
@@ -301,14 +302,18 @@ def _read_base(database: Path) -> _Base | None:
     return None
 
 
-def _list_replays(paths: list[Path], bases: list[_Base]) -> Iterator[tuple[Replay, Path | None]]:
-    """Yield the ways to replay a log, each with the database to start from: first the one that takes less time."""
+def _list_replays(read_log: Callable[[int], MemberLog], bases: list[_Base]) -> Iterator[tuple[Replay, Path | None]]:
+    """Yield the ways to replay a log, each with the database to start from: first the one that takes less time.
+
+    Args:
+        read_log: Returns the log, given the first index that is needed.
+    """
     for base in bases:
-        replay = select_entries(read_member_log(paths, since=base.applied_index), base.buckets)
+        replay = select_entries(read_log(base.applied_index), base.buckets)
         if replay and (replay.indexes or replay.is_complete):
             yield replay, base.path
     # With only a part of the log, a salvage may find much more in the damaged database.
-    replay = select_all_entries(read_member_log(paths), bases[0].applied_index if bases else 0)
+    replay = select_all_entries(read_log(0), bases[0].applied_index if bases else 0)
     if replay and replay.is_complete:
         yield replay, None
 

@@ -64,6 +64,7 @@ class MemberLog:
         last_index: The highest index that the log, or the name of a raft snapshot, mentions.
         snapshot_index: Of the newest raft snapshot; etcd does not start on a database that is older.
         may_follow_restore: Whether the cluster may have had data before the first entry.
+        cluster_version: The last one that an entry sets, such as ``3.6.0``; empty if none does.
         end: ``torn`` if a power cut may have interrupted the last write, which was then not acknowledged.
         damage: What is wrong with the files, in sentences.
     """
@@ -75,6 +76,7 @@ class MemberLog:
     last_index: int = 0
     snapshot_index: int = 0
     may_follow_restore: bool = False
+    cluster_version: str = ""
     end: Literal["intact", "torn", "damaged"] = "intact"
     damage: list[str] = field(default_factory=list)
 
@@ -133,20 +135,6 @@ def read_requests(log: MemberLog, indexes: Iterable[int]) -> Iterator[tuple[int,
     for index, request in _read_all_requests(log, indexes):
         if _CLUSTER_REQUESTS.isdisjoint(parse_protobuf_fields(request)):
             yield index, request
-
-
-def find_cluster_version(log: MemberLog) -> str:
-    """Return the last version that the log sets for the cluster, such as ``3.6.0``; empty if it sets none.
-
-    Raises:
-        SnapshotError: A file can't be read a second time.
-    """
-    version = ""
-    for _, request in _read_all_requests(log, sorted(log.entries)):
-        is_about_cluster = not _CLUSTER_REQUESTS.isdisjoint(parse_protobuf_fields(request))
-        if is_about_cluster and (match := _CLUSTER_VERSION.search(request)):
-            version = match[1].decode()
-    return version
 
 
 def _read_all_requests(log: MemberLog, indexes: Iterable[int]) -> Iterator[tuple[int, bytes]]:
@@ -237,6 +225,8 @@ class _LogReader:
             if record.kind == records.ENTRY_RECORD and first in (_REQUEST_ENTRY, MEMBER_CHANGE_ENTRY):
                 content = parse_protobuf_fields(fields.get(4, b""))
                 member_change = _parse_member_change(content) if first == MEMBER_CHANGE_ENTRY else None
+                if not member_change and not _CLUSTER_REQUESTS.isdisjoint(content):
+                    self._note_cluster_version(fields[4])
                 entry = LogEntry(term=second, path=path, offset=record.offset, member_change=member_change)
                 return self._add_entry(get_varint_field(fields, 3), entry)
             if record.kind == records.STATE_RECORD and first and 4 not in fields:
@@ -250,6 +240,10 @@ class _LogReader:
         except ValueError:
             return False
         return True
+
+    def _note_cluster_version(self, request: bytes) -> None:
+        if match := _CLUSTER_VERSION.search(request):
+            self.log.cluster_version = match[1].decode()
 
     def _add_entry(self, index: int, entry: LogEntry) -> bool:
         if not entry.term or index <= self._commit_index:  # raft never replaces a committed entry

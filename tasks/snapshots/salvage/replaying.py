@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tasks.config.release import RELEASES_VARIABLE, ReleaseSpec
-from tasks.errors import ReleaseError, SnapshotDamaged
+from tasks.errors import ReleaseError, SnapshotDamaged, SnapshotError
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of
-from tasks.snapshots.replay.member_log import MemberLog, find_cluster_version
+from tasks.snapshots.replay.member_log import MemberLog
 from tasks.snapshots.replay.scratch_member import replay_log
 from tasks.snapshots.replay.selection import Replay, select_all_entries, select_entries
 from tasks.snapshots.salvage.items import get_revision
@@ -74,6 +74,13 @@ def replay_if_better(
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 failures.append(f"the write-ahead log could not be replayed: {error.message!s}")
                 continue
+            except SnapshotError as error:
+                raise SnapshotError(
+                    "the write-ahead log could not be replayed on this machine",
+                    state=UNCHANGED_STATE,
+                    remedy="check its memory and disk space, then run again; a salvage of member/snap/db alone still "
+                    "works without a replay, but may have much less",
+                ).caused_by(error) from error
             file = DamagedFile(stack.enter_context(database.open("rb", buffering=0)))
             result = stack.enter_context(read_database(file))
             if not _continues_history(result, original, attempt):
@@ -130,7 +137,7 @@ def _list_intact_states(original: Reading) -> Iterator[Reading]:
 
 def _fetch_etcd(release: ReleaseSpec, original: Reading, log: MemberLog) -> LocalEtcdBinaries:
     """The etcd that is most like the one that has written the data; the oldest one if that is older, or unknown."""
-    version = original.buckets.contents[b"cluster"].get(b"clusterVersion", b"").decode() or find_cluster_version(log)
+    version = original.buckets.contents[b"cluster"].get(b"clusterVersion", b"").decode() or log.cluster_version
     minor_version = minor_version_of(version)
     if minor_version != minor_version_of(release.version):
         oldest_version = NEWEST_ETCD_VERSIONS[min(NEWEST_ETCD_VERSIONS)]
