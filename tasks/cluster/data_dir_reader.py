@@ -204,7 +204,7 @@ class DataDirReader:
         received = copy / "member" / listing.received_database_path if listing.received_database_path else None
         bases = _list_bases(database, received)
         read_log = cache(partial(read_member_log, [copy / "member" / file.path for file in listing.files]))
-        data_version = bases[0].cluster_version if bases else ""
+        data_version = (bases[0].cluster_version if bases else "") or read_log(0).cluster_version
         binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
         reason: str | Message = "it has no write-ahead log"
         if listing.has_wal:

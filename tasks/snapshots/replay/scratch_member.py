@@ -18,6 +18,7 @@ from pathlib import Path
 from tasks.errors import SnapshotDamaged, SnapshotError
 from tasks.output.progress import report_if_slow
 from tasks.releases.etcd_tools import LocalEtcdBinaries
+from tasks.releases.etcd_versions import parse_version
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile, create_empty_bolt_file
 from tasks.snapshots.database.contents import COMPACTION_META_KEYS
 from tasks.snapshots.database.protobuf import encode_protobuf_message
@@ -34,6 +35,7 @@ from tasks.snapshots.verify.temporary_member import (
 _LOG_PATH = "member/wal/0000000000000000-0000000000000000.wal"
 _OWN_ID, _FIRST_PEER_ID, _LAST_PEER_ID = 1, 2, 3
 _TERM = 1
+_FIRST_STORAGE_VERSION = (3, 6, 0)
 
 
 def replay_log(replay: Replay, database: Path | None, target: Path, tools: LocalEtcdBinaries) -> None:
@@ -78,6 +80,21 @@ def _apply_entries(replay: Replay, data_dir: Path, tools: LocalEtcdBinaries) -> 
     with database.open("rb") as file:  # paths in the directory must not be used while etcd has it
         run_etcd_until(data_dir, tools, partial(_has_applied_all_entries, Path(f"/proc/self/fd/{file.fileno()}")))
     _set_raft_state(database, replay.last_index, replay.term, replay.members)
+    if replay.indexes.start == 1 and replay.log.cluster_version:
+        _set_versions(database, replay.log.cluster_version)
+
+
+def _set_versions(database: Path, cluster_version: str) -> None:
+    """Give a new database the versions that the requests about the cluster, which are not replayed, would have set."""
+    with BoltFile(database) as file:
+        meta, cluster = dict(file.items(b"meta")), dict(file.items(b"cluster"))
+    cluster[b"clusterVersion"] = cluster_version.encode()
+    if parse_version(cluster_version) >= _FIRST_STORAGE_VERSION:
+        meta[b"storageVersion"] = cluster_version.encode()
+    with BoltEditor(database) as editor:
+        editor.replace(b"meta", sorted(meta.items()))
+        editor.replace(b"cluster", sorted(cluster.items()))
+        editor.commit()
 
 
 def _set_raft_state(database: Path, index: int, term: int, members: Mapping[bytes, bytes]) -> None:

@@ -78,6 +78,8 @@ def test_a_member_that_etcd_does_not_start_on_loses_no_write(
     copy = read_directory(reader, data_dir)
     assert (copy.has_whole_log, copy.keys, copy.hashkv) == (True, len(truth.keys), truth.hash)
     assert copy.status.cluster_id
+    storage_versions = {read_database_contents(path).storage_version for path in (copy.database, truth.database)}
+    assert len(storage_versions) == 1
 
 
 def test_a_log_with_a_damaged_end_gives_the_writes_before_it_and_is_not_called_whole(
