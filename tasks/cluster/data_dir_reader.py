@@ -6,10 +6,11 @@ that is damaged. The result is stored as a snapshot, and restored as usual.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,7 +24,7 @@ from tasks.install.identity import timeline_to_sign
 from tasks.local.state_dir import make_private_dir
 from tasks.messages import Message
 from tasks.output.progress import emit
-from tasks.output.units import format_size
+from tasks.output.units import format_size, plural
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.releases.etcd_versions import minor_version_of, parse_version
 from tasks.snapshots.capture import data_dir_copy
@@ -35,7 +36,7 @@ from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.database.bolt_file import BoltFile
 from tasks.snapshots.database.contents import append_checksum, check_local_disk_space, read_database_contents
 from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
-from tasks.snapshots.replay.member_log import read_member_log
+from tasks.snapshots.replay.member_log import MemberLog, read_member_log, read_requests
 from tasks.snapshots.replay.scratch_member import replay_log
 from tasks.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay, select_all_entries, select_entries
 from tasks.snapshots.verify.temporary_member import (
@@ -60,7 +61,8 @@ class DataDirCopy:
         database: With all entries of the log that could be replayed.
         status: According to that database; of it, compare only cluster id, term, index and revision with others.
         binaries: The programs that read it.
-        has_whole_log: Whether the database has all that the member knew to be committed. Only then it has a checksum.
+        has_whole_log: Whether the database has all that the member knew to be committed, as far as can be seen.
+            Only then it has a checksum.
         keys: Number of live keys.
         hashkv: Of its newest revision; None if etcd does not start on the database.
         timeline: Of the data; None if unknown.
@@ -199,17 +201,18 @@ class DataDirReader:
     def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Replay the log of a copy; if etcd can use none of it, read only the database."""
         database = copy / "member" / listing.database_path if listing.database_path else copy / "db"
-        buckets = _read_buckets(database)
-        data_version = buckets[b"cluster"].get(b"clusterVersion", b"").decode(errors="replace") if buckets else ""
+        received = copy / "member" / listing.received_database_path if listing.received_database_path else None
+        bases = _list_bases(database, received)
+        read_log = cache(partial(read_member_log, [copy / "member" / file.path for file in listing.files]))
+        data_version = (bases[0].cluster_version if bases else "") or read_log(0).cluster_version
         binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
-        paths = [copy / "member" / file.path for file in listing.files]
         reason: str | Message = "it has no write-ahead log"
         if listing.has_wal:
             reason = "the write-ahead log is damaged, or does not continue the database"
-        for replay, base in _list_replays(paths, database, buckets) if listing.has_wal else ():
+        for replay, base in _list_replays(read_log, bases) if listing.has_wal else ():
             try:
-                replay_log(replay, base, database, binaries)
-                return self._inspect_replayed(host, listing, database, replay, binaries)
+                replay_log(replay, base, base or database, binaries)
+                return self._inspect_replayed(host, listing, base or database, replay, binaries)
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 reason = Message("etcd does not start on a copy: ", error.message)
         if not database.exists():
@@ -223,14 +226,14 @@ class DataDirReader:
         status = data_dir_copy.member_status_from_database(host, contents, database.stat().st_size)
         cluster_id = f"{replay.log.cluster_id:x}" if replay.log.cluster_id else ""
         status = replace(status, cluster_id=cluster_id, version=binaries.version)
-        copy = DataDirCopy(host, listing, database, status, binaries, replay.is_complete, contents.keys)
+        loss = _describe_possible_loss(replay)
+        copy = DataDirCopy(host, listing, database, status, binaries, has_whole_log=not loss, keys=contents.keys)
         hashkv = self._read_hash(copy)
-        if replay.is_complete:
+        if not loss:
             append_checksum(database)
             emit("info", f"{listing.where}: revision {contents.revision}")
         else:
-            lack = "the write-ahead log is damaged, or lacks entries"
-            emit("warning", f"{listing.where}: writes after revision {contents.revision} may be missing, since {lack}")
+            emit("warning", f"{listing.where}: writes after revision {contents.revision} may be missing, since {loss}")
         return replace(copy, hashkv=hashkv)
 
     def _inspect_database(
@@ -265,26 +268,72 @@ class DataDirReader:
             progress.done()
 
 
-def _read_buckets(database: Path) -> Buckets | None:
-    """The buckets about the cluster; None if the database is missing or damaged."""
+@dataclass(frozen=True)
+class _Base:
+    """A database that a log may be replayed onto, and its buckets about the cluster."""
+
+    path: Path
+    buckets: Buckets
+
+    @property
+    def applied_index(self) -> int:
+        """Of the last entry that it includes."""
+        return int.from_bytes(self.buckets[b"meta"].get(b"consistent_index", b""), "big")
+
+    @property
+    def cluster_version(self) -> str:
+        """Empty if it has none."""
+        return self.buckets[b"cluster"].get(b"clusterVersion", b"").decode(errors="replace")
+
+
+def _list_bases(database: Path, received: Path | None) -> list[_Base]:
+    """Those that can be read, the newest first; the database from the leader only if it is newer than the member's."""
+    own_base, received_base = _read_base(database), _read_base(received) if received else None
+    bases = [own_base] if own_base else []
+    if received_base and received_base.applied_index > (own_base.applied_index if own_base else 0):
+        bases.insert(0, received_base)
+    return bases
+
+
+def _read_base(database: Path) -> _Base | None:
+    """None if the database is missing or damaged."""
     with suppress(FileNotFoundError, SnapshotDamaged), BoltFile(database) as file:
-        return {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")}
+        return _Base(database, {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")})
     return None
 
 
-def _list_replays(paths: list[Path], database: Path, buckets: Buckets | None) -> Iterator[tuple[Replay, Path | None]]:
-    """Yield the ways to replay a log, each with the database to start from: first the one that takes less time."""
-    applied_index = 0
-    if buckets:
-        applied_index = int.from_bytes(buckets[b"meta"].get(b"consistent_index", b""), "big")
-        replay = select_entries(read_member_log(paths, since=applied_index), buckets)
+def _list_replays(read_log: Callable[[int], MemberLog], bases: list[_Base]) -> Iterator[tuple[Replay, Path | None]]:
+    """Yield the ways to replay a log, each with the database to start from: first the one that takes less time.
+
+    Args:
+        read_log: Returns the log, given the first index that is needed.
+    """
+    for base in bases:
+        replay = select_entries(read_log(base.applied_index), base.buckets)
         if replay and (replay.indexes or replay.is_complete):
-            yield replay, database
+            yield replay, base.path
     # With only a part of the log, a salvage may find much more in the damaged database.
-    replay = select_all_entries(read_member_log(paths), applied_index)
+    replay = select_all_entries(read_log(0), bases[0].applied_index if bases else 0)
     if replay and replay.is_complete:
-        # A disk that has damaged the database may have zeroed the end of the log, too, which looks like a torn write.
-        yield replace(replay, is_complete=replay.log.end == "intact"), None
+        yield replay, None
+
+
+def _describe_possible_loss(replay: Replay) -> str:
+    """Why the member may have acknowledged writes that a replay lacks; empty if there is no sign of that."""
+    log = replay.log
+    # A disk that has lost the database may have zeroed the end of the log, too, which looks like a torn write.
+    if not replay.is_complete or (replay.replaces_lost_database and log.end != "intact"):
+        return "the write-ahead log is damaged, or lacks entries"
+    if not replay.replaces_lost_database:
+        return ""
+    # etcd flushes a commit only with the next write, so only the lost database showed whether these were applied.
+    # They are not replayed: a later leader may have replaced them, and this copy would then contradict newer ones.
+    if count := sum(1 for _ in read_requests(log, range(replay.last_index + 1, log.last_index + 1))):
+        return (
+            f"the database is lost or outdated, and the write-ahead log ends with {plural(count, 'request')} that "
+            "may have been acknowledged, but can't be replayed without a record of the commit"
+        )
+    return ""
 
 
 def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:

@@ -4,23 +4,42 @@ from __future__ import annotations
 
 import random
 import shutil
+import subprocess
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.errors import SnapshotDamaged
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
 from tasks.snapshots.capture.importing import check_database_file
-from tasks.snapshots.database.contents import read_database_contents
+from tasks.snapshots.database.contents import SECTOR_BYTES, read_database_contents
+from tasks.snapshots.replay import records
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tasks.ssh.shell import ScriptOutput
 from tests.lab.system import wait_until
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.etcd.members import Member
-from tests.support.snapshots.real_databases import RealDatabase, read_keys, run_etcd, write_real_database
-from tests.support.snapshots.salvage_trials import DAMAGES, Disk, get_release, measure_log, overwrite_log, write_input
+from tests.support.snapshots.real_databases import (
+    RealDatabase,
+    list_log_files,
+    read_keys,
+    run_etcd,
+    write_real_database,
+)
+from tests.support.snapshots.salvage_trials import (
+    DAMAGES,
+    Disk,
+    Trial,
+    get_release,
+    measure_log,
+    overwrite_log,
+    write_input,
+)
 
 pytestmark = pytest.mark.component
 
@@ -58,6 +77,8 @@ def test_a_member_that_etcd_does_not_start_on_loses_no_write(
     copy = read_directory(reader, data_dir)
     assert (copy.has_whole_log, copy.keys, copy.hashkv) == (True, len(truth.keys), truth.hash)
     assert copy.status.cluster_id
+    storage_versions = {read_database_contents(path).storage_version for path in (copy.database, truth.database)}
+    assert len(storage_versions) == 1
 
 
 def test_a_log_with_a_damaged_end_gives_the_writes_before_it_and_is_not_called_whole(
@@ -167,3 +188,86 @@ def test_a_young_cluster_that_has_lost_a_member_can_be_read(
     assert copy.has_whole_log
     with reader.serve(copy) as client:
         assert client.get(b"kept")
+
+
+def test_copies_that_were_made_inside_of_a_data_directory_are_not_listed(tmp_path: Path) -> None:
+    live_paths = ["snap/1-1.snap", "snap/db", "wal/0-0.wal"]
+    for path in (*live_paths, "db", "snap.bak/db", "snap.bak/1-1.snap", "wal.bak/0-0.wal", "wal/db"):
+        (tmp_path / "member" / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "member" / path).touch()
+
+    def run_script(script: str, **_: object) -> ScriptOutput:
+        return ScriptOutput(0, subprocess.check_output(["bash", "-c", script]), "", 0.0)
+
+    for listing in (list_local_data_dir(tmp_path), list_remote_data_dir(Mock(run=run_script), str(tmp_path))):
+        assert ([file.path for file in listing.files], listing.database_path) == (live_paths, "snap/db")
+    assert list_local_data_dir(tmp_path / "member/snap.bak").database_path == "db"
+
+
+def list_entry_records(data_dir: Path) -> list[records.LogRecord]:
+    all_records = records.read_records(list_log_files(data_dir)[-1])
+    return [item for item in all_records if isinstance(item, records.LogRecord) and item.kind == records.ENTRY_RECORD]
+
+
+@pytest.mark.extended  # it needs a cluster
+def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_reported(
+    make_members: Callable[..., list[Member]], reader: DataDirReader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = make_members(members=2)
+    first.start(ready=False)
+    second.start()
+    first.wait()
+    for key in ("/kept", "/last"):
+        assert first.etcdctl("put", key, "x").returncode == 0
+    first.stop()
+    data_dir = Path(first.host.paths.data_dir)
+    (last_write,) = (record for record in list_entry_records(data_dir) if b"/last" in record.data)
+    offsets = [record.offset for record in records.read_records(list_log_files(data_dir)[-1])]
+    # A kill loses the record of its commit, which etcd flushes only with the next write.
+    if later_offsets := [offset for offset in offsets if offset > last_write.offset]:
+        overwrite_log(data_dir, later_offsets[0], bytes(measure_log(data_dir)))
+    shutil.rmtree(data_dir / "member/snap")
+    emit = Mock()
+    monkeypatch.setattr("tasks.cluster.data_dir_reader.emit", emit)
+
+    copy = read_directory(reader, data_dir)
+    assert (copy.has_whole_log, copy.keys) == (False, 1)
+    level, text = emit.call_args.args
+    assert (level, "1 request" in text) == ("warning", True)
+
+    (data_dir / MEMBER_DB_PATH).parent.mkdir()
+    shutil.copyfile(copy.database, data_dir / MEMBER_DB_PATH)
+    assert read_directory(reader, data_dir).has_whole_log, "an intact database shows that it was not applied"
+    assert emit.call_args.args[0] == "info"
+
+
+def test_a_database_from_the_leader_that_was_not_renamed_yet_is_used(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path
+) -> None:
+    data_dir = write_damaged_directory(truth, "an older copy of the database", tmp_path)
+    index = read_database_contents(truth.database).consistent_index
+    shutil.copyfile(truth.database, data_dir / f"member/snap/{index:016x}.snap.db")
+    overwrite_log(data_dir, list_entry_records(data_dir)[-20].offset, b"\xaa" * 16)  # a follower has a gap here
+    copy = read_directory(reader, data_dir)
+    assert (copy.has_whole_log, copy.hashkv) == (True, truth.hash)
+    trial = Trial.salvage_input(truth, data_dir)
+    assert (trial.read_keys(), trial.find_false_claims()) == (truth.keys, [])
+
+
+@pytest.mark.parametrize("is_empty", [pytest.param(True, marks=pytest.mark.extended), False], ids=["empty", "older"])
+def test_a_torn_log_is_not_called_whole_if_the_database_has_lost_writes(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path, *, is_empty: bool
+) -> None:
+    data_dir = write_damaged_directory(truth, "an older copy of the database", tmp_path)
+    if is_empty:
+        (data_dir / MEMBER_DB_PATH).unlink()
+        overwrite_log(data_dir, 0, b"")  # etcd must not get a link to the log of the truth
+        with pytest.raises(AssertionError, match="failed to recover v3 backend"), run_etcd(truth.version, data_dir):
+            pass
+    for raft_snapshot in data_dir.glob("member/snap/*.snap"):  # the newest one may be later than the damage
+        raft_snapshot.unlink()
+    offset = max(record.offset for record in list_entry_records(data_dir) if len(record.data) > 2 * SECTOR_BYTES)
+    overwrite_log(data_dir, (offset // SECTOR_BYTES + 2) * SECTOR_BYTES, bytes(measure_log(data_dir)))
+    copy = read_directory(reader, data_dir)
+    assert copy.keys
+    assert not copy.has_whole_log
