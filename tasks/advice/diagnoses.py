@@ -87,8 +87,8 @@ _HOSTS = (
     ),
     Diagnosis(
         "host-blocked",
-        "A host refuses our login, belongs to another cluster or tool, has `--force-new-cluster` in its settings, or "
-        "is in the middle of an adoption.",
+        "A host refuses our login, is too slow to be checked, belongs to another cluster or tool, has "
+        "`--force-new-cluster` in its settings, or is in the middle of an adoption.",
         "Correct what the error names; finish an adoption with `adopt-cluster`, or undo it with `destroy-cluster`.",
         hosts.advise_on_blocked_hosts,
     ),

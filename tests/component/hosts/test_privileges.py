@@ -461,7 +461,7 @@ def test_a_host_that_is_only_slow_is_not_offered_as_lost() -> None:
     cluster = etcd_specs.make_cluster(host := etcd_specs.make_host())
     state = build_cluster_state(cluster, {}, {host.name: CommandTimeout("checking the host did not end within 60 s")})
     assert "--dead" not in state.restore_command()
-    assert diagnose(Evidence(state)).diagnosis == "members-not-asked"
+    assert diagnose(Evidence(state)).diagnosis == "host-blocked"
 
 
 def test_a_file_that_was_moved_away_in_a_shared_directory_is_not_trusted(tmp_path: Path) -> None:
