@@ -330,7 +330,7 @@ _MEMBERS = (
         membership.advise_on_unknown_learner,
     ),
     Diagnosis(
-        "not-a-member",
+        "member-not-listed",
         "The members have a quorum, and do not list a host of the cluster file.",
         "`add-member`. After `--force-new-cluster`, you can keep the data of the others with `disaster-restore`.",
         membership.advise_on_unlisted_host,
@@ -370,7 +370,7 @@ _DATA = (
         restore.advise_on_unusable_data,
     ),
     Diagnosis(
-        "no-cluster",
+        "hosts-new",
         "No host has ever been a member, and there are no backups.",
         "`bootstrap-cluster`.",
         restore.advise_on_new_hosts,

@@ -216,7 +216,8 @@ class DataDirReader:
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
                 reason = Message("etcd does not start on a copy: ", error.message)
         if not database.exists():
-            raise data_dir_copy.unusable_data_dir_error(listing, SnapshotError("the database is missing"))
+            cause = SnapshotError("the database is missing", remedy="use the data of another member, or a backup")
+            raise data_dir_copy.unusable_data_dir_error(listing, cause)
         return self._inspect_database(host, listing, database, binaries, reason)
 
     def _inspect_replayed(

@@ -180,7 +180,7 @@ def test_clients_write_again_before_a_corrupt_member_is_copied(cluster: RunningC
     words = shlex.split(report["command"])
     assert product.run(words[1], *words[3:], program=(*KILLED_CLI, "done/etcd-03/directory")).code < 0
     write_keys(hosts[0], "meanwhile", 1)
-    run_printed_command(cluster, check(cluster, "not-a-member")["command"])
+    run_printed_command(cluster, check(cluster, "member-not-listed")["command"])
     restore_command, _ = list_alternatives(check(cluster, "data-missing"))
     stored = shlex.split(restore_command)[4]
     assert len(list_keys_in_snapshot(cluster, stored, "third-alarm")) == 10

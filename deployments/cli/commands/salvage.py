@@ -224,7 +224,7 @@ class _DoubtList:
 )
 @json_option
 def run_salvage(source: str, snapshot: Path, *, cluster_name: str, as_json: bool) -> int:
-    """Write a snapshot from a damaged data directory or database.
+    """Write a snapshot from a damaged data directory.
 
     Use it if no member and no backup is intact.
 

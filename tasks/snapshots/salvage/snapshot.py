@@ -22,7 +22,7 @@ from tasks.snapshots.salvage.index import Doubt
 from tasks.snapshots.salvage.pages import DamagedFile
 from tasks.snapshots.salvage.reading import read_database
 from tasks.snapshots.salvage.replaying import ReplayOutcome, replay_if_better
-from tasks.snapshots.salvage.verdict import Evidence, Salvage, judge_result
+from tasks.snapshots.salvage.verdict import Salvage, SalvageEvidence, judge_result
 from tasks.snapshots.salvage.writing import UNCHANGED_STATE, write_snapshot
 
 
@@ -55,7 +55,7 @@ def salvage_database(
             outcome = stack.enter_context(replay_if_better(original, received, log, release, target.parent))
         elif paths:
             outcome = ReplayOutcome(None, ["the data directory has no write-ahead log"])
-        evidence = Evidence(original, log, outcome.replayed)
+        evidence = SalvageEvidence(original, log, outcome.replayed)
         _check_has_data(source, evidence)
         salvage = judge_result(evidence, report_doubt)
         write_snapshot(evidence.result, salvage, target)
@@ -75,7 +75,7 @@ def _find_files(source: Path) -> tuple[Path | None, Path | None, list[Path]]:
     return database, received, [Path(listing.directory, file.path) for file in listing.files]
 
 
-def _check_has_data(source: Path, evidence: Evidence) -> None:
+def _check_has_data(source: Path, evidence: SalvageEvidence) -> None:
     """Refuse a result without keys, unless the member had none."""
     result, log = evidence.result, evidence.log
     has_all_writes = log is None or log.has_all_entries_after(result.consistent_index)

@@ -86,7 +86,7 @@ class Replayed:
 
 
 @dataclass(frozen=True)
-class Evidence:
+class SalvageEvidence:
     """All that a salvage has read.
 
     Args:
@@ -119,7 +119,7 @@ class Evidence:
         return self.result.history.revision < self.original.history.revision
 
 
-def judge_result(evidence: Evidence, report_doubt: Callable[[bytes, Doubt], None]) -> Salvage:
+def judge_result(evidence: SalvageEvidence, report_doubt: Callable[[bytes, Doubt], None]) -> Salvage:
     """Compare the result with the log, and decide the verdict.
 
     Args:
@@ -192,7 +192,7 @@ def judge_result(evidence: Evidence, report_doubt: Callable[[bytes, Doubt], None
     )
 
 
-def _reaches_end_of_log(evidence: Evidence) -> bool:
+def _reaches_end_of_log(evidence: SalvageEvidence) -> bool:
     """Whether the log, if there is one, has lost nothing after the last entry that the result includes."""
     log = evidence.log
     if log is None:
@@ -222,7 +222,7 @@ class _KeyCounts:
     absent: int = 0
 
 
-def _report_doubts(evidence: Evidence, report_doubt: Callable[[bytes, Doubt], None]) -> _KeyCounts:
+def _report_doubts(evidence: SalvageEvidence, report_doubt: Callable[[bytes, Doubt], None]) -> _KeyCounts:
     log, counts = evidence.log, _KeyCounts()
     # The last write in the log is the last of all only if the end of the log is not lost.
     has_last_writes = log is not None and log.end == "intact" and not evidence.is_log_behind_database
@@ -278,7 +278,7 @@ def _has_doubtful_mark(file: DamagedFile) -> bool:
     return any(file.read(max(end - len(mark), 0), len(mark)) == mark for mark in marks)
 
 
-def _describe_database_damage(evidence: Evidence, *, is_marked: bool, fails_checksum: bool) -> Iterator[str]:
+def _describe_database_damage(evidence: SalvageEvidence, *, is_marked: bool, fails_checksum: bool) -> Iterator[str]:
     original, history = evidence.original, evidence.original.history
     if evidence.result.buckets.contents[b"alarm"]:
         yield "the database has an alarm (NOSPACE or CORRUPT); it was left out, since etcd would refuse writes"
@@ -310,7 +310,7 @@ def _count_changed_records(original: Reading, result: Reading) -> int:
     return sum(result.index.execute(query, row).fetchone()[0] for row in rows)
 
 
-def _describe_log_damage(evidence: Evidence, log: MemberLog, comparison: LogComparison) -> Iterator[str]:
+def _describe_log_damage(evidence: SalvageEvidence, log: MemberLog, comparison: LogComparison) -> Iterator[str]:
     if evidence.original.roots.all and evidence.original.consistent_index < log.snapshot_index:
         yield "the database is older than the rest of the data directory"
     yield from log.damage

@@ -70,7 +70,7 @@ def advise(state: ClusterState, backup: NewestBackup | None = None) -> Advice:
         ("stalled damaged damaged", BACKUP, "majority-without-data", RESTORE),
         ("exits held held", BACKUP, "members-held", RESTORE),
         ("exits emptied emptied", BACKUP, "majority-without-data", RESTORE),
-        ("runs runs removed", None, "not-a-member", "add-member prod-a etcd-03 --confirm prod-a"),
+        ("runs runs removed", None, "member-not-listed", "add-member prod-a etcd-03 --confirm prod-a"),
         ("runs emptied off", None, "majority-unreachable", ""),
         ("runs emptied new", BACKUP, "majority-without-data", RESTORE),
         ("held held held", BACKUP, "members-held", RESTORE),
@@ -79,7 +79,7 @@ def advise(state: ClusterState, backup: NewestBackup | None = None) -> Advice:
         ("emptied emptied emptied", UNREAD, "no-data", "snapshots list prod-a"),
         ("new new new", UNREAD, "no-data", "snapshots list prod-a"),
         ("new new new", BACKUP, "no-data", "bootstrap-cluster prod-a --from-snapshot latest --plan"),
-        ("new new new", NONE, "no-cluster", "bootstrap-cluster prod-a --plan"),
+        ("new new new", NONE, "hosts-new", "bootstrap-cluster prod-a --plan"),
     ],
 )
 def test_each_cluster_state_gets_the_expected_diagnosis_and_command(
