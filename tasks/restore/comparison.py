@@ -10,9 +10,14 @@ from pathlib import Path
 
 from tasks.cluster.inventory import RunningMembers, read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, StoreCorrupt
 from tasks.etcd.tasks import get_member_status
+from tasks.output.progress import ProgressMeter
 from tasks.snapshots.catalog.inventory import StoredCopies, list_stored_copies
 from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.repository import open_cluster_stores
+from tasks.snapshots.download.fetch import VerifyingSnapshotReader
 from tasks.snapshots.verify.hashes import open_hash_reader, serve_database
 from tasks.timelines.history import (
     CommonRevision,
@@ -129,6 +134,9 @@ def compare_named_source(
         for copy in inventory.containers
         if copy.kind == "directory" and copy not in inventory.superseded
     ]
+    damaged = [copy for copy in compared if _is_damaged_snapshot(state.cluster, catalogs, source, copy)]
+    unread += [UnreadCopy(copy.name, "damaged") for copy in damaged]
+    compared = [copy for copy in compared if copy not in damaged]
     backups = []
     for backup in inventory.newest_backups:
         holders = [
@@ -138,6 +146,29 @@ def compare_named_source(
         ]
         backups.append(ServedBackup(backup, frozenset(holders)))
     return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
+
+
+def _is_damaged_snapshot(
+    cluster: Cluster, catalogs: Sequence[Catalog], source: RestoredState, copy: ComparedCopy
+) -> bool:
+    """Read a snapshot that the plan would name as the only place of lost writes; whether it is damaged in all stores.
+
+    Its damage is the usual reason to restore an older one. A store that fails shows nothing.
+    """
+    snapshot_id = copy.snapshot.partition("@")[0]
+    if not snapshot_id or not copy.has_lost_writes or snapshot_id == source.name.partition("@")[0]:
+        return False
+    entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id == snapshot_id]
+    for entry in entries:
+        try:
+            with open_cluster_stores(cluster, entry.store) as stores, ProgressMeter(f"reading {snapshot_id}") as meter:
+                VerifyingSnapshotReader(entry.manifest, stores[entry.store], meter).check_against_manifest()
+        except StoreCorrupt:
+            continue
+        except EtcdFlowsError:
+            return False
+        return False
+    return bool(entries)
 
 
 def _catch_up_with_member(source: RestoredState, members: RunningMembers) -> RestoredState:

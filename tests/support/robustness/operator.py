@@ -17,6 +17,7 @@ from tests.support.robustness.judge import OutsideChange
 from tests.support.robustness.recorder import Recorder, format_point, is_error
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.site import Pause, Repair, Site, Words
+from tests.support.robustness.statements import find_source
 
 MAX_COMMANDS = 5
 #: How long to wait for an election, or for systemd to restart a member, if there is no advice.
@@ -211,6 +212,9 @@ class Operator:
             if "old-members-off" in attempts[-1]:
                 self._replace_unreachable_hosts()
             result = self._run_advised(attempts[-1])
+        # A plan that finds its backup damaged fails, and names other data.
+        if result.code and (answers := _list_other_sources(attempts[-1], _join_errors(result))):
+            result = self._run_advised(self._chance.choice(answers))
         self._failed_commands = [*self._failed_commands, command] if result.code else []
         if is_error(result):
             self._apply(self._find_repairs(_join_errors(result)))
@@ -241,6 +245,12 @@ def _list_answers(command: Words, refusal: str) -> list[Words]:
     return answers or [
         (*command, *consent.split()) for consent in _CONSENT.findall(refusal) if consent not in shlex.join(command)
     ]
+
+
+def _list_other_sources(command: Words, error: str) -> list[Words]:
+    """Return the restores of named data that the error of a restore offers."""
+    restores = [words for words in find_commands(error) if words[0] == command[0] == "disaster-restore"]
+    return [words for words in restores if find_source(words) and find_source(words) != find_source(command)]
 
 
 def _join_errors(result: CliResult) -> str:
