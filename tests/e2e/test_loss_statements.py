@@ -149,15 +149,18 @@ def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster
     check(cluster, "healthy")
 
 
-@pytest.mark.parametrize(("point", "action"), [("done/etcd-01/switch", "start"), ("done/etcd-03/gate", "finish")])
+@pytest.mark.parametrize(
+    ("point", "diagnosis"),
+    [("done/etcd-01/switch", "restore-interrupted"), ("done/etcd-03/gate", "restore-unfinished")],
+)
 def test_the_last_writes_are_stored_although_the_restore_was_killed_after_its_commit(
-    cluster: RunningCluster, point: str, action: str
+    cluster: RunningCluster, point: str, diagnosis: str
 ) -> None:
     product = cluster.product
     restore = ("disaster-restore", "--snapshot", product.run_ok("snapshot-backup").json["snapshot"], *CONFIRM)
     start_writing(cluster.hosts[0])
     assert product.run(*restore, program=(*KILLED_CLI, point)).code < 0
-    command = check(cluster, action)["command"]
+    command = check(cluster, diagnosis)["command"]
     assert command in product.run(*restore).errors[0]["remedy"]
     report = run_printed_command(cluster, command).json
     (stored,) = report["previous_data"]

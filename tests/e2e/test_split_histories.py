@@ -57,7 +57,7 @@ def test_a_safety_snapshot_is_restored_if_only_it_has_the_newest_writes(cluster:
     lose_data(hosts[1])
     assert product.run("disaster-restore", *CONFIRM, program=(*KILLED_CLI, "done/etcd-01/unpack")).code < 0
     lose_data(hosts[2])
-    run_printed_command(cluster, check(cluster, "no-data")["command"])
+    run_printed_command(cluster, check(cluster, "members-held")["command"])
     assert count_keys(hosts[0], "safety") == 5
     check(cluster, "healthy")
 
