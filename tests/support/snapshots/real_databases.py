@@ -14,6 +14,7 @@ from tasks.errors import HostError
 from tasks.etcd.client import EtcdClient, connect_etcd_socket
 from tasks.etcd.members import HashKV
 from tasks.etcd.rpc import KeyValue
+from tasks.releases.etcd_versions import parse_version
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
     TEMP_MEMBER_CLIENT_SOCKET,
@@ -131,6 +132,8 @@ def write_real_database(
                 raw_client(client).compact(client.newest_revision() - changes // 20, physical=True)
             if number % (changes // OLDER_FILES) == 0 or (number > changes - 30 and number % 5 == 0):
                 truth.older_files.append(truth.database.read_bytes())
+        if parse_version(version) >= (3, 6, 0):  # etcd does that in the background, seconds after its start
+            wait_until("etcd has recorded the version of its data", lambda: bool(client.status().storage_version), 120)
         truth.keys, truth.hash = read_keys(client), client.hash_kv()
         save_snapshot(client, truth.snapshot)
     if purges_log:

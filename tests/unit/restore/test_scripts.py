@@ -114,9 +114,12 @@ def test_only_a_member_that_loads_its_data_gets_more_time(tmp_path: Path, progra
 def test_a_member_is_up_once_it_listens_itself(tmp_path: Path, address: str) -> None:
     """If another program has its metrics port, etcd fails, and is started again every few seconds."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with socket.create_server((address, 0), family=family) as listener:
+    with (
+        socket.create_server((address, 0), family=family) as listener,
+        subprocess.Popen(["cat"], stdin=subprocess.PIPE) as idle_process,
+    ):
         host = specs.make_host(listen_address=address, metrics_port=listener.getsockname()[1])
-        for pid, code in ((os.getpid(), 0), (os.getppid(), 72), (0, 72)):
+        for pid, code in ((os.getpid(), 0), (idle_process.pid, 72), (0, 72)):
             put_program(tmp_path / "systemctl", f"echo ActiveState=active\necho MainPID={pid}\necho NRestarts=0")
             assert run(liveness_script(host, 1), tmp_path).returncode == code
 
