@@ -22,7 +22,7 @@ from flows.reports.restore import (
     report_restore_plan,
 )
 from flows.runtime.apply import apply_plan
-from flows.runtime.approval import confirm_or_ask_for_approval
+from flows.runtime.approval import check_confirmation, confirm_or_ask_for_approval
 from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.checks.interrupted_restore import report_interrupted_restore
@@ -47,7 +47,13 @@ from tasks.restore.repetition import check_data_unchanged, check_repeated_id, fi
 FLOW = DisasterRestore.flow.name
 
 
-@cluster_flow(DisasterRestore, on_interrupted=report_interrupted_restore)
+def _check_options(cluster: Cluster, options: DisasterRestore) -> None:
+    if not options.plan_only:
+        check_confirmation(cluster, options.confirm)
+    check_request(cluster, _build_request(options, approval=None))
+
+
+@cluster_flow(DisasterRestore, on_interrupted=report_interrupted_restore, check_options=_check_options)
 def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreReport:
     approval = confirm_or_ask_for_approval(cluster, options)  # None if the run is confirmed
     request = _build_request(options, approval)

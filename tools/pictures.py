@@ -225,8 +225,7 @@ def restore(pictures: Pictures) -> None:
     page = pictures.page
     pictures.open_run_form("disaster-restore")
     page.set_viewport_size({"width": WIDTH, "height": TALL_HEIGHT})
-    page.get_by_text("Stored", exact=True).click()
-    page.get_by_text("Select", exact=True).first.click()
+    page.get_by_text("the default", exact=True).first.click()
     pictures.take("ui-restore-form", "Plan only (Optional)", "UTC · safety · 5 keys · before a restore")
     page.get_by_role("option", name="before the upgrade").click()
     page.set_viewport_size({"width": WIDTH, "height": HEIGHT})

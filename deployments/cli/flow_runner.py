@@ -1,7 +1,7 @@
 """Run a flow from the command line: show progress in the terminal, print the result.
 
-Prefect is imported only if its UI will show the run: if an API is configured, or ``etcd-flows serve`` runs on this
-machine. If that API does not respond (it may depend on the failed etcd), the flow runs without it.
+Prefect is imported only if its UI will show the run: if Prefect's settings name an API, as PREFECT_API_URL does. If
+that API does not respond (it may depend on the failed etcd), the flow runs without it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from deployments.cli.output import print_error, print_message, print_report, sho
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.messages import Command, Message
 from tasks.output.report import FlowFailed, Report
 
 if TYPE_CHECKING:
@@ -45,14 +45,17 @@ def run_flow_command(
     try:
         _interrupt_on_signals()
         # Problems in the file are reported before any import that takes time.
-        cluster_argument = load_cluster(cluster_name).cluster.cli_argument
+        cluster = load_cluster(cluster_name).cluster
+        cluster_argument = cluster.cli_argument
         with show_progress(verbose=verbose, quiet=as_json):
             api = _find_responding_api(verbose)
             flow = _import_flow(module_name)
+            options = flow.options_class.from_parameters(parameters)
             if api:
+                flow.check_input(cluster, options)
                 report = _run_in_prefect(flow, cluster_name, parameters, api)
             else:
-                report = flow(cluster_name, flow.options_class.from_parameters(parameters))
+                report = flow(cluster_name, options)
     except FlowFailed as failure:
         report = failure.report
     except EtcdFlowsError as error:
@@ -122,19 +125,14 @@ def _find_responding_api(verbose: bool) -> PrefectApi | None:
     api = find_prefect_api(os.environ, Path.cwd())
     if api is None:
         return None
+    if api.served:
+        use_prefect_api(api, verbose=verbose)  # only for the secrets in its blocks
+        return None
     if not api.url.startswith(("http://", "https://")):
         raise InputError(f"PREFECT_API_URL is not an http(s) URL: {api.url}", remedy="correct or unset it")
     if problem := api.probe_problem(API_TIMEOUT_BEFORE_RUN):
         _print_stderr(f"the Prefect API at {api.redacted_url} {problem}: this run will not be visible there")
         return None
-    if api.served:
-        _print_stderr(
-            Message(
-                "this run is visible in the UI of ",
-                Command("serve", cluster=NO_CLUSTER).in_backticks,
-                f": {api.url.removesuffix('/api')}",
-            )
-        )
     use_prefect_api(api, verbose=verbose)
     return api
 

@@ -14,7 +14,7 @@ from tasks.run import Run
 
 @contextmanager
 def publish_store_changes() -> Iterator[None]:
-    """If the block changes snapshots and a Prefect server is known, publish them afterwards, also after an error."""
+    """If the block changes snapshots and Prefect's settings name an API, publish them afterwards, also after an error."""
     with Run() as run:
         try:
             yield
@@ -29,7 +29,7 @@ def _publish_backups() -> None:
     from deployments.server.api import find_prefect_api
 
     cluster, api = get_current_cluster(), find_prefect_api(os.environ, Path.cwd())
-    if cluster is None or api is None:
+    if cluster is None or api is None or api.served:
         return
     if problem := api.probe_problem(API_TIMEOUT_BEFORE_RUN):
         emit("warning", f"the Prefect API at {api.redacted_url} {problem}: the next check updates its snapshot list")

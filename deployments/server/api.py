@@ -1,7 +1,8 @@
 """The Prefect API that the command line uses, and its credentials.
 
-Prefect's own settings (PREFECT_API_URL, a profile) take precedence. Without them, the server that ``etcd-flows serve``
-runs on this machine is used; its address and credentials are in its directory.
+Prefect's own settings (PREFECT_API_URL, a profile) take precedence. Without them, commands that need a server, such as
+``trigger``, use the one that ``etcd-flows serve`` runs on this machine; its address and credentials are in its
+directory. Flows on the command line read only secrets from that one.
 """
 
 from __future__ import annotations
@@ -302,7 +303,7 @@ class PrefectApi:
 
 
 def find_prefect_api(environ: Mapping[str, str], working_directory: Path) -> PrefectApi | None:
-    """The API that flows and ``trigger`` use; None if there is none.
+    """The configured API, or else that of ``serve`` on this machine; None if there is none.
 
     Prefect's settings can also be in files. Importing Prefect takes seconds, so its settings are read only if one of
     these files mentions an API.

@@ -18,8 +18,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from flows.declarations.options import FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
+from flows.runtime.prefect.blocks import read_secret_block
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
+from tasks.config.secrets import set_secret_block_reader
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.artifacts import publish_blocks
 from tasks.output.progress import report_slow_steps
@@ -48,11 +50,13 @@ class DirectFlow(Generic[OptionsT, ReportT]):
     Args:
         function: The flow's code; takes the cluster, as its file describes it, and the options.
         on_interrupted: Called by Prefect if a run is cancelled or has crashed, but not if it is lost with its worker.
+        check_options: Raises the errors of ``function`` that follow from the options and the cluster file alone.
     """
 
     options_class: type[OptionsT]
     function: Callable[[Cluster, OptionsT], ReportT]
     on_interrupted: InterruptionHook | None = None
+    check_options: Callable[[Cluster, OptionsT], None] | None = None
 
     def __call__(self, cluster: str, options: OptionsT) -> ReportT:
         """Run the flow.
@@ -66,6 +70,19 @@ class DirectFlow(Generic[OptionsT, ReportT]):
         """
         with Run():
             return self.run(cluster, options)
+
+    def check_input(self, cluster: Cluster, options: OptionsT) -> None:
+        """Find typos before a run is created in Prefect, which would show them as failed runs. No host is contacted.
+
+        Raises:
+            InputError, Refused: As the run would.
+        """
+        check_override_names(options)
+        cluster.check_supports(options.flow.needs, options.flow.name)
+        if self.check_options:
+            set_secret_block_reader(read_secret_block)
+            with use_cluster(cluster):
+                self.check_options(cluster, options)
 
     def run(self, cluster: str, options: OptionsT) -> ReportT:
         """Run the flow as part of the current run, publish its report as an artifact, and close its connections."""
@@ -133,7 +150,9 @@ _skips_prefect: ContextVar[bool] = ContextVar("skips_prefect", default=False)
 
 
 def cluster_flow(
-    declared: type[OptionsT], on_interrupted: InterruptionHook | None = None
+    declared: type[OptionsT],
+    on_interrupted: InterruptionHook | None = None,
+    check_options: Callable[[Cluster, OptionsT], None] | None = None,
 ) -> Callable[[Callable[[Cluster, OptionsT], ReportT]], Flow[..., ReportT]]:
     """Make a function the Prefect flow that is declared; for the arguments, see :class:`DirectFlow`.
 
@@ -142,7 +161,7 @@ def cluster_flow(
     """
 
     def decorate(function: Callable[[Cluster, OptionsT], ReportT]) -> Flow[..., ReportT]:
-        direct_flow = DirectFlow(declared, function, on_interrupted)
+        direct_flow = DirectFlow(declared, function, on_interrupted, check_options)
         if _skips_prefect.get():
             return cast("Flow[..., ReportT]", direct_flow)
         from flows.runtime.prefect.flow import build_prefect_flow

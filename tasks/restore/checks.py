@@ -29,6 +29,7 @@ from tasks.restore.model import Restore, RestoreRequest
 from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.shared_steps.host_checks import disk_space_errors, host_ownership_errors
+from tasks.snapshots.catalog.recovery_target import parse_recovery_target
 from tasks.timelines import rules
 
 
@@ -36,7 +37,8 @@ def check_request(cluster: Cluster, request: RestoreRequest) -> None:
     """Check what can be checked without contacting a host.
 
     Raises:
-        InputError: The cluster file lacks a member or a store that the request names, or a hook's secret is missing.
+        InputError: The cluster file lacks a member or a store that the request names, a time can't be read, or a
+            hook's secret is missing.
     """
     names = [host.name for host in cluster.hosts]
     for name in request.lost_hosts:
@@ -46,6 +48,8 @@ def check_request(cluster: Cluster, request: RestoreRequest) -> None:
     if Override.NO_HOOKS not in request.accept:
         check_hook_secrets(cluster)
     check_store_configured(cluster, request.choice)
+    if request.choice.is_point_in_time:
+        parse_recovery_target(request.choice.snapshot.removeprefix("before "))
 
 
 @task("check-preconditions")

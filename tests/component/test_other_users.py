@@ -82,16 +82,9 @@ def run_in(directory: Path, *words: str, launcher: tuple[str, ...] = (), **envir
     return result.stdout + result.stderr
 
 
-@pytest.mark.parametrize(
-    ("launcher", "words", "message"),
-    [
-        (WITHOUT_TCP6, PLAN, "does not respond: this run will not be visible there"),
-        ((), ("trigger", "check-cluster", "alone"), "does not respond (ConnectError)"),
-    ],
-)
-def test_another_user_on_the_port_of_serve_gets_no_password(
-    tmp_path: Path, launcher: tuple[str, ...], words: tuple[str, ...], message: str
-) -> None:
+@pytest.mark.parametrize("launcher", [WITHOUT_TCP6, ()], ids=["without IPv6", "with IPv6"])
+def test_another_user_on_the_port_of_serve_gets_no_password(tmp_path: Path, launcher: tuple[str, ...]) -> None:
+    words = ("trigger", "check-cluster", "alone")
     if launcher and subprocess.run([*launcher, "true"], cwd=tmp_path).returncode:
         pytest.skip(f"{NOT_RUN}mounts are not allowed here")
     local_server = LocalPrefectServer(tmp_path / "etcd-flows.server")
@@ -100,7 +93,7 @@ def test_another_user_on_the_port_of_serve_gets_no_password(
     local_server.url_file.write_text(f"http://127.0.0.1:{port}/api\n")
     (tmp_path / "alone.yaml").write_text(CLUSTER.format(name="alone", store="."))
     with record_requests(port, *NOBODY) as received:
-        assert message in run_in(tmp_path, *words, launcher=launcher)
+        assert "does not respond (ConnectError)" in run_in(tmp_path, *words, launcher=launcher)
     assert received == []
     with record_requests(port) as received:
         run_in(tmp_path, *words, launcher=launcher)
@@ -223,7 +216,8 @@ def test_serve_gives_other_users_neither_its_port_nor_its_files_and_runs_none_of
         assert not marker.exists()
         directory = tmp_path / "etcd-flows.server"
         # Prefect's worker imports from its working directory when it loads a flow.
-        worker_cwd = Path(f"/proc/{process_tree(process.pid)[-1]}/cwd")
+        _server, worker = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+        worker_cwd = Path(f"/proc/{worker}/cwd")
         wait_until("the worker has left that directory", lambda: worker_cwd.samefile(directory), 120)
         assert not marker.exists()
         files = [file for file in directory.rglob("*") if file.is_file() and "ui" not in file.parts]

@@ -81,6 +81,11 @@ class ServeSite:
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
         return FORK_SERVER.run([*PROGRAM, *words], ROOT, self.environ)
 
+    def run_visibly(self, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run a command with the settings that `serve` prints, so that its server shows the results."""
+        environ = {**self.environ, "PREFECT_API_URL": self.url, "PREFECT_API_AUTH_STRING": self.auth}
+        return FORK_SERVER.run([*PROGRAM, *words], ROOT, environ)
+
     def python(self, script: str, *words: str, stdin: str = "") -> None:
         """Run a script with the API's credentials."""
         environ = {**self.environ, "PREFECT_API_URL": self.url, "PREFECT_API_AUTH_STRING": self.auth}
@@ -294,7 +299,7 @@ def back_up_with_a_broken_store(site: ServeSite) -> dict[str, Any]:
 
 
 def run_drill_with_named_tasks(site: ServeSite) -> None:
-    drill = site.run("restore-drill", "alpha")  # not a deployment: that would take five times the CPU time
+    drill = site.run_visibly("restore-drill", "alpha")  # not a deployment: that would take five times the CPU time
     assert drill.returncode == 0, drill
     labels = ["read stores", "download snapshot", "restore snapshot", "start temporary member", "verify data"]
     labels += ["record result", "publish result", "update overview"]
@@ -337,7 +342,7 @@ def import_snapshot(site: ServeSite) -> None:
     """With commands that are no flows."""
     file = str(site.directory / "fetched.db")
     for words in (("fetch", "alpha", "latest", file), ("import", "alpha", file, "--reason", "by cron")):
-        result = site.run("snapshots", *words)
+        result = site.run_visibly("snapshots", *words)
         assert result.returncode == 0, result
 
 
@@ -396,7 +401,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert [page for page in pages if RELATIVE_TIME.search(page)] == []
     assert find_secrets_in_api(site.secrets, site.request) == set()
     assert site.stop() == 0, site.output
-    assert not (site.directory / "state/etcd-flows.server/url").exists(), "later commands would warn of it"
+    assert not (site.directory / "state/etcd-flows.server/url").exists(), "`doctor` would report it as failed"
 
 
 @pytest.mark.extended  # the previous test covers the most important parts
@@ -429,9 +434,9 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     apis = [entry for entry in findings if entry["check"] == "prefect api"]
     assert [(entry["level"], site.url in entry["text"]) for entry in apis] == [("ok", True)], findings
     assert any(entry["check"] == "store" and "1 snapshot, " in entry["text"] for entry in findings), findings
-    by_hand = site.run("check-cluster", "alpha")
+    by_hand = site.run_visibly("check-cluster", "alpha")
     assert by_hand.returncode == 0, by_hand
-    assert f"in the UI of `etcd-flows serve`: http://127.0.0.1:{site.port}" in by_hand.stderr
+    assert site.run("check-cluster", "alpha").returncode == 0, "it is not shown, but can read the blocks"
     command_line_filter = {"deployment_id": {"is_null_": True}, "name": {"any_": ["check alpha"]}}
     flow_runs = site.request("POST", "/flow_runs/filter", {"flow_runs": command_line_filter})
     assert [entry["state"]["type"] for entry in flow_runs] == ["COMPLETED"], flow_runs
@@ -489,9 +494,9 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     (site.directory / "backups/alpha").write_text("a file where the store was")
     assert site.trigger("snapshot-backup", "alpha")["code"] == 1
     # Runs of the command line send the same events, for a fifth of the CPU time of a worker's.
-    assert site.run("restore-drill", "alpha").returncode == 1
-    assert site.run("verify-snapshots", "alpha").returncode == 1
-    assert site.run("check-cluster", "beta").returncode == 1, "no member of it was ever built"
+    assert site.run_visibly("restore-drill", "alpha").returncode == 1
+    assert site.run_visibly("verify-snapshots", "alpha").returncode == 1
+    assert site.run_visibly("check-cluster", "beta").returncode == 1, "no member of it was ever built"
     # Other tests cover the notifications of restores.
     failure_subjects = ("backup failed", "drill failed", "verification failed", "cluster unhealthy")
     alpha_subjects = {subject: "alpha" for name, _, subject, _ in EVENT_NOTIFICATIONS if name in failure_subjects}

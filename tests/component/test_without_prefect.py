@@ -7,6 +7,7 @@ tests/support/site/sitecustomize.py.
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from deployments.server.api import LocalPrefectServer
 from flows.runtime.prefect.blocks import read_secret_block
 from tasks.errors import InputError
 from tests.support.cli.fork_server import FORK_SERVER
@@ -66,6 +68,32 @@ def test_prefect_is_not_imported_without_a_server(tmp_path: Path) -> None:
     result = run(tmp_path, "alone")
     assert result.stdout.splitlines()[-1] == "not imported"
     assert "Prefect" not in result.stderr
+
+
+def test_a_flow_does_not_join_the_server_of_serve_on_this_machine(server: PrefectServer, tmp_path: Path) -> None:
+    local_server = LocalPrefectServer(tmp_path / "etcd-flows.server")
+    local_server.ensure_credentials()
+    local_server.url_file.write_text(server.url)
+    assert run(tmp_path, "unseen").stdout.splitlines()[-1] == "not imported"
+
+
+@pytest.mark.parametrize(
+    ("words", "exit_code"),
+    [
+        ("--confirm tpyo", 3),
+        ("--plan --accept nothing", 2),
+        ("--plan --dead etcd-9", 2),
+        ("--plan --store lcoal", 2),
+        ("--plan --snapshot 'before noon'", 2),
+    ],
+)
+def test_a_typo_in_a_restore_is_no_run(server: PrefectServer, tmp_path: Path, words: str, exit_code: int) -> None:
+    (tmp_path / "typo.yaml").write_text(CLUSTER.format(name="typo", store="."))
+    command = [sys.executable, "-m", "deployments.cli.main", "disaster-restore", "typo.yaml", *shlex.split(words)]
+    result = FORK_SERVER.run(command, tmp_path, {"PREFECT_API_URL": server.url, "PREFECT_HOME": str(tmp_path)}, 120)
+    assert result.returncode == exit_code, result.stderr
+    query = {"flow_runs": {"name": {"like_": "restore typo"}}}
+    assert httpx.post(f"{server.url}/flow_runs/filter", json=query, timeout=60).json() == []
 
 
 def test_frequent_flows_import_no_slow_library_before_they_need_it() -> None:

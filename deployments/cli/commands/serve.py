@@ -202,7 +202,7 @@ def _serve(options: ServeOptions, children: _ChildProcesses, stop: threading.Eve
         server.url_file.write_text(url + "\n")
         print_message(f"UI: {url.removesuffix('/api')}, with the user and password in {server.auth_file}")
         settings = f"PREFECT_API_URL={url} PREFECT_API_AUTH_STRING=$(cat {server.auth_file})"
-        print_blocks([CommandLine(f"export {settings}", "for other programs")])
+        print_blocks([CommandLine(f"export {settings}", "to show the runs of other commands there, too")])
     if stop.is_set():
         return 0
     file_stats = _stat_cluster_files()
@@ -235,7 +235,7 @@ def _serve(options: ServeOptions, children: _ChildProcesses, stop: threading.Eve
             stop.wait(RESTART_DELAY_SECONDS)
     print_message("stopping: cancelling running flows")
     if "server" in children.processes:
-        server.url_file.unlink(missing_ok=True)  # or every later command would warn that it does not respond
+        server.url_file.unlink(missing_ok=True)  # or `trigger` and `doctor` would report it as failed
     return 0
 
 

@@ -46,11 +46,17 @@ def set_form_snapshot_choices(schema: dict[str, Any], labels: Mapping[str, str])
     """
     field = schema["properties"]["snapshot"]
     field.pop("type", None)
-    stored = {"type": "string", "title": "Stored", "enum": [*labels], _LABELS_KEY: [*labels.values()]}
+    # The form opens on the tab that has the default among its values (seen with 3.9.8).
+    default = field.get("default", "")
+    choices = {default: default or "the default", **labels}
+    stored = {"type": "string", "title": "Stored", "enum": [*choices], _LABELS_KEY: [*choices.values()]}
     field["anyOf"] = [*([stored] if labels else []), {"type": "string", "title": "Other"}]
 
 
 def get_form_snapshot_choices(schema: Mapping[str, Any]) -> dict[str, str]:
     """The labels of the snapshots that a form offers, by id."""
-    stored = schema.get("properties", {}).get("snapshot", {}).get("anyOf", [{}])[0]
-    return dict(zip(stored.get("enum", ()), stored.get(_LABELS_KEY, ()), strict=False))
+    field = schema.get("properties", {}).get("snapshot", {})
+    stored = field.get("anyOf", [{}])[0]
+    labels = dict(zip(stored.get("enum", ()), stored.get(_LABELS_KEY, ()), strict=False))
+    labels.pop(field.get("default", ""), None)
+    return labels
