@@ -14,7 +14,7 @@ from tasks.run import Run
 
 @contextmanager
 def publish_store_changes() -> Iterator[None]:
-    """If the block changes snapshots and Prefect's settings name an API, publish them afterwards, also after an error."""
+    """If the block changes snapshots and an API is configured, publish them afterwards, also after an error."""
     with Run() as run:
         try:
             yield

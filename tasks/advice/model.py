@@ -65,7 +65,7 @@ class Advice:
 
     @property
     def text(self) -> Message:
-        """Everything in one line, for events and the overview page."""
+        """Everything in one line, for events."""
         if not self.steps:
             return self.summary
         return Message(self.summary, ". What to do: ", format_steps(self.steps, self.alternatives))

@@ -52,8 +52,12 @@ def publish_inspection(inspection: HealthInspection, findings: Sequence[Finding]
     overview = ClusterOverview(cluster.name, cluster.cli_argument)
     expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
     overview.add_members(inspection.evidence, expiries)
-    overview.attention = format_errors(cluster, findings) if advice.is_healthy else [advice.text]
-    if advice.is_healthy and has_uncompared_data(findings):
+    if not advice.is_healthy:
+        overview.attention = [*advice.details, *overview.list_approaching_limits()]
+        publish_member_overview(overview, observed, advice)
+        return
+    overview.attention = [*format_errors(cluster, findings), *overview.list_approaching_limits()]
+    if has_uncompared_data(findings):
         overview.attention.append(DATA_NOT_COMPARED)
     publish_member_overview(overview, observed)
 

@@ -13,11 +13,14 @@ from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, to_single_line
 from tasks.etcd.endpoints import get_quota_bytes
 from tasks.etcd.quota import is_database_nearly_full
-from tasks.messages import Command, Message, join_messages
+from tasks.messages import Command, Message
 from tasks.monitoring.flow_metrics import last_drill_metrics, max_backup_age_seconds
+from tasks.output.artifacts import format_artifact
+from tasks.output.blocks import Block, Notes
+from tasks.output.next_steps import render_steps
 from tasks.output.overview_line import LinePart, LineSubject
 from tasks.output.units import format_age, format_duration, format_size
 from tasks.run import current_run
@@ -85,10 +88,16 @@ class ClusterOverview:
         self.certificate_days = min(
             ((expiry - datetime.now(UTC)).total_seconds() / 86400 for expiry in expiries), default=None
         )
-        if is_database_nearly_full(largest.db_bytes, self.quota_bytes):
-            self.attention.append("the database is nearly full")
+        self.attention += self.list_approaching_limits()
+
+    def list_approaching_limits(self) -> list[str]:
+        """Return what will soon stop a cluster that works now: a full database, or a certificate that expires."""
+        limits = []
+        if self.db_bytes and self.quota_bytes and is_database_nearly_full(self.db_bytes, self.quota_bytes):
+            limits.append("the database is nearly full")
         if self.certificate_days is not None and self.certificate_days < CERTIFICATE_WARNING_DAYS:
-            self.attention.append(f"a certificate is valid only until {self.certificate_end}")
+            limits.append(f"a certificate is valid only until {self.certificate_end}")
+        return limits
 
     def add_backups(self, cluster: Cluster) -> None:
         """Read the stores, and add the age of the newest backup and of the last drill. Call it after ``add_members``.
@@ -168,15 +177,14 @@ def _list_problems(evidence: Evidence, advice: Advice) -> list[str | Message]:
     return list(dict.fromkeys([advice.summary, *map(Message, reports)]))
 
 
-def publish_member_overview(overview: ClusterOverview, observed: datetime) -> None:
+def publish_member_overview(overview: ClusterOverview, observed: datetime, advice: Advice | None = None) -> None:
     """Show the state of a cluster's members on the overview page in Prefect's UI.
 
     Args:
         observed: When the run started to read it; the overview page keeps what another run has read later.
+        advice: Its headline is shown in the cluster's row, and its steps follow the overview's ``attention``.
     """
-    cells = {heading: overview.cells[heading] for heading in ("etcd", "data, quota")}
-    cells["certificate until"] = overview.certificate_end
-    _publish_part(overview, "members", observed, overview.cells["state"], cells)
+    _publish_part(overview, "members", observed, overview.cells["state"], {}, advice)
 
 
 def _describe_with_remedy(problem: str | Message, remedy: str | Message | None) -> str | Message:
@@ -196,13 +204,11 @@ def publish_backup_overview(cluster: Cluster) -> None:
     def format_time(seconds_ago: float) -> str:  # not an age: the overview page is read long after it was written
         return f"{now - timedelta(seconds=seconds_ago):%b %d %R}"
 
-    cells = {"last drill, took": "never"}
-    if overview.backup_seconds is not None and overview.lost_seconds is not None:
-        cells["last backup"] = f"{format_time(overview.backup_seconds)}, {overview.backup_level}"
-        cells["stored until"] = format_time(overview.lost_seconds)
-    if overview.drill_seconds_ago is not None and overview.drill_seconds is not None:
-        duration = format_duration(overview.drill_seconds)
-        cells["last drill, took"] = f"{format_time(overview.drill_seconds_ago)}, {duration}"
+    cells = {"last drill": "never"}
+    if overview.lost_seconds is not None:  # with continuous-backup, later than the last snapshot
+        cells["last backup"] = format_time(overview.lost_seconds)
+    if overview.drill_seconds_ago is not None:
+        cells["last drill"] = format_time(overview.drill_seconds_ago)
     _publish_part(overview, "backups", now, "backups degraded" if overview.are_backups_degraded else "", cells)
 
 
@@ -217,19 +223,27 @@ def announce_change(cluster: Cluster, flow: str) -> None:
 
 
 def _publish_part(
-    overview: ClusterOverview, subject: LineSubject, observed: datetime, state: str, cells: dict[str, str]
+    overview: ClusterOverview,
+    subject: LineSubject,
+    observed: datetime,
+    state: str,
+    cells: dict[str, str],
+    advice: Advice | None = None,
 ) -> None:
     run = current_run()
     if not run.has_ui:
         return
-    attention = run.format_message(join_messages("; ", overview.attention))
+    blocks: list[Block] = [Notes([to_single_line(line) for line in overview.attention])]
+    if advice:
+        blocks += render_steps(advice.steps, advice.alternatives, indent=0)
     part = LinePart(
         cluster=overview.cluster,
         subject=subject,
         run=run.id,
         observed=observed,
         state=state,
-        attention=attention,
+        attention=format_artifact(blocks).strip(),
         cells=cells,
+        headline=run.format_message(advice.headline) if advice else "",
     )
     run.publish_line(part)

@@ -23,6 +23,8 @@ class LinePart(BaseModel, frozen=True, defer_build=True):
     state: str
     """In a few words; for backups, empty unless they are degraded."""
     attention: str
-    """What needs attention, and what to do; may be empty."""
+    """What needs attention, and what to do, in Markdown; may be empty."""
     cells: dict[str, str]
     """Further texts, by heading."""
+    headline: str = ""
+    """Of the diagnosis, unless the cluster is healthy."""

@@ -229,7 +229,7 @@ def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
         status["cluster"] for status in json.loads(output)["clusters"] if status["state"] != "healthy"
     } == broken.keys()
     print(f"status: {seconds:.0f} s")
-    lines = query_api(site, "/artifacts/clusters/latest")["data"].split("\n\n")[-2].splitlines()[2:]
+    lines = query_api(site, "/artifacts/clusters/latest")["data"].split("\n\n")[0].splitlines()[2:]
     assert lines[0].split()[1] in broken
     assert len(lines) == CLUSTERS
 

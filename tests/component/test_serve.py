@@ -112,6 +112,14 @@ class ServeSite:
             assert time.monotonic() < until, self.output
             time.sleep(0.2)
 
+    def wait_for_first_checks(self, count: int) -> None:
+        """Wait until the checks have ended that the first start of `serve` has started."""
+        query = {"flows": {"name": {"any_": ["check-cluster"]}}}
+        runs = [run for run in self.request("POST", "/flow_runs/filter", query) if not run["auto_scheduled"]]
+        assert len(runs) == count
+        for run in runs:
+            self.wait_until_ended(run["id"])
+
     def stop(self) -> int:
         assert self.process
         self.process.terminate()
@@ -354,9 +362,10 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert len(printed_names) == site.request("POST", "/deployments/count", {})
     for name in printed_names:
         site.request("GET", f"/deployments/name/{name}")
+    site.wait_for_first_checks(1)
     site.python(SAVE_SECRET, stdin=site.secrets.block)
     page = "/artifacts/clusters/latest"
-    assert "No cluster has been checked yet" in site.request("GET", page)["data"]
+    assert re.search(r"\| alpha \| \[.+\]\(.+\): .+ \|", site.request("GET", page)["data"]), "it has a diagnosis"
     bootstrap(site)
     backup = back_up_with_a_broken_store(site)
     assert "[backups degraded](" in site.request("GET", page)["data"]
@@ -364,8 +373,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     (snapshot,) = assert_all_snapshots_are_listed(site)
     assert snapshot in backup["message"]
     assert site.trigger("check-cluster", "alpha")["code"] == 0
-    line, details = (line for line in site.request("GET", page)["data"].splitlines() if line.startswith("| alpha"))
-    assert "| 3." in details, "the version of etcd"
+    (line,) = (line for line in site.request("GET", page)["data"].splitlines() if line.startswith("| alpha"))
     assert "[healthy](../../runs/flow-run/" in line
     run = restore_by_http(site, snapshot="latest")
 
@@ -410,6 +418,7 @@ def test_serve_schedules_notifies_and_restarts_without_leaking_a_secret(
 ) -> None:
     site.write_cluster("beta", etcd_release_dir, "30 1 * * *")
     site.start()
+    site.wait_for_first_checks(2)
     assert site.auth.split(":")[1] not in site.output, "it is only in its file"
     site.secrets.add("API's password", site.auth.split(":")[1])
     site.python(SAVE_SECRET, stdin=site.secrets.block)

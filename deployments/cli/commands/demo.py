@@ -259,7 +259,8 @@ def _run_with_ui(demo: Demo, version: str) -> None:
         demo.run_scenario(version)
         _print_title("Look around")
         print_message(f"Runs, with their graphs and reports: {format_ui_link(server.url, 'runs')}")
-        print_message("Plans and reports are under each run's Artifacts. The failed check is that after the kill.")
+        print_message("Plans and reports are under each run's Artifacts.")
+        print_message("Checks have failed when no cluster existed yet, and after the kill.")
         print_message(f"Forms that start a backup or a restore: {format_ui_link(server.url, 'deployments')}")
         with suppress(KeyboardInterrupt):
             print_message(f"The cluster and the UI keep running; {SERVE_READY_MESSAGE}.")

@@ -178,6 +178,8 @@ class HistoryReport(Report):
         else:
             headings.append("key")
             rows = [[*row, version.printable] for row, version in zip(rows, self.versions, strict=True)]
+        if not any(version.at for version in self.versions):  # only continuous-backup records times
+            headings, *rows = ([revision, *others] for revision, _time, *others in (headings, *rows))
         yield Table.of(headings, truncate_rows(rows))
 
 

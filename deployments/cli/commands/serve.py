@@ -13,10 +13,11 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
+from typing import TYPE_CHECKING
 
 import click
 
@@ -51,12 +52,17 @@ from deployments.server.process import (
     child_python_command,
     terminate_process,
 )
+from flows.declarations.clusters import CheckCluster
+from flows.declarations.deployments import deployment_name
 from flows.runtime.prefect.links import format_ui_link
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.blocks import CommandLine
 from tasks.output.units import plural
 from tasks.polling import poll_for
+
+if TYPE_CHECKING:
+    from prefect.client.orchestration import SyncPrefectClient
 
 #: Timeout in seconds for the first start, which migrates a new database: 20 s on two cores.
 SERVER_START_SECONDS = 180.0
@@ -206,7 +212,7 @@ def _serve(options: ServeOptions, children: _ChildProcesses, stop: threading.Eve
     if stop.is_set():
         return 0
     file_stats = _stat_cluster_files()
-    _register(clusters, url, options)
+    _register(clusters, url, options, starts_first_checks=True)
     os.environ.setdefault("PREFECT_WORKER_QUERY_SECONDS", str(WORKER_POLL_SECONDS))
     os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", WORKER_API_RETRIES)
     words = ["worker", "start", "--pool", options.pool, "--type", "process"]
@@ -288,18 +294,27 @@ def _notify_systemd(message: str) -> None:
             notify_socket.sendto(message.encode(), f"\0{address[1:]}" if address.startswith("@") else address)
 
 
-def _register(clusters: dict[str, Cluster], url: str, options: ServeOptions) -> None:
+def _register(
+    clusters: dict[str, Cluster], url: str, options: ServeOptions, *, starts_first_checks: bool = False
+) -> None:
+    """Register deployments and automations, and give each cluster its row on the overview page.
+
+    Args:
+        starts_first_checks: Whether clusters that were never checked are checked now. Not for a file that is added
+            later: its cluster is usually built next, and the check would notify those on call.
+    """
     from prefect.client.orchestration import get_client
 
     from deployments.server import automations
     from deployments.server.register import plan_registration, register_deployments
-    from flows.runtime.prefect.overview import update_overview_page
+    from flows.runtime.prefect.overview import add_missing_lines, update_overview_page
 
     with translate_api_errors(url, REGISTRATION_INCOMPLETE), get_client(sync_client=True) as client:
         plan = plan_registration(client, clusters, options.pool)
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
         print_blocks(plan.render())
         register_deployments(client, plan, options.limit)
+        unchecked_names = add_missing_lines(client, [cluster.name for cluster in clusters.values()])
         page = f"artifacts/artifact/{update_overview_page(client)}"
         print_message(f"all clusters on one page: {format_ui_link(url.removesuffix('/api'), page)}")
         specs = automations.build_automation_specs(clusters)
@@ -309,6 +324,14 @@ def _register(clusters: dict[str, Cluster], url: str, options: ServeOptions) -> 
         except InputError as error:  # the block can only be created while the server is running
             print_warning(error)
             automations.register_automations(client, specs, "", clusters=names)
+        if starts_first_checks:
+            _start_checks(client, [file for file, cluster in clusters.items() if cluster.name in unchecked_names])
+
+
+def _start_checks(client: SyncPrefectClient, file_names: Iterable[str]) -> None:
+    for file_name in file_names:
+        deployment = client.read_deployment_by_name(deployment_name(CheckCluster.flow.name, file_name))
+        client.create_flow_run_from_deployment(deployment.id)
 
 
 def _wait_for_server(

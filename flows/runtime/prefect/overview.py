@@ -7,7 +7,7 @@ the same time can't overwrite what the other has observed.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
@@ -25,11 +25,8 @@ from tasks.output.overview_line import LinePart, LineSubject
 
 #: Key of the overview page, and prefix of the keys of its lines.
 OVERVIEW_PAGE_KEY, OVERVIEW_ROW_KEY_PREFIX = "clusters", "state-of"
-#: The columns, in two tables: no more fit next to Prefect's own column.
-OVERVIEW_TABLE_COLUMNS = (
-    ("cluster", "state", "checked", "last backup", "stored until"),
-    ("cluster", "etcd", "data, quota", "last drill, took", "certificate until"),
-)
+#: No more columns fit next to Prefect's own; ``etcd-flows status`` has the others.
+_COLUMNS = ("cluster", "state", "checked", "last backup", "last drill")
 #: Time after which a cluster that no run reports about disappears from the overview page.
 _FORGOTTEN = timedelta(days=7)
 #: Time after which a cluster has missed its hourly check, for example because its file is invalid.
@@ -66,9 +63,25 @@ def update_line(client: SyncPrefectClient, part: LinePart) -> None:
     if stored_part and stored_part.observed > part.observed:
         return
     replace_artifact(client, build_line_artifact(part))
-    is_unchanged = stored_part and (stored_part.state, stored_part.attention) == (part.state, part.attention)
+    is_unchanged = stored_part and _get_diagnosis(stored_part) == _get_diagnosis(part)
     if not is_unchanged or _is_page_due(_read_latest(client, OVERVIEW_PAGE_KEY)):
         update_overview_page(client)
+
+
+def _get_diagnosis(part: LinePart) -> tuple[str, str, str]:
+    return part.state, part.headline, part.attention
+
+
+def add_missing_lines(client: SyncPrefectClient, clusters: Iterable[str]) -> set[str]:
+    """Give each of these clusters a line, if it has none; return the names of those that no run has checked yet."""
+    now, parts = datetime.now(UTC), _read_parts(client)
+    subjects = {(part.cluster, part.subject) for part in parts if now - part.observed < _FORGOTTEN}
+    unchecked_clusters = {cluster for cluster in clusters if (cluster, "members") not in subjects}
+    for cluster in unchecked_clusters:
+        if (cluster, "backups") not in subjects:
+            part = LinePart(cluster=cluster, subject="backups", run="", observed=now, state="", attention="", cells={})
+            replace_artifact(client, build_line_artifact(part))
+    return unchecked_clusters
 
 
 def _is_page_due(page: ArtifactCollection | None) -> bool:
@@ -91,55 +104,64 @@ def update_overview_page(client: SyncPrefectClient) -> UUID:
             return page_id
 
 
-def _list_problems(parts: Iterable[LinePart]) -> list[tuple[str, str]]:
-    return [(part.cluster, part.attention) for part in parts if part.attention]
+def _list_problems(parts: Iterable[LinePart]) -> list[tuple[str, str, str]]:
+    return [(part.cluster, part.headline, part.attention) for part in parts if part.headline or part.attention]
 
 
 def render_overview_page(parts: Iterable[LinePart], now: datetime) -> str:
-    """Return the overview page in Markdown. Problems are listed above the tables, whose cells would truncate them."""
+    """Return the page in Markdown: one row per cluster, those with a problem first; then what to do."""
     parts_by_cluster: dict[str, dict[str, LinePart]] = {}
     for part in parts:
         if now - part.observed < _FORGOTTEN:
             parts_by_cluster.setdefault(part.cluster, {})[part.subject] = part
     if not parts_by_cluster:
         return "No cluster has been checked yet. Each run of a deployment with `check-cluster` in its name adds a line."
-    advice = {cluster: _list_advice(by_subject, now) for cluster, by_subject in parts_by_cluster.items()}
-    clusters = sorted(advice, key=lambda cluster: (not advice[cluster], cluster))
-    rows = [_build_row(cluster, parts_by_cluster[cluster]) for cluster in clusters]
-    problems = [defuse_markdown(f"* **{cluster}**: {text}") for cluster in clusters for text in advice[cluster]]
-    summary = "\n".join(["### Needs attention", "", *problems]) if problems else "No cluster needs attention."
-    tables = [
-        format_markdown_table(Table.of(columns, [[row.get(heading, "-") for heading in columns] for row in rows]))
-        for columns in OVERVIEW_TABLE_COLUMNS
-    ]
-    return "\n\n".join([summary, *tables])
+    problem_clusters = sorted(name for name, line in parts_by_cluster.items() if _needs_attention(line, now))
+    other_clusters = sorted(parts_by_cluster.keys() - {*problem_clusters})
+    rows = [_build_row(cluster, parts_by_cluster[cluster], now) for cluster in (*problem_clusters, *other_clusters)]
+    sections = [format_markdown_table(Table.of(_COLUMNS, rows))]
+    for cluster in problem_clusters:
+        members_first = sorted(parts_by_cluster[cluster].values(), key=lambda part: part.subject != "members")
+        if advice := [part.attention for part in members_first if part.attention]:
+            sections += [f"#### {defuse_markdown(cluster)}", *advice]
+    if not problem_clusters:
+        sections.append("No cluster needs attention.")
+    return "\n\n".join(sections)
 
 
-def _list_advice(parts: dict[str, LinePart], now: datetime) -> list[str]:
-    """What needs attention about a cluster, each on one line; members come first."""
-    members, backups = parts.get("members"), parts.get("backups")
-    advice = [" ".join(part.attention.split()) for part in (members, backups) if part and part.attention]
-    if members is None:
-        advice.append("not checked yet")
-    elif now - members.observed > _UNCHECKED:
-        advice.append("not checked on schedule")
-    return advice
+def _needs_attention(parts: Mapping[str, LinePart], now: datetime) -> bool:
+    members = parts.get("members")
+    if members is None or now - members.observed > _UNCHECKED:
+        return True
+    return any(part.headline or part.attention for part in parts.values())
 
 
-def _build_row(cluster: str, parts: dict[str, LinePart]) -> dict[str, str]:
-    """The cells of a cluster's line in Markdown, by heading."""
-    members, backups = parts.get("members"), parts.get("backups")
+def _build_row(cluster: str, parts: Mapping[str, LinePart], now: datetime) -> list[str]:
+    """The cells of a cluster's line in Markdown."""
+    members = parts.get("members")
     cells = {"cluster": cluster}
     for part in parts.values():
         cells |= part.cells
-    row = {heading: defuse_markdown(cell) for heading, cell in cells.items()}
     if members:
-        decisive = backups if backups and backups.state and members.state == "healthy" else members
-        state = defuse_markdown(decisive.state)
-        # Relative, so that it stays in the same UI, also behind a proxy.
-        row["state"] = f"[{state}](../../runs/flow-run/{decisive.run})" if decisive.run else state
-        row["checked"] = f"{members.observed:%b %d %R}"
-    return row
+        cells["checked"] = f"{members.observed:%b %d %R}"
+    if members and now - members.observed > _UNCHECKED:
+        cells["checked"] += ", OVERDUE"
+    row = {heading: defuse_markdown(cell) for heading, cell in cells.items()}
+    row["state"] = _format_state(members, parts.get("backups")) if members else "not checked yet"
+    return [row.get(heading, "-") for heading in _COLUMNS]
+
+
+def _format_state(members: LinePart, backups: LinePart | None) -> str:
+    """The state, as a link to the run that has observed it, and the headline of its diagnosis."""
+    decisive = backups if backups and backups.state and members.state == "healthy" else members
+    state = defuse_markdown(decisive.state)
+    if decisive.run:  # relative, so that it stays in the same UI, also behind a proxy
+        state = f"[{state}](../../runs/flow-run/{decisive.run})"
+    if members.headline:
+        return f"{state}: {defuse_markdown(members.headline)}"
+    if decisive.state == "healthy" and (members.attention or (backups and backups.attention)):
+        return f"{state}, but see below"
+    return state
 
 
 def _read_parts(client: SyncPrefectClient) -> list[LinePart]:

@@ -22,29 +22,28 @@ def make_line_part(
     )
 
 
-def test_the_overview_page_starts_with_the_clusters_that_need_attention() -> None:
+def test_the_overview_page_has_one_row_per_cluster_and_then_what_to_do() -> None:
     parts = [
         make_line_part("a", "healthy"),
-        make_line_part("b", "no quorum", "restore\nit"),
-        make_line_part("b", "backups degraded", "not in s3", subject="backups"),
+        make_line_part("b", "backups degraded", "* not in s3", subject="backups"),
+        make_line_part("b", "no quorum", "1. restore it").model_copy(update={"headline": "No member\nhas data."}),
         make_line_part("c", "healthy", hours=2),
         make_line_part("d", "healthy"),
-        make_line_part("d", "backups degraded", "not in s3", subject="backups"),
+        make_line_part("d", "backups degraded", "* too old", subject="backups"),
         make_line_part("e", "no quorum", "forgotten", hours=200),
+        make_line_part("f", "", subject="backups"),
+        make_line_part("g", "healthy", "* nearly full"),
     ]
-    _, problems, table, _ = render_overview_page(parts, NOW).split("\n\n")
-    assert problems.splitlines() == [
-        "* **b**: restore it",
-        "* **b**: not in s3",
-        "* **c**: not checked on schedule",
-        "* **d**: not in s3",
+    table, *advice = render_overview_page(parts, NOW).split("\n\n")
+    assert [line.split(" | ")[:3] for line in table.splitlines()[2:]] == [
+        ["| b", "[no quorum](../../runs/flow-run/members): No member has data.", "Nov 24 14:30"],
+        ["| c", "[healthy](../../runs/flow-run/members)", "Nov 24 12:30, OVERDUE"],
+        ["| d", "[backups degraded](../../runs/flow-run/backups)", "Nov 24 14:30"],
+        ["| f", "not checked yet", "-"],
+        ["| g", "[healthy](../../runs/flow-run/members), but see below", "Nov 24 14:30"],
+        ["| a", "[healthy](../../runs/flow-run/members)", "Nov 24 14:30"],
     ]
-    assert [line.split(" | ")[:2] for line in table.splitlines()[2:]] == [
-        ["| b", "[no quorum](../../runs/flow-run/members)"],
-        ["| c", "[healthy](../../runs/flow-run/members)"],
-        ["| d", "[backups degraded](../../runs/flow-run/backups)"],
-        ["| a", "[healthy](../../runs/flow-run/members)"],
-    ]
+    assert advice == ["#### b", "1. restore it", "* not in s3", "#### d", "* too old", "#### g", "* nearly full"]
 
 
 @pytest.mark.parametrize(
