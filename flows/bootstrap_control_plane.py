@@ -35,6 +35,7 @@ from tasks.restore.checks import check_hosts_can_restore
 from tasks.restore.model import Restore, RestoreRequest
 from tasks.restore.notes import restore_notes
 from tasks.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
+from tasks.restore.summary import summarize_restore
 
 FLOW = BootstrapCluster.flow.name
 
@@ -100,4 +101,5 @@ def plan_control_plane_restore(restore: Restore, control_plane: LostControlPlane
             on_failure=stop_with_state("the restored data may be in use; the same command resumes the restore"),
         ),
     ]
-    return make_plan(FLOW, cluster.name, stages, (*control_plane.notes, *restore_notes(restore)))
+    notes = (*control_plane.notes, *restore_notes(restore))
+    return make_plan(FLOW, cluster.name, stages, notes, summary=summarize_restore(restore))

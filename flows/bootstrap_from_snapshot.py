@@ -37,6 +37,7 @@ from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.notes import restore_notes
 from tasks.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
 from tasks.restore.recovery import finish_with_majority
+from tasks.restore.summary import summarize_restore
 
 FLOW = BootstrapCluster.flow.name
 
@@ -100,7 +101,8 @@ def plan_bootstrap_from_snapshot(restore: Restore) -> Plan:
             on_failure=finish_with_majority(restore),
         ),
     ]
-    return make_plan(FLOW, restore.cluster.name, stages, restore_notes(restore), restore.certificates.authority)
+    notes, summary = restore_notes(restore), summarize_restore(restore)
+    return make_plan(FLOW, restore.cluster.name, stages, notes, restore.certificates.authority, summary)
 
 
 def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> SnapshotRequest | None:

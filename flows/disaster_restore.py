@@ -43,6 +43,7 @@ from tasks.restore.notes import restore_notes
 from tasks.restore.prepare import fetch_restore_source, prepare_restore, refresh_restore
 from tasks.restore.recovery import finish_with_majority, report_api_failure, restart_on_previous_data
 from tasks.restore.repetition import check_data_unchanged, check_repeated_id, find_completed_restore
+from tasks.restore.summary import summarize_restore
 
 FLOW = DisasterRestore.flow.name
 
@@ -137,7 +138,8 @@ def plan_restore(restore: Restore) -> Plan:
             on_failure=warn_and_continue("no backup was taken after the restore", restore.cluster, "snapshot-backup"),
         ),
     ]
-    return make_plan(FLOW, restore.cluster.name, stages, restore_notes(restore), restore.certificates.authority)
+    notes, summary = restore_notes(restore), summarize_restore(restore)
+    return make_plan(FLOW, restore.cluster.name, stages, notes, restore.certificates.authority, summary)
 
 
 def _build_request(options: DisasterRestore, approval: ApprovalRequest | None) -> RestoreRequest:

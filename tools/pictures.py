@@ -28,7 +28,7 @@ from typing import Any
 
 import click
 from PIL import Image
-from playwright.sync_api import Locator, Page, expect, sync_playwright
+from playwright.sync_api import Locator, Page, ViewportSize, expect, sync_playwright
 
 from deployments.cli.commands import demo
 from deployments.cli.commands.demo import list_signing_key, render_demo_cluster_file
@@ -53,6 +53,8 @@ WIDTH, HEIGHT = 1300, 760
 WIDE_WIDTH = 1920
 #: For the list of snapshots, which would otherwise open upwards and cover the name of its field.
 TALL_HEIGHT = 860
+#: In this window, the approval's required fields have to be visible without scrolling.
+LAPTOP_WINDOW: ViewportSize = {"width": 1440, "height": 900}
 
 
 @dataclass
@@ -245,8 +247,9 @@ def restore(pictures: Pictures) -> None:
     expect(dialog).to_contain_text("'prod-b' was typed, which is not this cluster's name", timeout=TIMEOUT_MS)
     expect(dialog.get_by_text("Who you are")).to_have_count(1)
     dialog.locator("textarea").first.fill(CLUSTER)
-    dialog.locator("textarea").first.scroll_into_view_if_needed()
-    pictures.take("ui-approval", "Resume Flow Run", "Cluster's name")
+    page.set_viewport_size(LAPTOP_WINDOW)
+    expect(dialog.locator("textarea").nth(1)).to_be_in_viewport(ratio=1)  # the reason
+    pictures.take("ui-approval", "Resume Flow Run", "serving clients")
     dialog.get_by_role("button", name="Resume").click()
     finished_run = pictures.wait_for_restore_state("COMPLETED", "FAILED", "CRASHED", "CANCELLED")
     if finished_run["state_type"] != "COMPLETED":

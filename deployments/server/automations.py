@@ -136,7 +136,7 @@ APPROVAL_AUTOMATIONS = (
         _build_trigger({f"prefect.flow-run.{AWAITING_APPROVAL_STATE}"}, _RUNS),
         (),
         "An etcd-flows run is waiting for approval",
-        "{{ flow_run.name }} (run {{ flow_run.id }}): {{ flow_run.state.message }}",
+        "{{ flow_run.state.message }}\nRun: {{ flow_run.name }} ({{ flow_run.id }})",
     ),
     AutomationSpec(
         f"{AUTOMATION_PREFIX}approval timed out",

@@ -15,7 +15,7 @@ from tasks.config.cluster import Cluster
 from tasks.findings import Finding, worst_finding_level
 from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.monitoring.targets import update_prometheus_targets
-from tasks.output.blocks import Block, CommandLine, Headline, Notes, Text
+from tasks.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
 from tasks.output.findings import format_remedies
 from tasks.output.report import RenderOnly
 from tasks.output.units import plural
@@ -61,9 +61,14 @@ class BootstrapReport(PlannedReport):
             yield self.plan.render_notes()
             yield from render_failed_hooks(self.hooks_failed, self.cluster_argument)
             if self.loss:
-                yield from self.loss.render()
+                yield LabelledLines(self.loss.lines)
             yield Text("")
             yield from self.first_steps
+
+    def render_details(self) -> Iterator[Block]:
+        """Yield the revisions that an interrupted restore has lost."""
+        if self.loss:
+            yield Notes(self.loss.statements)
 
     def _result(self) -> str:
         if not self.applied:

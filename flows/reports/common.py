@@ -63,7 +63,7 @@ class PlanModel(ReportPart):
             cluster=plan.cluster,
             digest=plan.digest,
             empty=plan.empty,
-            notes=list(plan.notes),
+            notes=list(plan.all_notes),
             phases=phases,
             blocks=tuple(render_plan(plan, place)),
         )

@@ -15,17 +15,19 @@ from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.kubernetes.api_server import API_SERVER_LOG, find_api_servers, find_failing_api_servers
 from tasks.messages import NO_COMMAND, Command, Message
-from tasks.output.blocks import Block, CommandLine, Headline, Notes, Text
+from tasks.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
 from tasks.output.progress import emit
 from tasks.output.report import RenderOnly, ReportPart, Seconds
-from tasks.output.units import format_time
+from tasks.output.units import format_time, plural
 from tasks.overrides import Override
 from tasks.plans.model import Outcome, Plan, make_plan
 from tasks.restore.model import Milestone, Restore
 from tasks.restore.notes import describe_planned_loss
 from tasks.restore.repetition import find_timeline_restored_from
+from tasks.restore.summary import describe_restored_data, format_data_time
 from tasks.run import task
 from tasks.timelines.loss import DataComparison, UnreadReason, describe_loss
+from tasks.timelines.loss_summary import LossLine, summarize_loss
 from tasks.timelines.record import Timeline, timeline_start_time
 
 _FLOW = DisasterRestore.flow.name
@@ -106,6 +108,7 @@ class LossModel(ReportPart):
     """Whether no majority served: if members have crashed together, their very last write may be in no copy."""
     statements: list[str]
     """The same in sentences."""
+    lines: RenderOnly[tuple[LossLine, ...]] = ()
 
     @classmethod
     def from_comparison(cls, comparison: DataComparison, statements: list[str]) -> LossModel:
@@ -143,13 +146,10 @@ class LossModel(ReportPart):
         return cls.from_comparison(restore.source_comparison, describe_planned_loss(restore))
 
     @classmethod
-    def from_result(cls, comparison: DataComparison) -> LossModel:
-        """Describe what a restore has lost."""
-        return cls.from_comparison(comparison, describe_loss(comparison, is_plan=False))
-
-    def render(self) -> Iterator[Block]:
-        """Yield the statements."""
-        yield from map(Text, self.statements)
+    def from_result(cls, comparison: DataComparison, data_time: str = "") -> LossModel:
+        """Describe what a restore has lost; ``data_time`` is that of the restored data, if it is known."""
+        loss = cls.from_comparison(comparison, describe_loss(comparison, is_plan=False))
+        return loss.model_copy(update={"lines": tuple(summarize_loss(comparison, data_time, is_plan=False))})
 
 
 class RestoreReport(PlannedReport):
@@ -181,7 +181,7 @@ class RestoreReport(PlannedReport):
     """Hosts that stopped responding, and lack the data."""
     cluster_argument: RenderOnly[str]
     apply_command: RenderOnly[str | Message] = ""
-    data_time: RenderOnly[str] = ""
+    data_description: RenderOnly[str] = ""
     has_api_servers: RenderOnly[bool] = False
 
     @property
@@ -212,28 +212,33 @@ class RestoreReport(PlannedReport):
             yield from self._render_failed_api_servers()
 
     def render_details(self) -> Iterator[Block]:
-        """Yield who has requested the restore, and why."""
-        if self.restored:
-            requester = self.restored.requested_by or "an unnamed user"
-            yield Text(f"requested by {requester}: {self.restored.reason or 'no reason given'}")
+        """Yield the members, the phases, the revisions, and who has requested the restore."""
+        restored = self.restored
+        if restored is None:
+            return
+        if self.applied:
+            yield render_members(self.members)
+            yield render_timings(self.phases)
+            yield Notes([*_describe_revisions(restored), *(self.loss.statements if self.loss else ())])
+        yield Text(f"requested by {restored.requested_by or 'an unnamed user'}: {restored.reason or 'no reason given'}")
 
     def _render_result(self, restored: RestoredTimeline) -> Iterator[Block]:
         verb = "restored" if self.plan.flow == _FLOW else "created"
-        headline = f"{self.plan.cluster}: {verb} from {restored.source}, revision {restored.revision}"
-        if restored.first_revision:
-            headline += f"; the first revision that clients see is {restored.first_revision}"
+        headline = f"{self.plan.cluster}: {verb} from {restored.source}"
         if restored.clone:
-            headline += f"; a separate cluster ({restored.uuid})"
+            headline += f" as a separate cluster ({restored.uuid})"
         if self.api_servers_failed:
             headline += f"; but Kubernetes does not work on {', '.join(self.api_servers_failed)}"
+        elif self.members:
+            leader = next((member.name for member in self.members if member.leader), "none")
+            headline += f"; {plural(len(self.members), 'member')}, leader {leader}"
         yield Headline(headline, "warning" if self.exit_code else "ok")
-        yield render_members(self.members)
-        yield render_timings(self.phases)
+        lines = [("restored", self.data_description), *(self.loss.lines if self.loss else ())]
+        if outage := self._describe_outage():
+            lines.append(("outage", outage))
+        yield LabelledLines(tuple(lines))
+        yield CommandLine(self.undo, "to undo this")
         yield from render_api_endpoint(self.api_endpoint)
-        if self.data_time:
-            yield Text(f"the restored data is as of {self.data_time}")
-        if self.loss:
-            yield from self.loss.render()
         yield from render_failed_hooks(self.hooks_failed, self.cluster_argument)
         yield from self._render_failed_api_servers()
         if self.missing:
@@ -241,25 +246,19 @@ class RestoreReport(PlannedReport):
             yield CommandLine(
                 Command("check-cluster", cluster=self.cluster_argument), "when it is back, this says how to add it"
             )
-        yield from self._render_outage()
-        yield CommandLine(self.undo, "to undo this")
 
-    def _render_outage(self) -> Iterator[Block]:
+    def _describe_outage(self) -> str:
         if self.seconds_until_writable is None:
-            return
+            return ""
         if self.has_api_servers:
             api_outage = "it is unknown for how long the Kubernetes API is or was unavailable"
             if self.seconds_without_api is not None:
                 api_outage = f"the Kubernetes API was unavailable for up to {self.seconds_without_api:.1f} s"
                 api_outage += " during this restore"
-            yield Text(
+            return (
                 f"{api_outage}; etcd accepted writes {self.seconds_until_writable:.1f} s after its members were stopped"
             )
-            return
-        outage = f"clients could write {self.seconds_until_writable:.1f} s after the members were stopped"
-        if self.seconds_until_verified is not None:
-            outage += f"; verified after {self.seconds_until_verified:.1f} s"
-        yield Text(outage)
+        return f"clients could write {self.seconds_until_writable:.1f} s after the members were stopped"
 
     def _render_failed_api_servers(self) -> Iterator[Block]:
         if self.api_servers_failed:
@@ -268,6 +267,12 @@ class RestoreReport(PlannedReport):
             )
             purpose = f"correct what the API server's log reports ({API_SERVER_LOG}), then restart it with"
             yield CommandLine(Command("bootstrap-cluster", cluster=self.cluster_argument), purpose)
+
+
+def _describe_revisions(restored: RestoredTimeline) -> Iterator[str]:
+    yield f"the source has the revision {restored.revision}"
+    if restored.first_revision:
+        yield f"the first revision that clients see is {restored.first_revision}"
 
 
 def render_api_endpoint(endpoint: str) -> Iterator[Block]:
@@ -348,7 +353,7 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         seconds_until_verified=outcome.seconds_between(Milestone.STOPPED, Milestone.VERIFIED),
         seconds_without_api=_measure_api_outage(outcome),
         safety_snapshot=previous_data.snapshot if previous_data else outcome.safety_snapshot,
-        loss=None if restore.request.clone else LossModel.from_result(comparison),
+        loss=None if restore.request.clone else LossModel.from_result(comparison, format_data_time(source)),
         undo=_build_undo_command(restore, comparison),
         hooks_failed=outcome.failed_hooks,
         api_servers_failed=outcome.failed_api_servers,
@@ -356,7 +361,7 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         has_api_servers=bool(find_api_servers(restore.cluster, restore.state.facts)),
         missing=list(outcome.lost_hosts),
         cluster_argument=restore.cluster.cli_argument,
-        data_time="" if source.is_file else format_time(source.taken_at),  # the date of a file may be that of a copy
+        data_description=describe_restored_data(restore),
     )
 
 

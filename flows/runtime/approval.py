@@ -110,5 +110,4 @@ def approval_needed_error(plan: Plan, request: ApprovalRequest, why_again: str =
     """
     if why_again:
         emit("warning", f"approval needed again: {why_again}")
-    emit("info", "the plan is waiting for approval")
     return ApprovalNeeded(plan, f"{plan.digest}\n{request.snapshot}", request, why_again)

@@ -62,6 +62,22 @@ class Notes:
 
 
 @dataclass(frozen=True)
+class LabelledLines:
+    """Facts about one thing, with their labels in a column. Without lines, nothing is shown.
+
+    Args:
+        lines: The label and the text of each.
+    """
+
+    lines: tuple[tuple[str, str | Message], ...]
+
+    @property
+    def label_width(self) -> int:
+        """Characters of the longest label."""
+        return max(len(label) for label, _ in self.lines)
+
+
+@dataclass(frozen=True)
 class Table:
     """A table of text cells. Without rows, nothing is shown.
 
@@ -123,7 +139,7 @@ class Verbatim:
     language: str = ""
 
 
-Block = Headline | Text | Notes | Table | CommandLine | Verbatim
+Block = Headline | Text | Notes | LabelledLines | Table | CommandLine | Verbatim
 
 
 def drop_empty(blocks: Iterable[Block]) -> list[Block]:
@@ -149,6 +165,8 @@ def _is_empty(block: Block) -> bool:
     match block:
         case Notes():
             return not block.items
+        case LabelledLines():
+            return not block.lines
         case Table():
             return not block.rows
         case CommandLine():
@@ -157,11 +175,11 @@ def _is_empty(block: Block) -> bool:
 
 
 def add_spacing(blocks: Iterable[Block]) -> list[Block]:
-    """Prepare blocks for a format of lines: drop the empty ones, and set each table apart by one blank line."""
+    """Prepare blocks for a format of lines: drop the empty ones, and set tables and labelled lines apart."""
     blank = Text("")
     spaced: list[Block] = []
     for block in drop_empty(blocks):
-        for part in (blank, block, blank) if isinstance(block, Table) else (block,):
+        for part in (blank, block, blank) if isinstance(block, Table | LabelledLines) else (block,):
             if part != blank or (spaced and spaced[-1] != blank):
                 spaced.append(part)
     if spaced and spaced[-1] == blank:

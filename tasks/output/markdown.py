@@ -11,6 +11,7 @@ from tasks.output.blocks import (
     Block,
     CommandLine,
     Headline,
+    LabelledLines,
     Notes,
     Table,
     Text,
@@ -36,6 +37,9 @@ def _format_block(block: Block) -> str:
             return defuse_markdown(f"### {' '.join(str(block.text).split())}")
         case Text():
             return defuse_markdown("  \n".join(line.strip() for line in str(block.text).splitlines()))
+        case LabelledLines():
+            lines = [f"**{label}:** {' '.join(str(text).splitlines())}" for label, text in block.lines]
+            return defuse_markdown("  \n".join(lines))
         case Notes():
             return defuse_markdown(_format_title(str(block.title)) + _format_list(block.labelled_items))
         case Table():

@@ -6,13 +6,13 @@ import textwrap
 from collections.abc import Iterable
 from itertools import takewhile
 
-from tasks.output.blocks import Block, CommandLine, Notes, Table, Text, add_spacing, drop_empty
+from tasks.output.blocks import Block, CommandLine, LabelledLines, Notes, Table, Text, add_spacing, drop_empty
 
 #: Spaces between two columns of a table.
 COLUMN_GAP = 2
 #: Maximum characters of a state's message that Prefect's UI shows well.
 _MAX_MESSAGE_LENGTH = 4000
-#: Maximum lines in the message of a run that has succeeded.
+#: Maximum lines in the message of a run that has succeeded, in addition to labelled lines.
 _MAX_SUMMARY_LINES = 4
 
 
@@ -26,6 +26,8 @@ def format_lines(block: Block) -> list[str]:
     match block:
         case Table():
             return _format_table(block)
+        case LabelledLines():
+            return [format_label(label, block) + " ".join(str(text).splitlines()) for label, text in block.lines]
         case Notes():
             items = "\n".join(block.labelled_items)
             text = f"{block.title!s}\n{textwrap.indent(items, '  ')}" if block.title else items
@@ -37,6 +39,11 @@ def format_lines(block: Block) -> list[str]:
         case _:
             text = str(block.text)
     return text.split("\n")
+
+
+def format_label(label: str, block: LabelledLines) -> str:
+    """Format the part of one of the block's lines that comes before its text."""
+    return f"  {label:{block.label_width}}   "
 
 
 def _format_table(table: Table) -> list[str]:
@@ -65,9 +72,11 @@ def format_state_message(blocks: Iterable[Block], *, failed: bool) -> str:
     else:
         while blocks and isinstance(blocks[0], Table):
             del blocks[0]
-        lines = _format_sentences(takewhile(lambda block: not isinstance(block, Table), blocks))
-        if len(lines) > _MAX_SUMMARY_LINES:
-            lines = [lines[0], "the full report is in the run's artifacts"]
+        summary = list(takewhile(lambda block: not isinstance(block, Table), blocks))
+        lines = _format_sentences(summary)
+        facts = _format_sentences(block for block in summary[1:] if isinstance(block, LabelledLines))
+        if len(lines) - len(facts) > _MAX_SUMMARY_LINES:
+            lines = [lines[0], *facts, "the full report is in the run's artifacts"]
     parts = ["\n  | ".join(lines)]
     if failed or not lines:
         parts.append(format_plain(tables))

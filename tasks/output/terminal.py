@@ -18,8 +18,18 @@ from rich.table import Column
 from rich.table import Table as RichTable
 from rich.text import Text as RichText
 
-from tasks.output.blocks import MAX_UNWRAPPED_CELL, Block, CommandLine, Headline, Table, Tone, Verbatim, add_spacing
-from tasks.output.plain import COLUMN_GAP, format_lines
+from tasks.output.blocks import (
+    MAX_UNWRAPPED_CELL,
+    Block,
+    CommandLine,
+    Headline,
+    LabelledLines,
+    Table,
+    Tone,
+    Verbatim,
+    add_spacing,
+)
+from tasks.output.plain import COLUMN_GAP, format_label, format_lines
 from tasks.output.progress import TransferProgress, format_amounts
 
 _COLOURS: dict[Tone, str] = {"neutral": "", "ok": "green", "warning": "yellow", "error": "red"}
@@ -109,6 +119,9 @@ def _print_block(console: Console, block: Block) -> None:
             _print_table(console, block)
         case CommandLine():
             _print_command(console, block)
+        case LabelledLines():
+            for line in format_lines(block):
+                _print_sentence(console, line, indent=len(format_label("", block)))
         case Verbatim():
             console.out(block.text)
         case _:
@@ -117,10 +130,10 @@ def _print_block(console: Console, block: Block) -> None:
                 _print_sentence(console, line, f"{weight} {_COLOURS[block.tone]}")
 
 
-def _print_sentence(console: Console, line: str, style: str = "") -> None:
-    """Print one line, so that the terminal wraps it between words."""
+def _print_sentence(console: Console, line: str, style: str = "", indent: int = 0) -> None:
+    """Print one line, so that the terminal wraps it between words; ``indent`` is that of its further rows."""
     width = console.width
-    indent = len(line) - len(line.lstrip(" ")) + _HANGING_INDENT
+    indent = indent or len(line) - len(line.lstrip(" ")) + _HANGING_INDENT
     text = ""
     for row in _wrap_words(line, width, indent):
         text += " " * (-cell_len(text) % width) + row

@@ -21,6 +21,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.lock import ClusterLock, new_lock_owner
 from tasks.messages import Message
+from tasks.output.blocks import LabelledLines
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
 from tasks.timelines.inventory import HashVerdict
@@ -213,6 +214,18 @@ class AuthorityChange(NamedTuple):
 NO_AUTHORITY_CHANGE = AuthorityChange()
 
 
+class PlanSummary(NamedTuple):
+    """What a plan costs. It opens the plan, the run, the form that approves it, and the notification about that.
+
+    Args:
+        details: The same in etcd's terms; only the whole plan has them.
+    """
+
+    headline: str
+    lines: LabelledLines
+    details: tuple[str, ...] = ()
+
+
 @dataclass(frozen=True)
 class Plan:
     """Everything that one run will do; create it with :func:`make_plan`.
@@ -221,6 +234,7 @@ class Plan:
         flow: Name of the flow.
         cluster: Name of the cluster.
         notes: Warnings and consequences, shown before the approval.
+        summary: None unless the plan replaces a cluster's data.
     """
 
     flow: str
@@ -228,11 +242,17 @@ class Plan:
     stages: tuple[Stage, ...]
     notes: tuple[str | Message, ...] = ()
     authority: AuthorityChange = NO_AUTHORITY_CHANGE
+    summary: PlanSummary | None = None
 
     @property
     def empty(self) -> bool:
         """Whether there is nothing to do: the hosts already match the cluster file."""
         return not self.stages
+
+    @property
+    def all_notes(self) -> tuple[str | Message, ...]:
+        """The notes, and then the details of the summary."""
+        return (*self.notes, *(self.summary.details if self.summary else ()))
 
     @property
     def phases(self) -> tuple[Phase, ...]:
@@ -279,6 +299,7 @@ def make_plan(
     parts: Iterable[Phase | Stage],
     notes: Iterable[str | Message] = (),
     authority: AuthorityChange = NO_AUTHORITY_CHANGE,
+    summary: PlanSummary | None = None,
 ) -> Plan:
     """Build a plan, without the phases that have no steps.
 
@@ -286,7 +307,7 @@ def make_plan(
         parts: In order. If a phase outside of a stage fails, the run ends with its error.
     """
     stages = (part if isinstance(part, Stage) else Stage(part) for part in parts)
-    return Plan(flow, cluster, tuple(stage for stage in stages if stage.phases), tuple(notes), authority)
+    return Plan(flow, cluster, tuple(stage for stage in stages if stage.phases), tuple(notes), authority, summary)
 
 
 def concatenate_plans(first: Plan, second: Plan) -> Plan:

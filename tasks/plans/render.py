@@ -24,12 +24,20 @@ def render_plan(plan: Plan, place: str = "host") -> Iterator[Block]:
         yield Headline(f"{plan.cluster}: nothing to do.")
         yield Notes(plan.notes, label="note")
         return
+    yield from render_plan_summary(plan)
     yield Headline(f"{plan.flow} {plan.cluster}: {_format_step_count(plan, place)} (plan {plan.digest[:12]})")
-    yield Notes(plan.notes, label="note")
+    yield Notes(plan.all_notes, label="note")
     first_number = 1
     for stage in plan.stages:
         yield from _render_stage(stage, first_number, place)
         first_number += len(stage.phases)
+
+
+def render_plan_summary(plan: Plan) -> Iterator[Block]:
+    """Yield what the plan costs; nothing if it has no summary."""
+    if plan.summary:
+        yield Headline(plan.summary.headline)
+        yield plan.summary.lines
 
 
 def _format_step_count(plan: Plan, place: str) -> str:

@@ -185,6 +185,8 @@ class Restore:
         needs_safety_snapshot: Whether members serve data that the restore replaces.
         source_notes: Notes for the plan about the source and its contents.
         source_comparison: Of the source with the other copies, before the restore.
+        current_keys: How many keys the cluster has now; None if they could not be counted.
+        planned_at: Unix time.
     """
 
     state: ClusterState
@@ -195,6 +197,8 @@ class Restore:
     needs_safety_snapshot: bool = False
     source_notes: tuple[str | Message, ...] = ()
     source_comparison: DataComparison = field(default_factory=DataComparison)
+    current_keys: int | None = None
+    planned_at: float = 0.0
 
     @cached_property
     def cluster(self) -> Cluster:

@@ -6,16 +6,20 @@ import secrets
 import time
 import uuid
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
 from tasks.cluster.inspect import refresh_state
-from tasks.cluster.member_status import get_member_statuses
+from tasks.cluster.member_status import get_member_statuses, hosts_with_running_member
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
+from tasks.errors import EtcdFlowsError
+from tasks.etcd.connect import connect_member
+from tasks.etcd.connection import REQUEST_TIMEOUT_SECONDS
 from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import resolve_etcd_version
 from tasks.install.identity import find_cluster_uuid
@@ -150,7 +154,19 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
         needs_safety_snapshot=not request.creates_cluster and _needs_safety_snapshot(state, request),
         source_notes=(*fetched.notes, *contents_notes, *restored_quota_notes(cluster, data)),
         source_comparison=comparison,
+        current_keys=_count_current_keys(state),
+        planned_at=time.time(),
     )
+
+
+def _count_current_keys(state: ClusterState) -> int | None:
+    """Ask one member that serves. The number is only shown, so there is no retry, and no restore fails for it."""
+    for host in hosts_with_running_member(state.cluster, state.facts):
+        if host.name in state.serving_members:
+            with suppress(EtcdFlowsError), connect_member(host) as connection:
+                return connection.count_keys(timeout=REQUEST_TIMEOUT_SECONDS)
+            break
+    return None
 
 
 def refresh_restore(restore: Restore, facts: Mapping[str, HostFacts]) -> Restore:

@@ -93,6 +93,12 @@ def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
     return sorted(set(directories)) if state.cluster.snapshots.stores else []
 
 
+def list_names_to_store(restore: Restore) -> set[str]:
+    """Return the directories that a restore stores as ``HOST:PATH``, with their paths before and after it. Pure."""
+    names = {directory.name for directory in list_data_dirs_to_store(restore)}
+    return names | {name for name, new_name in restore.moved_dirs.items() if new_name in names}
+
+
 def plan_note(state: ClusterState, host: Host, directories: Collection[PreviousDataDir]) -> Step | None:
     """Plan to note on a host which of its directories are to be stored; None if its note says that already."""
     paths = [directory.path for directory in directories if directory.host == host.name]

@@ -291,7 +291,8 @@ def describe_revisions(first: int, last: int) -> str:
     return f"revision {last}" if first == last else f"revisions {first} to {last}"
 
 
-def _describe_owners(copies: Sequence[ComparedCopy]) -> str:
+def describe_owners(copies: Sequence[ComparedCopy]) -> str:
+    """Name the members that have these copies, or else the first copy."""
     hosts = ", ".join(sorted({copy.host for copy in copies if copy.host}))
     return hosts or ("an earlier state" if copies[0].snapshot else copies[0].name)
 
@@ -309,7 +310,7 @@ def _describe_place(copy: ComparedCopy, to_store: Collection[str], *, is_single:
 def _describe_lost_writes(
     writes: LostWrites, is_plan: bool, to_store: Collection[str], *, is_start_assumed: bool
 ) -> str:
-    newest, first_revision, owners = writes.newest, writes.first_revision, _describe_owners(writes.copies)
+    newest, first_revision, owners = writes.newest, writes.first_revision, describe_owners(writes.copies)
     if first_revision is None:
         subject = f"the writes of {owners} that the restored data lacks, up to revision {newest.revision},"
     else:
@@ -326,7 +327,7 @@ def _describe_lost_writes(
 
 def _describe_uncompared_copies(copies: Sequence[ComparedCopy], to_store: Collection[str]) -> str:
     return (
-        f"the data of {_describe_owners(copies)} is not newer than the restored data, but could not be compared with "
+        f"the data of {describe_owners(copies)} is not newer than the restored data, but could not be compared with "
         f"it by hash; {_describe_place(copies[0], to_store, is_single=True)}"
     )
 
@@ -356,6 +357,16 @@ def _describe_later_writes(is_plan: bool, will_be_stored: bool) -> str:
 
 
 def _describe_unknown(comparison: DataComparison, to_store: Collection[str]) -> Iterator[str]:
+    for explanation, names in explain_unknown_copies(comparison, to_store).items():
+        yield f"UNKNOWN whether {', '.join(names)} had writes that the restored data lacks: {explanation}"
+
+
+def explain_unknown_copies(comparison: DataComparison, to_store: Collection[str]) -> dict[str, list[str]]:
+    """Return the names of the copies that may have had further writes, by the reason why that is unknown.
+
+    Args:
+        to_store: See :func:`describe_loss`.
+    """
     names_by_explanation = dict[str, list[str]]()
     for copy in sorted(comparison.unknown, key=lambda copy: list(_EXPLANATIONS).index(copy.reason)):
         explanation = _EXPLANATIONS[copy.reason]
@@ -367,5 +378,4 @@ def _describe_unknown(comparison: DataComparison, to_store: Collection[str]) -> 
             explanation = "the data may lack writes of a backup, as after a reset"
             explanation += f"; nothing shows what was written after snapshot {backup_name}"
         names_by_explanation.setdefault(explanation, []).append(copy.name)
-    for explanation, names in names_by_explanation.items():
-        yield f"UNKNOWN whether {', '.join(names)} had writes that the restored data lacks: {explanation}"
+    return names_by_explanation

@@ -37,7 +37,7 @@ _EXPECTED_STEPS = (
     r"100 added",
     r"== Lose everything",
     r"\$ etcd-flows disaster-restore \S+ --confirm demo",
-    r"UNKNOWN whether etcd-01, etcd-02, etcd-03 had writes",
+    r"lost +whatever was written after",
     r"clients could write",
     r"All 200 keys are back on all members",
 )

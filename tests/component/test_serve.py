@@ -380,7 +380,9 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     def answer(**fields: str) -> str:
         return str(site.request("POST", f"/flow_runs/{run}/resume", {"run_input": fields})["status"])
 
-    assert "disaster-restore: alpha" in site.wait_until_paused(run, 1)
+    assert "**now:** healthy (1/1 members), serving clients; 0 keys" in site.wait_until_paused(run, 1)
+    waiting_lines = site.request("GET", f"/flow_runs/{run}")["state"]["message"].split("\n  | ")
+    assert [line.split()[0] for line in waiting_lines] == ["Restore", "now", "restored", "undone", "outage", "Waiting"]
     assert answer(cluster="alpha") == "REJECT", "the form wants a reason"
     demo.kill_processes_under(site.directory / "hosts/alpha")
     (data,) = (site.directory / "hosts/alpha/var/lib/etcd").glob("*/member")
@@ -391,6 +393,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert answer(cluster="alpha", reason="second yes", requested_by="J. Doe") == "ACCEPT"
     state = site.wait_until_ended(run)
     assert state["type"] == "COMPLETED", state
+    assert "lost       whatever was written after" in state["message"], "the runbook for curl prints it"
     assert f"[healthy](../../runs/flow-run/{run})" in site.request("GET", page)["data"]
     record = json.loads(max((site.directory / "hosts/alpha/var/lib/etcd").glob("*/timeline.json")).read_text())
     assert (record["requested_by"], record["reason"]) == ("J. Doe", "second yes")
@@ -473,7 +476,7 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     repeated_run = site.run(
         "trigger", "disaster-restore", "alpha", "-p", "snapshot=latest", "-p", "again=true", "--confirm", "alpha"
     )
-    assert "the restored data is as of" in repeated_run.stderr, repeated_run
+    assert "restored   the state of" in repeated_run.stderr, repeated_run
     late_run = site.run("trigger", "disaster-restore", "alpha", "--confirm", "alpha", "--idempotency-key", "incident-7")
     assert (late_run.returncode, "nothing was started" in late_run.stderr) == (3, True), late_run
     assert site.request("GET", f"/flow_runs/{waiting_run}")["state"]["type"] == "SCHEDULED", (

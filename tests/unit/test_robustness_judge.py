@@ -63,11 +63,9 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     },
     Rule.TEXT_AGREES: {
         "the text says that nothing was lost": partial(print_plan, text="nothing was lost"),
-        "the text says both": partial(
-            print_plan, text="nothing will be lost\nrevisions 11 to 22 will be lost; see last"
-        ),
-        "the text has fewer revisions": partial(print_plan, text="revisions 11 to 12 will be lost; see last"),
-        "the text names another snapshot": partial(print_plan, text="revisions 11 to 22 will be lost; see safety"),
+        "the text says both": partial(print_plan, text="lost nothing\nundone 12 writes; kept in last"),
+        "the text has fewer writes": partial(print_plan, text="undone 2 writes; kept in last"),
+        "the text names another snapshot": partial(print_plan, text="undone 12 writes; kept in safety"),
         "the text leaves out unknown hosts": partial(print_plan, loss=UNKNOWN_LOSS),
         "the text leaves out what was not compared": partial(print_plan, loss=OTHER_SIDE_NOT_COMPARED),
         "the text calls a cluster with an error healthy": partial(print_failed_check, text="prod-a: healthy; 9 passed"),

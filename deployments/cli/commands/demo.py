@@ -187,7 +187,7 @@ class Demo:
 
     def _restore(self, keys: int, version: str) -> None:
         overrides = () if version_features(version).bump_revision else ("--accept", Override.NO_BUMP)
-        self.run_command("disaster-restore", "--confirm", DEMO_CLUSTER_NAME, *overrides, paragraphs=(0, 2, 3))
+        self.run_command("disaster-restore", "--confirm", DEMO_CLUSTER_NAME, *overrides, paragraphs=(0, 1))
         for name in DEMO_MEMBERS:
             if self._count_keys(name) != keys:
                 raise EtcdFlowsError(f"{name} does not have all {keys} keys", remedy=f"see the logs in {self.root}")

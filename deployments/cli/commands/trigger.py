@@ -215,13 +215,16 @@ def _follow_run(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> Flow
     from prefect.client.schemas.sorting import LogSort
 
     from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, STEP_LOGGER_NAME
+    from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 
     log_filter = LogFilter(flow_run_id=LogFilterFlowRunId(any_=[run_id]), level=LogFilterLevel(ge_=logging.INFO))
     offset, last_status, had_ended = 0, "", False
     for _ in poll_for(NO_TIMEOUT, interval=_POLL_SECONDS):
         run = client.read_flow_run(run_id)
         has_ended = run.state is not None and run.state.is_final()
-        if run.state is not None and not run.state.is_running() and not has_ended and not quiet:
+        # The log of a run that waits for approval has all that its state says, and ends with how to approve it.
+        is_shown_in_log = run.state and (run.state.is_running() or run.state.name == AWAITING_APPROVAL_STATE)
+        if run.state is not None and not is_shown_in_log and not has_ended and not quiet:
             # Each time: a lost worker counts as online until it has missed three heartbeats.
             text = _describe_missing_worker(client, run) if run.state.name == "Late" else ""
             if (text := text or run.state.message or f"{str(run.state.name).lower()} ...") != last_status:

@@ -1,6 +1,6 @@
 """Links to pages of Prefect's UI."""
 
-from urllib.parse import urlsplit
+from urllib.parse import urlsplit, urlunsplit
 
 
 def format_ui_link(ui_url: str, page: str) -> str:
@@ -12,6 +12,8 @@ def format_ui_link(ui_url: str, page: str) -> str:
         ui_url: Root of the UI.
         page: Path below it, such as ``runs/flow-run/ID``.
     """
-    root = ui_url.rstrip("/").removesuffix("/v2")
+    parts = urlsplit(ui_url)
+    without_login = urlunsplit(parts._replace(netloc=parts.netloc.rpartition("@")[2]))  # links are logged and sent
+    root = without_login.rstrip("/").removesuffix("/v2")
     is_cloud = (urlsplit(root).hostname or "").endswith(".prefect.cloud")
     return f"{root}/{page}" if is_cloud else f"{root}/v2/{page}"

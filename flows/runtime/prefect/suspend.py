@@ -28,11 +28,14 @@ from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalReque
 from flows.runtime.prefect.run import API_RETRY_SECONDS
 from flows.runtime.prefect.schedules import format_late_start
 from tasks.errors import to_single_line
-from tasks.messages import Message
-from tasks.output.artifacts import artifact_key
+from tasks.output.artifacts import artifact_key, format_artifact
+from tasks.output.blocks import Notes, Text
 from tasks.output.markdown import defuse_markdown
+from tasks.output.plain import format_state_message
+from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.plans.model import Plan
+from tasks.plans.render import render_plan_summary
 from tasks.polling import NO_TIMEOUT, poll_for
 from tasks.run import current_run
 
@@ -43,8 +46,9 @@ AWAITING_APPROVAL_STATE = "AwaitingApproval"
 class ApprovalForm(RunInput):
     """The form."""
 
-    cluster: str = Field(title="Cluster's name", description="Type it to approve; to reject the plan, cancel the run.")
-    reason: str = Field(min_length=1, title="Reason", description="Required; stored in the restored data.")
+    # Without descriptions, so that both required fields are visible below the plan's summary in a window of 900 pixels.
+    cluster: str = Field(title="To approve, type the cluster's name")
+    reason: str = Field(min_length=1, title="Reason")
     requested_by: str = Field(default="", title="Who you are")
 
 
@@ -54,10 +58,12 @@ def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
     Raises:
         Pause: Ends the run's process.
     """
+    deadline = datetime.now(UTC) + timedelta(seconds=needed.asked.timeout_seconds)
+    emit("info", _describe_how_to_approve(deadline, current_run().url))
     for _ in poll_for(NO_TIMEOUT, interval=API_RETRY_SECONDS):
         try:
             with get_client(sync_client=True) as client:
-                state = _suspended(client, needed)
+                state = _suspended(client, needed, deadline)
         except httpx.HTTPError:
             state = None
         if state is not None:
@@ -65,7 +71,7 @@ def suspend_until_approved(needed: ApprovalNeeded) -> NoReturn:
     raise Pause(state=state)
 
 
-def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded) -> State[Any] | None:
+def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded, deadline: datetime) -> State[Any] | None:
     """The state of the suspended run; None if it is being cancelled, which ends this process."""
     run = UUID(str(flow_run.id))
     now = client.read_flow_run(run).state
@@ -74,17 +80,12 @@ def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded) -> State[Any] 
     if now.name == AWAITING_APPROVAL_STATE or now.is_cancelled():
         return now  # if it is suspended, only the response to an earlier attempt was lost
     keys = keyset_from_base_key(f"approval-{uuid.uuid4().hex}")
-    form = _form(needed.asked, _described(needed.plan, needed.why_again))
+    form = _form(needed.asked, format_approval_dialog(needed.plan, needed.why_again))
     form.save(keys)
-    until = datetime.now(UTC) + timedelta(seconds=needed.asked.timeout_seconds)
-    message = (
-        f"The plan needs approval by {until:%Y-%m-%d %H:%M} UTC. To approve it, select Resume in the menu at the top "
-        "right of this run, and type the cluster's name and a reason. To reject it: cancel the run."
-    )
     state: State[Any] = Paused(
         name=AWAITING_APPROVAL_STATE,
-        message=message,
-        pause_expiration_time=until,
+        message=format_approval_message(needed.plan, deadline, current_run().url),
+        pause_expiration_time=deadline,
         reschedule=True,
         pause_key=needed.question,
     )
@@ -130,17 +131,39 @@ def _form(request: ApprovalRequest, description: str) -> type[ApprovalForm]:
     return create_model("Approval", __base__=ApprovalForm, **defaults).with_initial_data(description=description)
 
 
-def _described(plan: Plan, why_again: str) -> str:
-    hosts = plural(len(plan.hosts), "host")
-    lines = [f"**{plan.flow}: {plan.cluster}**, {plural(len(plan.steps), 'step')} on {hosts}", ""]
-    lines += ["To approve it, fill in the fields below these notes.", ""]
+def format_approval_dialog(plan: Plan, why_again: str) -> str:
+    """Return the Markdown above the fields of the form: the plan's summary, and its notes, which a click unfolds.
+
+    Args:
+        why_again: Why an earlier approval is not valid; empty if there was none.
+    """
+    parts = []
     if why_again:
-        lines = [f"**{why_again}**", "", *lines]
-    lines += [f"* {_format_note(note)}" for note in plan.notes]
+        parts.append(f"**{defuse_markdown(why_again)}**\n")
+    if plan.summary:  # the dialog's own title names the run, and with it the cluster
+        parts.append(format_artifact([plan.summary.lines]))
+    title = f"Read {plural(len(plan.notes), 'note')} before you approve" if plan.notes else "Details"
     artifact = artifact_key(f"{plan.flow}-plan", plan.cluster)
-    return "\n".join([*lines, "", f"Every step is in the artifact `{artifact}`."])
+    # A note may quote keys, which any client of the cluster can choose.
+    notes = [to_single_line(note) for note in plan.all_notes]
+    details = format_artifact([Notes(notes), Text(f"Every step is in the artifact `{artifact}`.")])
+    parts.append(f"<details><summary><b>{title}</b></summary>\n\n{details}\n</details>\n")
+    return "\n".join(parts)
 
 
-def _format_note(note: str | Message) -> str:
-    """A note with parameters instead of options. It may quote keys, which any client of the cluster can choose."""
-    return defuse_markdown(to_single_line(current_run().format_message(note)))
+def format_approval_message(plan: Plan, deadline: datetime, run_url: str) -> str:
+    """Return the message of a waiting run's state, which is also the text of the notification.
+
+    Args:
+        run_url: The page of the run; empty if it is unknown.
+    """
+    blocks = [*render_plan_summary(plan), Text(_describe_how_to_approve(deadline, run_url))]
+    return format_state_message(blocks, failed=False)
+
+
+def _describe_how_to_approve(deadline: datetime, run_url: str) -> str:
+    page = run_url or "the page of this run"
+    return (
+        f"Waiting for approval until {deadline:%Y-%m-%d %H:%M} UTC; to reject the plan, cancel the run. "
+        f"To approve it, select Resume in the menu at the top right of {page}"
+    )

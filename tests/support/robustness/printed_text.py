@@ -8,12 +8,15 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from tasks.output.units import plural
+from tasks.timelines.record import MIN_REVISION_BUMP
 from tests.support.robustness.health import is_not_compared
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.statements import Document
 
-_NOTHING_LOST = r"\b(nothing|no writes?|no data) (is|are|was|were|will be) lost"
-_ALL_WRITES_KEPT = r"restored data has all writes"
+_NOTHING_LOST = r"\b(nothing|no writes?|no data) (is|are|was|were|will be) lost|\blost +nothing"
+_ALL_WRITES_KEPT = r"restored data has all writes|none of the writes"
+_ALL_DATA_GONE = r"^ *lost +whatever was written after "
 _HEALTHY = r"^\S+: healthy[,;]"
 
 
@@ -37,7 +40,7 @@ def check_text(command: Sequence[str], report: Document, text: str) -> None:
     elif command[0] in ("add-member", "replace-member"):
         _check_previous_data(report, text)
     elif command[0] == "disaster-restore" and report["applied"]:
-        _require_line(text, f"from {report['restored']['source']}", f"revision {report['restored']['revision']}")
+        _require_line(text, f"from {report['restored']['source']}")
         _require_line(text, report["undo"])
 
 
@@ -50,17 +53,26 @@ def _check_no_false_comfort(loss: Document, text: str) -> None:
 
 def _check_loss_is_printed(loss: Document, text: str) -> None:
     for entry in loss["lost"]:
-        revisions = [str(revision) for revision in (entry["first_revision"], entry["last_revision"]) if revision]
-        _require_line(text, "lost", *revisions, entry["snapshot"])
-    if not loss["lost"]:  # otherwise, the sentence about lost writes may stand for both
+        _require_line(text, "undone", _count_writes(entry), entry["snapshot"])
+    if not loss["lost"]:  # otherwise, the line about lost writes may stand for both
         for entry in loss["not_compared"]:
             _require_line(text, "could not be compared", entry["snapshot"])
+    is_all_data_gone = re.search(_ALL_DATA_GONE, text, re.MULTILINE)
     for entry in loss["unknown"]:
-        _require_line(text, "UNKNOWN", entry["name"])
-    if loss["later_writes"]:
+        if not (is_all_data_gone and entry["reason"] == "no-data"):
+            _require_line(text, "unknown", entry["name"])
+    if loss["later_writes"] and not re.search(r"undone .* and any that follow", text):
         _require_line(text, "clients", "until the members")
     if loss["last_write_uncertain"]:
         _require_line(text, "very last write")
+
+
+def _count_writes(entry: Document) -> str:
+    """The words for the number of lost writes; revisions do not show it if a restore has skipped some."""
+    if entry["first_revision"] is None:
+        return "unknown number"
+    count = entry["last_revision"] - entry["first_revision"] + 1
+    return "unknown number" if count > MIN_REVISION_BUMP else plural(count, "write")
 
 
 def _check_previous_data(report: Document, text: str) -> None:

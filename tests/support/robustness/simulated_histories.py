@@ -326,7 +326,7 @@ def restore_leases(site: Simulation, *, restored_keys: Sequence[str] = (LONG_LEA
 
 
 def print_plan(
-    site: Simulation, *, loss: dict[str, Any] = STORED_LOSS, text: str = "revisions 11 to 22 will be lost; see last"
+    site: Simulation, *, loss: dict[str, Any] = STORED_LOSS, text: str = "undone 12 writes; kept in last"
 ) -> None:
     check_text(RESTORE_BACKUP.split(), {"applied": False, "loss": loss}, text)
 

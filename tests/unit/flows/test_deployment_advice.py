@@ -11,7 +11,7 @@ import pytest
 from flows.declarations import FLOWS
 from flows.declarations.deployments import deployment_name
 from flows.runtime.prefect.advice import DeployedCluster
-from flows.runtime.prefect.suspend import _described
+from flows.runtime.prefect.suspend import format_approval_dialog
 from tasks.errors import SnapshotDamaged
 from tasks.findings import Finding
 from tasks.messages import Command, Message, Options
@@ -117,7 +117,7 @@ def test_the_approval_form_names_parameters_and_shows_keys_as_text(monkeypatch: 
     note = Message("1 key below /[approve](//example.org)<img src=x>\n# safe/; add ", Options("--leases", "drop"))
     with RecordingRun() as run:
         monkeypatch.setattr(run, "format_message", PROD.format_message)
-        form = _described(make_plan("disaster-restore", "prod-a", (), (note,)), "")
+        form = format_approval_dialog(make_plan("disaster-restore", "prod-a", (), (note,)), "")
     (line,) = [line for line in form.splitlines() if line.startswith("* 1 key below /[approve]")]
     assert line.endswith("# safe/; add leases=drop")
     assert "](" not in line

@@ -50,6 +50,7 @@ def test_the_overview_page_has_one_row_per_cluster_and_then_what_to_do() -> None
     ("ui_url", "link"),
     [
         ("http://127.0.0.1:4200", "http://127.0.0.1:4200/v2/runs"),
+        ("https://me:secret@example.com", "https://example.com/v2/runs"),
         ("https://example.com/prefect/v2/", "https://example.com/prefect/v2/runs"),
         ("https://app.prefect.cloud/account/a/workspace/b", "https://app.prefect.cloud/account/a/workspace/b/runs"),
     ],

@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
-from flows.reports.restore import RestoredTimeline, RestoreReport
+from flows.reports.restore import LossModel, RestoredTimeline, RestoreReport
 from tasks.output.markdown import format_markdown
-from tasks.output.plain import format_plain
+from tasks.output.plain import format_plain, format_state_message
+from tasks.timelines.loss import ComparedCopy, DataComparison
 from tests.support.plans.examples import plan_example_restore
 from tests.support.restore.restores import SNAPSHOT, make_restore, make_state
 
@@ -29,16 +30,24 @@ def make_report(**changes: object) -> RestoreReport:
         seconds_until_writable=20.5,
         seconds_until_verified=29.0,
         undo=UNDO,
+        data_description="the state of 14:30; 20 keys",
     )
     return report.model_copy(update=changes)
 
 
-def test_the_text_starts_with_the_restored_data_and_ends_with_the_command_that_undoes_it() -> None:
-    report = make_report()
-    text = format_plain(report.render())
-    assert text.startswith(f"prod-a: restored from {SNAPSHOT}, revision 100\n")
-    assert "clients could write 20.5 s after the members were stopped; verified after 29.0 s" in text
-    assert text.endswith(UNDO)
+def test_the_text_and_the_state_message_have_the_loss_and_the_command_that_undoes_it() -> None:
+    copy = ComparedCopy("etcd-01:/data", "etcd-01", 1, 252, 100, "history", "20261225T000000Z-0a0a0a0a")
+    report = make_report(loss=LossModel.from_result(DataComparison((copy,))))
+    lines = [
+        f"prod-a: restored from {SNAPSHOT}; 3 members, leader etcd-01",
+        "restored   the state of 14:30; 20 keys",
+        "undone     152 writes; kept in snapshot 20261225T000000Z-0a0a0a0a",
+        "outage     clients could write 20.5 s after the members were stopped",
+        f"to undo this: {UNDO}",
+    ]
+    assert [line.strip() for line in format_plain(report.render()).splitlines() if line] == lines
+    assert format_state_message(report.render(), failed=False).split("\n  | ") == lines
+    assert "revisions 101 to 252 of etcd-01 were lost" in format_plain(report.render_details())
     assert report.exit_code == 0
 
 

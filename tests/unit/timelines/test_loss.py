@@ -7,8 +7,13 @@ from typing import Any
 
 import pytest
 
+from flows.reports.restore import LossModel
+from tasks.output.blocks import LabelledLines
+from tasks.output.plain import format_plain
 from tasks.timelines.inventory import DataCopy
 from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy, describe_loss
+from tasks.timelines.loss_summary import summarize_loss
+from tests.support.robustness.printed_text import check_text
 
 HOSTS = ("a", "b", "c")
 UNKNOWN = "UNKNOWN whether {} had writes that the restored data lacks: {}"
@@ -117,6 +122,39 @@ REPORTS = {
 @pytest.mark.parametrize(("comparison", "statements"), REPORTS.values(), ids=REPORTS)
 def test_a_report_says_nothing_or_which_revisions_or_unknown(comparison: DataComparison, statements: list[str]) -> None:
     assert describe_loss(comparison, is_plan=False) == statements
+
+
+@pytest.mark.parametrize("is_plan", [False, True], ids=["report", "plan"])
+@pytest.mark.parametrize("has_later_writes", [False, True], ids=["stopped", "serving"])
+@pytest.mark.parametrize("name", REPORTS)
+def test_the_summary_says_what_the_fields_say(name: str, has_later_writes: bool, is_plan: bool) -> None:
+    comparison = replace(REPORTS[name][0], has_later_writes=has_later_writes and name != "all hosts are empty")
+    lines = summarize_loss(comparison, "14:30", is_plan=is_plan, to_store={"a:/data"})
+    report = {"applied": False, "loss": LossModel.from_result(comparison).model_dump()}
+    check_text(["disaster-restore"], report, format_plain([LabelledLines(tuple(lines))]))
+
+
+@pytest.mark.parametrize(
+    ("name", "lines"),
+    [
+        ("nothing", [("lost", "nothing")]),
+        ("all hosts are empty", [("lost", "whatever was written after 14:30; the members' data is gone")]),
+        ("rolled back past an earlier restore", [("undone", "an unknown number of writes; kept in snapshot s1")]),
+        (
+            "two histories",
+            [("undone", "10 writes of a, b; kept in snapshot s1"), ("undone", "1 write of c; kept in snapshot s2")],
+        ),
+        (
+            "all members are behind the backup",
+            [
+                ("lost", "none of the writes that were found on a, b, c"),
+                ("unknown", f"whether a, b, c had further writes: {RESET}"),
+            ],
+        ),
+    ],
+)
+def test_the_summary_counts_writes_instead_of_naming_revisions(name: str, lines: list[tuple[str, str]]) -> None:
+    assert summarize_loss(REPORTS[name][0], "14:30", is_plan=False) == lines
 
 
 def test_a_plan_never_says_that_nothing_is_lost_while_clients_can_write() -> None:

@@ -1,0 +1,74 @@
+"""What the person who approves a restore sees. After a change of wording, replace the files in tests/screens."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from flows.disaster_restore import plan_restore
+from flows.runtime.prefect.suspend import format_approval_dialog, format_approval_message
+from tasks.output.plain import format_plain
+from tasks.plans.model import Plan
+from tasks.plans.render import render_plan
+from tasks.restore.model import Restore
+from tasks.restore.summary import summarize_restore
+from tasks.timelines.loss import ComparedCopy, DataComparison
+from tests.support.members.member_facts import Condition
+from tests.support.restore.restores import make_restore, make_state
+
+SCREENS = Path(__file__).parents[2] / "screens"
+TAKEN_AT = datetime(2026, 12, 24, 14, 30, tzinfo=UTC).timestamp()
+
+
+def make_dated_restore(*conditions: Condition) -> Restore:
+    """The restore of a snapshot that is three minutes old."""
+    restore = make_restore(make_state(*conditions))
+    data = replace(restore.data, source=replace(restore.data.source, taken_at=TAKEN_AT), keys=65)
+    return replace(restore, data=data, planned_at=TAKEN_AT + 200)
+
+
+def plan_rollback() -> Plan:
+    """A healthy cluster loses 150 writes."""
+    restore = make_dated_restore("runs", "runs", "runs")
+    copies = [
+        ComparedCopy(f"{name}:{facts.data_dir.path}", name, 1, 250, 100, "history")
+        for name, facts in restore.state.facts.items()
+    ]
+    comparison = DataComparison(tuple(copies), timeline=1, has_later_writes=True)
+    note = "not restored: keys with a lease: 2 keys below /locks/ (TTL 30 s); clients have to create them again"
+    return plan_restore(replace(restore, source_comparison=comparison, current_keys=210, source_notes=(note,)))
+
+
+def test_the_dialog_is_that_in_its_file() -> None:
+    assert format_approval_dialog(plan_rollback(), "") == (SCREENS / "approval-dialog.md").read_text()
+
+
+def test_the_notification_is_that_in_its_file() -> None:
+    deadline, url = datetime(2026, 12, 24, 15, 33, tzinfo=UTC), "https://prefect.example.com/v2/runs/flow-run/1"
+    message = format_approval_message(plan_rollback(), deadline, url)
+    assert f"{message}\n" == (SCREENS / "approval-notification.txt").read_text()
+
+
+def test_the_plan_starts_with_the_lines_of_the_notification() -> None:
+    *summary, _how_to_approve = (SCREENS / "approval-notification.txt").read_text().split("\n  | ")
+    plan_lines = [line.strip() for line in format_plain(render_plan(plan_rollback())).splitlines() if line]
+    assert plan_lines[: len(summary)] == summary
+
+
+@pytest.mark.parametrize(
+    ("conditions", "state", "outage"),
+    [
+        (("runs", "runs", "emptied"), "degraded (2/3 members), serving clients; keys not counted", "all 3 members"),
+        (("emptied", "emptied", "emptied"), "DOWN (3/3 members stopped)", "until a majority runs"),
+        (("stopped", "off", "off"), "no member reports a quorum", "does not have etcd-02, etcd-03"),
+    ],
+)
+def test_a_cluster_is_called_healthy_or_down_only_if_that_is_known(
+    conditions: tuple[Condition, ...], state: str, outage: str
+) -> None:
+    lines = dict(summarize_restore(make_dated_restore(*conditions)).lines.lines)
+    assert lines["now"] == state
+    assert outage in str(lines["outage"])
