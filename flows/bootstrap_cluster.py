@@ -33,6 +33,7 @@ from tasks.control_plane.record import find_unfinished_nodes
 from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import with_installed_version
 from tasks.kubernetes.api_server import find_failing_api_servers, plan_api_repair
+from tasks.kubernetes.certificates import find_outdated_control_planes
 from tasks.pki.authority import CertificateAuthority, load_ca_without_key
 from tasks.plans.model import Phase, Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
@@ -76,13 +77,14 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
 
     identity = ClusterIdentity.generate()
     failing_api_servers = find_failing_api_servers(state.cluster, state.facts, state.serving_members)
+    nodes_to_restart = sorted({*failing_api_servers, *find_outdated_control_planes(state.cluster, state.facts)})
 
     @task("compute-plan")
     def compute_plan(facts: Mapping[str, HostFacts]) -> Plan:
         current_state = refresh_state(state, facts)  # another member may be the leader by now
         with checks.checking_live_state(current_state):
             authority = load_ca_without_key(cluster)
-            return plan_bootstrap(current_state, authority, identity, options.accept, failing_api_servers)
+            return plan_bootstrap(current_state, authority, identity, options.accept, nodes_to_restart)
 
     plan = compute_plan(state.facts)
     findings = checks.run_preflight_for_plan(state, plan, waived_checks)
@@ -103,12 +105,12 @@ def plan_bootstrap(
     authority: CertificateAuthority | None,
     identity: ClusterIdentity,
     accept: Collection[str] = (),
-    failing_api_servers: Collection[str] = (),
+    nodes_to_restart: Collection[str] = (),
 ) -> Plan:
     """The phases of a bootstrap, in order. Those that have nothing to do are left out.
 
     Args:
-        failing_api_servers: With kubeadm, the hosts whose API server does not work.
+        nodes_to_restart: With kubeadm, the hosts whose API server does not work, or whose certificates were renewed.
 
     Raises:
         Refused: A host has foreign data or a changed identity, or the cluster needs more than a bootstrap.
@@ -125,7 +127,7 @@ def plan_bootstrap(
         phases.remove_unused_data(state),
         *phases.reclaim_space_if_full(state, accept),
         plan_post_verification_hooks(state.cluster, pending_hook_names(state.facts, state.cluster)),  # of a restore
-        *plan_api_repair(state.cluster, state.facts, failing_api_servers),
+        *plan_api_repair(state.cluster, state.facts, nodes_to_restart),
         *replace_lost_nodes(find_unfinished_nodes(state)),  # of a restore of the control plane
         *plan_rest_of_interrupted_restore(state, accept),  # store the previous data, back up
     ]

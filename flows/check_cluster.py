@@ -22,7 +22,7 @@ from tasks.checks.certificates import certificate_findings
 from tasks.checks.data import check_data
 from tasks.checks.drift import configuration_findings
 from tasks.checks.inspection import inspect_health
-from tasks.checks.kubernetes import check_api_servers
+from tasks.checks.kubernetes import check_kubernetes
 from tasks.checks.member_health import select_health_errors
 from tasks.checks.members import member_findings
 from tasks.checks.monitoring import monitoring_findings
@@ -40,7 +40,7 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
         # Not overdue; this machine could restore it; no copy has writes that the cluster lacks.
         backups = check_backups(inspection, deep=is_deep and data.do_members_agree)
         voters = check_voters(inspection)  # raft has the members of the member list
-        kubernetes = check_api_servers(inspection)  # with kubeadm: /readyz, and one Secret
+        kubernetes = check_kubernetes(inspection)  # with kubeadm: /readyz, one Secret, and its certificates
         evidence = replace(
             inspection.evidence,
             data_difference=data.difference,
@@ -48,6 +48,7 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
             missing_data=backups.missing,
             wrong_voters=voters.wrong_voters,
             api_servers=kubernetes.statuses,
+            kubernetes_certificates=kubernetes.certificates,
         )
         inspection = inspection.with_evidence(evidence)
         findings = [

@@ -17,6 +17,7 @@ from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
+from tasks.advice.live import check_has_newest_data
 from tasks.cluster.authority import recover_ca
 from tasks.cluster.facts import warn_unreachable_hosts
 from tasks.cluster.inspect import inspect_cluster, refresh_state
@@ -51,6 +52,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived:
     state = inspect_cluster(cluster)
     check_host_reachable(state, host)
     warn_unreachable_hosts(state.host_errors)
+    check_has_newest_data(state, options.accept)  # a cluster that serves may be an empty one
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts_of_listed_members))
     reachable = state.cluster.with_only_hosts(state.facts)  # settings name all members, but only these are changed
     identity = ClusterIdentity.generate()  # for a cluster of another tool, which has no timeline yet

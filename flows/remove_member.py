@@ -17,6 +17,7 @@ from flows.reports.members import RemovalReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
+from tasks.advice.live import check_has_newest_data
 from tasks.cluster.inspect import refresh_state
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.needs import check_needs
@@ -43,6 +44,7 @@ def remove_member(cluster: Cluster, options: RemoveMember) -> RemovalReport:
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
     removal = inspect_for_removal(cluster, host)
+    check_has_newest_data(removal.state, options.accept)
     plan = plan_removal(removal)
     publish_plan(plan)
     check_needs(cluster, plan, removal.state.facts, plan_only=options.plan_only)

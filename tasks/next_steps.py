@@ -23,6 +23,7 @@ NextStepKind = Literal[
     "new-machine",  # in the place of a lost host
     "choose",  # one of the alternatives
     "run",
+    "join",  # a node, with the tool that manages the cluster
 ]
 
 

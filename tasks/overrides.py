@@ -21,7 +21,7 @@ class Override(StrEnum):
     OLDER_DATA = "older-data"
     #: Members that exit or do not answer can't serve their data, although no damage of it was seen.
     FAILED_START = "failed-start"
-    #: The cluster's data is right, although it lacks writes that earlier snapshots have.
+    #: The cluster's data is right, although it lacks writes that earlier snapshots or other hosts have.
     CURRENT_DATA = "current-data"
     #: The connection test to a member's peer port failed, but etcd can connect.
     BLOCKED_PEERS = "blocked-peers"

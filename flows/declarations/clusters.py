@@ -158,7 +158,7 @@ class AddMember(FlowOptions):
     member: str = option("Name of the new member, as in the cluster file.", argument=True)
     confirm: str = confirm_option()
     waive: tuple[str, ...] = waive_option()
-    accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT)
+    accept: tuple[str, ...] = accept_option(Override.CURRENT_DATA, Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
     requested_by: str = requested_by_option("record of the addition")
     reason: str = reason_option("record of the addition")
@@ -179,6 +179,7 @@ class RemoveMember(FlowOptions):
     )
     member: str = option("Name of the member in the cluster file.", argument=True)
     confirm: str = confirm_option()
+    accept: tuple[str, ...] = accept_option(Override.CURRENT_DATA)
     plan_only: bool = plan_only_option()
 
 
@@ -197,7 +198,7 @@ class ReplaceMember(FlowOptions):
     )
     member: str = option("Name of the member in the cluster file; its host may be a new machine.", argument=True)
     confirm: str = confirm_option()
-    accept: tuple[str, ...] = accept_option(Override.BLOCKED_PEERS, Override.NO_SAFETY_SNAPSHOT)
+    accept: tuple[str, ...] = accept_option(Override.BLOCKED_PEERS, Override.CURRENT_DATA, Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
     requested_by: str = requested_by_option("record of the replacement")
     reason: str = reason_option("record of the replacement")

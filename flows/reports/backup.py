@@ -94,8 +94,8 @@ class BackupReport(Report):
     failed_afterwards: list[str | Message]
     """What failed after the snapshot was stored."""
     warnings: list[str | Message]
-    """That many keys were deleted since the previous backup, which snapshots a confirmation has given up, or, on a
-    machine without the age key, since when nobody has opened a backup."""
+    """That many keys were deleted since the previous backup, which snapshots a confirmation has given up, which
+    members serve on their own, or, on a machine without the age key, since when nobody has opened a backup."""
     removed: dict[str, list[str]]
     """Ids that retention removed, by the store's name."""
     held_seconds: Seconds
@@ -191,6 +191,8 @@ def _list_warnings(backup: Backup) -> list[str | Message]:
     warnings: list[str | Message] = [
         f"given up, but still stored: {copy.description}" for copy in backup.comparison.given_up
     ]
+    if backup.split_warning and not backup.is_of_minority:
+        warnings.append(backup.split_warning)
     if lost_keys := backup.comparison.lost_keys:
         warnings.append(Message(f"{lost_keys.text}; ", lost_keys.remedy(backup.cluster)))
     if backup.prune_review:

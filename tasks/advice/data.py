@@ -19,7 +19,6 @@ from tasks.advice.steps import (
 )
 from tasks.cluster.inventory import build_restore_command
 from tasks.etcd.errors import is_auth_error, list_auth_steps
-from tasks.kubernetes.api_server import API_SERVER_LOG
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
@@ -110,23 +109,6 @@ def list_missing_data_restores(evidence: Evidence, missing: MissingData) -> list
     text = "To fetch the missing data, which you then restore on all members with etcdutl"
     stored_heads = [head for head in missing.heads if head.is_stored]
     return [run_step(text, Command("snapshots fetch", head.name, cluster=evidence.cluster)) for head in stored_heads]
-
-
-def advise_on_api_servers(evidence: Evidence) -> Advice | None:
-    """Advise on the API servers of a healthy etcd that are known not to work."""
-    cluster, statuses = evidence.cluster, evidence.api_servers
-    missing = tuple(name for name, status in statuses.items() if status.state == "missing")
-    failing = tuple(name for name, status in statuses.items() if status.state == "failing")
-    if not (names := failing or missing):
-        return None
-    prefix = "KUBERNETES IS DOWN: " if len(failing) + len(missing) == len(cluster.hosts) else ""
-    headline = f"{prefix}etcd is healthy, but the API server does not work on {join_names(names)}."
-    steps: tuple[NextStep, ...] = (NextStep("fix", "Put that file back", members=names),)
-    if failing:
-        review = f"If its log ({API_SERVER_LOG}) shows a cause on the host, correct that"
-        steps = (NextStep("review", review, members=names), bootstrap_step(cluster, "Restart it"))
-    details = describe_reasons({name: statuses[name].reason for name in names})
-    return Advice(headline, steps, names, details=details)
 
 
 def advise_on_health_errors(evidence: Evidence) -> Advice | None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tasks.advice import access, data, hosts, membership, network, processes, restore
+from tasks.advice import access, data, hosts, kubeadm, membership, network, processes, restore
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.steps import add_prerequisites, describe_reasons
@@ -84,6 +84,12 @@ _HOSTS = (
         "The cluster file has another `data_dir` than the one that has a member's data.",
         "Set it back.",
         hosts.advise_on_changed_data_dir,
+    ),
+    Diagnosis(
+        "node-reset",
+        "A node of kubeadm has neither etcd's manifest nor data, and the others serve the newest data.",
+        "Remove its member with `etcdctl`; then `kubeadm reset` and `kubeadm join`.",
+        kubeadm.advise_on_reset_nodes,
     ),
     Diagnosis(
         "host-blocked",
@@ -159,7 +165,8 @@ _NETWORK = (
     Diagnosis(
         "certificates-invalid",
         "There is no quorum, and too many members run with certificates that have expired, or are for other hosts.",
-        "`renew-certificates`; `rotate-ca` if the CA has expired; or the tool that manages the cluster.",
+        "`renew-certificates`; `rotate-ca` if the CA has expired; or the tool that manages the cluster. With "
+        "kubeadm, `bootstrap-cluster` then restarts the control plane.",
         network.advise_on_invalid_certificates,
     ),
     Diagnosis(
@@ -167,6 +174,14 @@ _NETWORK = (
         "A member does not serve, and a host does not reach the peer port of another one, or only with small packets.",
         "Repair the network; then start stopped members with `bootstrap-cluster`.",
         network.advise_on_blocked_connections,
+    ),
+    Diagnosis(
+        "newer-data-elsewhere",
+        "Some members serve, but a host or a backup has newer data; or they are a minority that does not list hosts "
+        "with data, as after an emptied node has formed a cluster of its own.",
+        "Choose: restore that data with `disaster-restore`; or keep what is served, with `add-member`, "
+        "`replace-member` or `snapshot-backup`.",
+        membership.advise_on_newer_data,
     ),
     Diagnosis(
         "addresses-changed",
@@ -177,7 +192,8 @@ _NETWORK = (
     Diagnosis(
         "voters-not-in-file",
         "The member list has voters that the cluster file lacks.",
-        "Add them to the file, or remove them with `remove-member`; one that has never started with `etcdctl`.",
+        "Add them to the file, or remove them with `remove-member`; with `etcdctl` if they have never started, "
+        "or if another tool manages the cluster.",
         membership.advise_on_unlisted_voters,
     ),
     Diagnosis(
@@ -314,7 +330,8 @@ _MEMBERS = (
     Diagnosis(
         "host-unreachable",
         "A host does not respond, the others have a quorum, and none of them has to be rebuilt.",
-        "Bring it back; or put a new machine in its place, and run `replace-member` or `add-member`.",
+        "Bring it back; or put a new machine in its place, and run `replace-member` or `add-member`. With kubeadm, "
+        "remove its member with `etcdctl`, and join a new node.",
         hosts.advise_on_unreachable_minority,
     ),
     Diagnosis(
@@ -332,7 +349,7 @@ _MEMBERS = (
     Diagnosis(
         "member-not-listed",
         "The members have a quorum, and do not list a host of the cluster file.",
-        "`add-member`. After `--force-new-cluster`, you can keep the data of the others with `disaster-restore`.",
+        "`add-member`.",
         membership.advise_on_unlisted_host,
     ),
     Diagnosis(
@@ -408,10 +425,22 @@ _DATA = (
         membership.advise_on_misnamed_members,
     ),
     Diagnosis(
+        "kubernetes-certificates-expired",
+        "etcd is healthy, but a certificate of kubeadm's control plane, or of its kubelet, has expired.",
+        "Renew them with kubeadm, and restart the control plane with `bootstrap-cluster`.",
+        kubeadm.advise_on_expired_certificates,
+    ),
+    Diagnosis(
         "api-server-down",
         "etcd is healthy, but an API server of kubeadm does not work.",
         "Correct what its log shows, and restart it with `bootstrap-cluster`.",
-        data.advise_on_api_servers,
+        kubeadm.advise_on_api_servers,
+    ),
+    Diagnosis(
+        "controllers-not-restarted",
+        "A controller manager or a scheduler of kubeadm was started before its certificate was renewed.",
+        "Restart the control plane with `bootstrap-cluster`.",
+        kubeadm.advise_on_outdated_controllers,
     ),
     Diagnosis(
         "member-error",
@@ -457,8 +486,9 @@ def _complete(evidence: Evidence, advice: Advice) -> Advice:
     elif any(alarm.kind == "CORRUPT" for alarm in evidence.alarms):
         headline = Message("The cluster refuses writes (alarm CORRUPT): ", headline)
     advice = replace(advice, headline=headline).with_details(*describe_reasons(evidence.failures))
-    # Rebuilding a member loses nothing, so it comes first; but it must not hide that the others lack writes.
-    if (missing := evidence.missing_data) and advice.flows & {"add-member", "replace-member"}:
+    # Unless a copy is newer, a member is rebuilt first, which loses nothing; that must not hide missing writes.
+    rebuilds_member = bool(advice.flows & {"add-member", "replace-member"})
+    if (missing := evidence.missing_data) and rebuilds_member and not evidence.newer_copies:
         advice = advice.with_details(describe_missing_heads(missing.heads, missing.serving))
         advice = advice.with_alternatives(*data.list_missing_data_restores(evidence, missing))
     return add_prerequisites(evidence, advice)

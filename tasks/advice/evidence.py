@@ -19,6 +19,7 @@ from tasks.etcd.errors import LoginFailed, LoginTimedOut, QuorumMissing
 from tasks.etcd.members import Alarm, ClusterView, MemberListEntry, parse_alarms
 from tasks.findings import Finding
 from tasks.kubernetes.api_server import ApiServerStatus
+from tasks.kubernetes.certificates import NodeCertificates
 from tasks.output.units import format_time
 from tasks.timelines import rules
 from tasks.timelines.inventory import DataCopy
@@ -148,6 +149,7 @@ class Evidence:
         hosts_with_unstored_data: Those with data that a restore has replaced, and has not stored yet.
         wrong_voters: Set if raft and the member list differ.
         api_servers: With kubeadm, by host.
+        kubernetes_certificates: With kubeadm, by host.
         health_errors: See :func:`tasks.checks.member_health.select_health_errors`.
     """
 
@@ -165,6 +167,7 @@ class Evidence:
     missing_data: MissingData | None = None
     wrong_voters: Membership | None = None
     api_servers: Mapping[str, ApiServerStatus] = field(default_factory=dict)
+    kubernetes_certificates: Mapping[str, NodeCertificates] = field(default_factory=dict)
     health_errors: tuple[Finding, ...] = ()
 
     @classmethod
@@ -210,6 +213,18 @@ class Evidence:
         """The alarms that any member reports."""
         views = self.state.views.values()
         return {alarm for view in views for alarm in (*parse_alarms(view.alarms), *view.status.alarms)}
+
+    @property
+    def newer_copies(self) -> tuple[DataCopy, ...]:
+        """The copies with writes that the serving cluster lacks, and with a higher revision; the highest first.
+
+        Other missing writes need no decision before a member is rebuilt, which loses nothing.
+        """
+        heads, serving = self.missing_data or MissingData(())
+        if serving is None:
+            return ()
+        newer_heads = [head for head in heads if head.revision > serving.revision and not head.has_corrupt_alarm]
+        return tuple(sorted(newer_heads, key=lambda head: head.revision, reverse=True))
 
     @cached_property
     def timelines(self) -> rules.ObservedTimelines:

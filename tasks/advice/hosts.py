@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import ipaddress
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from dataclasses import replace
 
 from tasks.advice.evidence import Evidence
-from tasks.advice.membership import advise_on_split_cluster
+from tasks.advice.kubeadm import list_rejoin_steps
 from tasks.advice.model import Advice
 from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, remedy_steps, start_steps
 from tasks.cluster import faults
@@ -213,7 +214,7 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
     state, cluster, names = evidence.state, evidence.cluster, evidence.state.unreachable_hosts
     if not names or state.quorum is None or evidence.member_to_rebuild:
         return None
-    if _were_never_listed(state, names):
+    if not any(faults.was_listed(state, name) for name in names) and not cluster.host(names[0]).is_kubeadm_node:
         text = f"Put a new machine in the place of {names[0]}, and add it"
         addition = NextStep("new-machine", text, cluster.member_change_command("add-member", names[0]), names[:1])
         fencing = NextStep("fix", "Keep machines that were members before wiped or fenced", members=names)
@@ -221,19 +222,23 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
             f"{join_names(names)} unreachable; the cluster was created or restored without them, and serves clients."
         )
         return Advice(headline, (fencing, addition), names)
-    if split_cluster := advise_on_split_cluster(state, names):
-        text = f"Bring {join_names(names)} back, but stop their etcd before they can reach the others, and check again"
-        return split_cluster.with_steps(NextStep("bring-back", text, members=names))
-    text = f"If {names[0]} is permanently lost, put a new machine in its place, and rebuild the member"
-    replacement = NextStep("new-machine", text, cluster.member_change_command("replace-member", names[0]), names[:1])
+    if len(left_out := faults.find_hosts_left_out(state)) > len(cluster.hosts) // 2:
+        return _advise_on_unreachable_side(state, left_out)
     others = "" if evidence.alarms else "; the other members still serve clients"
     step = NextStep("bring-back", f"Bring {join_names(names)} back", members=names)
-    return Advice(f"{join_names(names)} unreachable{others}.", (step,), names, (replacement,))
+    advice = Advice(f"{join_names(names)} unreachable{others}.", (step,), names)
+    if cluster.host(names[0]).is_kubeadm_node:
+        first_step = list_rejoin_steps(state, names[0])[0]
+        text = Message(f"If {names[0]} is permanently lost: ", first_step.text)
+        return advice.with_alternatives(replace(first_step, text=text))
+    text = f"If {names[0]} is permanently lost, put a new machine in its place, and rebuild the member"
+    command = cluster.member_change_command("replace-member", names[0])
+    return advice.with_alternatives(NextStep("new-machine", text, command, names[:1]))
 
 
-def _were_never_listed(state: ClusterState, names: Iterable[str]) -> bool:
-    """Whether a quorum serves, and neither its member list nor the record of its timeline has any of these hosts."""
-    timeline = state.find_timeline(state.current_timeline_number)
-    if state.quorum is None or timeline is None:
-        return False
-    return {*state.quorum.membership_by_host, *dict(timeline.members)}.isdisjoint(names)
+def _advise_on_unreachable_side(state: ClusterState, names: tuple[str, ...]) -> Advice:
+    """``--force-new-cluster`` removes all others from the member list. If they are a majority, both sides serve."""
+    headline = f"TWO CLUSTERS: {join_names(state.serving_members)} serves alone, as after --force-new-cluster."
+    warning = f"{join_names(names)}, which it does not list, may have accepted writes of their own"
+    text = f"Bring {join_names(names)} back, but stop their etcd before they can reach the others, and check again"
+    return Advice(headline, (NextStep("bring-back", text, members=names),), names, details=(warning,))

@@ -2,33 +2,59 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import replace
-from datetime import UTC, datetime
 
 from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence, NewestBackup
+from tasks.advice.evidence import Evidence
+from tasks.advice.known_data import compare_with_heads, find_newest_backup, read_backups
 from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.renewal import read_next_rotation_stage
+from tasks.cluster import faults
 from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
 from tasks.cluster.member_probe import probe_members, try_handshakes
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError
+from tasks.errors import join_reasons
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
+from tasks.messages import Message
+from tasks.output.progress import emit
+from tasks.overrides import Override
 from tasks.parallel import ErrorsByHost
 from tasks.preflight.run import blocked_peer_findings
-from tasks.run import current_run
-from tasks.snapshots.catalog.find import check_nothing_newer_deleted, no_snapshot_error
-from tasks.snapshots.catalog.inventory import list_stored_copies, select_newest_backup
-from tasks.snapshots.catalog.latest import stale_backup_error
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.run import current_run, task
 
 
 def diagnose_cluster(state: ClusterState) -> Advice:
     """Return what to do next with a cluster, after a closer look at what does not work."""
-    return diagnose(look_closer(Evidence(state)))
+    return diagnose(_add_missing_data(look_closer(Evidence(state))))
+
+
+@task("compare-data")
+def check_has_newest_data(state: ClusterState, accept: Collection[str]) -> None:
+    """Refuse to change the members of a cluster that serves, unless it has the newest data that is known.
+
+    Args:
+        accept: With ``current-data``, the operator has chosen the data that is served.
+
+    Raises:
+        Refused: A host or a backup has newer data, or may have; the error offers to restore that.
+    """
+    if Override.CURRENT_DATA in accept:
+        return
+    evidence = _add_missing_data(Evidence(state))
+    if evidence.backup and evidence.backup.unreadable:
+        reasons = join_reasons(evidence.backup.unreadable)
+        emit("warning", Message("not checked whether a backup has newer data than the cluster: ", reasons))
+    if evidence.newer_copies or faults.find_hosts_left_out(state):
+        raise diagnose(look_closer(evidence)).to_error()
+
+
+def _add_missing_data(evidence: Evidence) -> Evidence:
+    if evidence.state.quorum is None or evidence.lock_owner:
+        return evidence
+    backup, catalogs = read_backups(evidence)
+    return replace(evidence, backup=backup, missing_data=compare_with_heads(evidence, catalogs).missing)
 
 
 def look_closer(evidence: Evidence) -> Evidence:
@@ -73,56 +99,6 @@ def find_lock_owner(state: ClusterState) -> str:
         if owner and owner.flow not in BACKUP_FLOW_NAMES and owner.run != current_run().id:
             return owner.description
     return ""
-
-
-def find_newest_backup(cluster: Cluster) -> NewestBackup | None:
-    """The newest backup; None if the cluster file has no store."""
-    if not cluster.snapshots.stores:
-        return None
-    try:
-        with open_repository(cluster) as repository:
-            return summarize_backups(repository.filter_by_cluster_uuid(""))
-    except EtcdFlowsError as error:
-        return NewestBackup(problems=(error,), stores_missing=True)
-
-
-def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
-    """Describe the most recent head in the stores, or why there is none."""
-    catalogs = repository.catalogs
-    store_errors = tuple(repository.failed.values())
-    if store_errors and not catalogs:
-        return NewestBackup(problems=store_errors, unreadable=store_errors, stores_missing=True)
-    stored = list_stored_copies(catalogs)
-    inventory = stored.take_inventory(datetime.now(UTC))
-    try:
-        if not inventory.heads:
-            raise no_snapshot_error(catalogs)
-        head = inventory.heads[0]
-        entry = stored.entries[select_newest_backup(inventory, head).name]
-        check_nothing_newer_deleted(catalogs, entry)
-    except EtcdFlowsError as error:
-        if not store_errors and all(catalog.state == "empty" for catalog in catalogs):
-            return NewestBackup(problems=(error,), stores_empty=True)
-        problems = (error, *store_errors)
-        is_incomplete = bool(store_errors) or any(catalog.state in ("deleted", "missing") for catalog in catalogs)
-        are_missing = all(catalog.state == "missing" for catalog in catalogs)
-        return NewestBackup(problems=problems, unreadable=problems if is_incomplete else (), stores_missing=are_missing)
-    return NewestBackup(
-        entry.name,
-        entry.as_of,
-        entry.verified,
-        (head.timeline, head.revision),
-        unreadable=_find_unreadable_data(repository, entry),
-        db_bytes=entry.manifest.db_bytes,
-    )
-
-
-def _find_unreadable_data(repository: SnapshotRepository, newest: CatalogEntry) -> tuple[EtcdFlowsError, ...]:
-    """Return the errors about data that may be newer than this backup, and can't be used here."""
-    if store_error := repository.unavailable_store_error:
-        return store_error.causes
-    stale_error = stale_backup_error(repository.catalogs, newest)
-    return (stale_error,) if stale_error else ()
 
 
 def require_healthy_cluster(state: ClusterState) -> Quorum:

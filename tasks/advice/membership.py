@@ -5,16 +5,27 @@ from __future__ import annotations
 from tasks.advice.evidence import Evidence, Membership
 from tasks.advice.model import Advice
 from tasks.advice.network import describe_blocked_connections
-from tasks.advice.steps import CHOOSE_DATA_STEP, join_names, member_restore_step, rebuild_step, remove_member_step
+from tasks.advice.steps import (
+    CHOOSE_DATA_STEP,
+    bring_back_steps,
+    join_command,
+    join_names,
+    member_restore_step,
+    rebuild_step,
+    remove_member_step,
+)
 from tasks.cluster import faults
+from tasks.cluster.inventory import build_restore_command
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import match_hosts_to_members
+from tasks.etcd.ranking import group_by_cluster
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, rebuilds_voters_at_start
+from tasks.snapshots.capture.comparison import build_confirmation_command
 from tasks.timelines import rules
 from tasks.timelines.record import timeline_start_time
 
@@ -31,10 +42,9 @@ def advise_on_copied_members(evidence: Evidence) -> Advice | None:
         if state.facts[name].service.running:
             text = f"Stop etcd on {name}, which takes the connections of {original}"
             advice = advice.with_steps(NextStep("stop", text, members=(name,)))
-        if state.quorum:
-            flow = "replace-member" if name in state.quorum.membership_by_host else "add-member"
-            command = state.cluster.member_change_command(flow, name)
-            advice = advice.with_steps(run_step(f"Rebuild {name}; the copy stays on its host", command))
+        if state.quorum and not evidence.newer_copies:
+            rebuild = run_step(f"Rebuild {name}; the copy stays on its host", join_command(state, name))
+            advice = advice.with_steps(rebuild)
         if advice.steps:
             return advice
     return None
@@ -47,17 +57,20 @@ def advise_on_two_clusters(evidence: Evidence) -> Advice | None:
     if not names or state.quorum is None:
         return None
     name, others = names[0], state.quorum.healthy
-    sides = "; and ".join(
-        f"{join_names(side)} (revision {state.statuses[side[0]].revision})" for side in (others, names)
-    )
-    headline, details = f"TWO CLUSTERS serve clients: {sides}.", ("each may have writes that the other lacks",)
+    groups = group_by_cluster([state.statuses[separate_name] for separate_name in names])
+    sides = [others, *(tuple(status.name for status in group) for group in groups)]
+    descriptions = [f"{join_names(side)} (revision {state.statuses[side[0]].revision})" for side in sides]
+    headline = f"{'TWO' if len(sides) == 2 else len(sides)} CLUSTERS serve clients: {'; and '.join(descriptions)}."
+    details = ("each may have writes that the other lacks",)
+    text = f"To keep the data of {join_names(others)}, rebuild {name}; its data stays on its host"
     if 2 * len({*others} - {*state.damaged}) <= len(state.cluster.hosts):  # too few to rebuild a member from
         restores = tuple(member_restore_step(state, source) for source in _list_restorable_members(state))
         advice = Advice(headline, (CHOOSE_DATA_STEP,), (*others, *names), restores, details)
+    elif evidence.newer_copies:
+        rebuild = run_step(text, join_command(state, name, "--accept", Override.CURRENT_DATA))
+        advice = Advice(headline, (CHOOSE_DATA_STEP,), names, (member_restore_step(state, name), rebuild), details)
     else:
-        flow = "replace-member" if name in state.quorum.membership_by_host else "add-member"
-        text = f"To keep the data of {join_names(others)}, rebuild {name}; its data stays on its host"
-        rebuild = run_step(text, state.cluster.member_change_command(flow, name))
+        rebuild = run_step(text, join_command(state, name))
         advice = Advice(headline, (rebuild,), names, (member_restore_step(state, name),), details)
     if not evidence.blocked_connections:
         return advice
@@ -74,6 +87,48 @@ def _list_restorable_members(state: ClusterState) -> list[str]:
         for name, facts in state.facts.items()
         if facts.data_dir.has_wal and name not in state.damaged and not faults.describe_database_damage(facts)
     ]
+
+
+def advise_on_newer_data(evidence: Evidence) -> Advice | None:
+    """Let the operator choose the data, before any member joins a cluster that may be the wrong one.
+
+    If all members serve the same data, none has to join, and the row about missing data says the same.
+    """
+    state, copies = evidence.state, evidence.newer_copies
+    left_out = faults.find_hosts_left_out(state) if evidence.member_to_rebuild else ()
+    are_all_serving = len(state.serving_members) == len(state.cluster.hosts)
+    if not (copies or left_out) or state.quorum is None:
+        return None
+    if are_all_serving and not evidence.data_difference and not state.quorum.has_any_corrupt_alarm:
+        return None
+    serving = join_names(state.serving_members)
+    headline = f"DATA MISSING: the cluster of {serving} serves clients, but lacks newer writes."
+    details = [f"newer: {copy.description}" for copy in copies]
+    if not copies:
+        headline = f"DATA NOT VERIFIED: {serving} serves clients as a cluster without {join_names(left_out)}."
+    if left_out:
+        details.append(f"{serving} does not list {join_names(left_out)}, as after a start without data")
+    details.append(f"served now: revision {max(state.statuses[name].revision for name in state.serving_members)}")
+
+    restores = [
+        run_step(f"To keep revision {copy.revision}, restore it", build_restore_command(state, copy)) for copy in copies
+    ]
+    sources = [name for name in left_out if name in _list_restorable_members(state)]
+    advice = Advice(headline, members=state.serving_members, details=tuple(details)).with_alternatives(*restores)
+    advice = advice.with_alternatives(*(member_restore_step(state, name) for name in sources))
+    advice = advice.with_steps(CHOOSE_DATA_STEP) if advice.alternatives else advice.with_steps(*bring_back_steps(state))
+    return advice.with_alternatives(_keep_served_data_step(evidence, has_left_out_hosts=bool(left_out)))
+
+
+def _keep_served_data_step(evidence: Evidence, *, has_left_out_hosts: bool) -> NextStep:
+    """A confirmation gives up snapshots, but not the data of a member: that has to be rebuilt."""
+    holders = [copy.host for copy in evidence.newer_copies if copy.host and copy.is_in_use]
+    if not holders and not has_left_out_hosts:
+        text = "Only if the data that is served is right, confirm that"
+        return run_step(text, build_confirmation_command(evidence.cluster))
+    name = evidence.member_to_rebuild or holders[0]
+    command = join_command(evidence.state, name, "--accept", Override.CURRENT_DATA)
+    return run_step(f"Only if the data that is served is right, let {name} copy it", command)
 
 
 def advise_on_unlisted_voters(evidence: Evidence) -> Advice | None:
@@ -94,6 +149,9 @@ def advise_on_unlisted_voters(evidence: Evidence) -> Advice | None:
     others = ", ".join(voter.name or voter.member_id for voter in voters)
     headline = f"The cluster has members that are not in the cluster file: {others}."
     advice = Advice(headline, (NextStep("fix", "Add them to the file"),))
+    if quorum and cluster.is_externally_managed:
+        text = f"If the host of {voters[0].name or voters[0].member_id} is permanently lost, remove that member"
+        return advice.with_alternatives(remove_member_step(cluster, voters[0].member_id, text))
     if quorum and (name := voters[0].name):
         command = cluster.member_change_command("remove-member", name)
         return advice.with_alternatives(NextStep("fix", f"To remove {name}, add it to the file, then run", command))
@@ -133,44 +191,12 @@ def advise_on_unlisted_host(evidence: Evidence) -> Advice | None:
     if not name or state.quorum is None or name in state.quorum.membership_by_host:
         return None
     command = state.cluster.member_change_command("add-member", name)
-    if advice := advise_on_split_cluster(state, (name,)):
-        addition = run_step(f"To keep the data that is served, add {name}; its data stays on its host", command)
-        sources = [source for source in _list_unlisted_hosts(state) if source in _list_restorable_members(state)]
-        return advice.with_steps(addition).with_alternatives(
-            *(member_restore_step(state, source) for source in sources)
-        )
     if state.quorum.has_any_corrupt_alarm:
         addition = run_step(f"Add {name}, which clears the alarm if the others have the same data", command)
         return Advice(f"{name} is not a member.", (addition,), (name,))
     deletion = NextStep("fix", "If that is intended, delete it from the cluster file")
     headline = f"{name} is not a member; the others serve clients."
     return Advice(headline, (run_step(f"Add {name}", command),), (name,), (deletion,))
-
-
-def _list_unlisted_hosts(state: ClusterState) -> list[str]:
-    """The hosts that a serving quorum does not have in its member list."""
-    quorum = state.quorum
-    return [host.name for host in state.cluster.hosts if quorum and host.name not in quorum.membership_by_host]
-
-
-def advise_on_split_cluster(state: ClusterState, names: tuple[str, ...]) -> Advice | None:
-    """Advice without steps if hosts that are not in the member list may have formed a cluster of their own.
-
-    ``--force-new-cluster`` removes all other members from the list of the member that starts with it. If it runs while
-    the others are only unreachable, both halves accept writes.
-    """
-    hosts, unlisted = state.cluster.hosts, _list_unlisted_hosts(state)
-    with_data = [
-        name
-        for name in unlisted
-        if name in state.unreachable_hosts or dict(state.member(name).data).get(state.current_timeline_number)
-    ]
-    if len(with_data) <= len(hosts) // 2:
-        return None
-    serving = join_names(host.name for host in hosts if host.name not in unlisted)
-    headline = f"TWO CLUSTERS: {serving} serves alone, as after --force-new-cluster."
-    warning = f"{join_names(with_data)}, which it does not list, may have accepted writes of their own"
-    return Advice(headline, members=names, details=(warning,))
 
 
 def advise_on_member_without_data(evidence: Evidence) -> Advice | None:

@@ -19,7 +19,7 @@ class Advice:
 
     Args:
         headline: The state in one short sentence, without an instruction.
-        steps: In the order in which they are done. Only the last one runs a flow.
+        steps: In the order in which they are done. At most one runs a command.
         members: Names of the members that it is about.
         alternatives: What a person may do instead; the text of each says when.
         details: What logs, hosts and stores show, one line each. They are shown before the steps.
@@ -40,8 +40,8 @@ class Advice:
 
     @property
     def command(self) -> Command:
-        """The command of the last step; empty if that is manual work, or a choice."""
-        return self.steps[-1].command if self.steps else NO_COMMAND
+        """The command in the steps; empty if they are manual work, or a choice."""
+        return next((step.command for step in reversed(self.steps) if step.command), NO_COMMAND)
 
     @property
     def flow(self) -> str:

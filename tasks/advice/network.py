@@ -7,8 +7,9 @@ from datetime import UTC, datetime
 from statistics import mode
 
 from tasks.advice.evidence import Evidence
+from tasks.advice.kubeadm import list_renewal_steps
 from tasks.advice.model import Advice
-from tasks.advice.renewal import advise_renewal, describe_external_renewal
+from tasks.advice.renewal import advise_renewal
 from tasks.advice.steps import describe_reasons, join_names, start_steps
 from tasks.cluster.member_probe import describe_refused_handshakes
 from tasks.findings import Finding
@@ -39,8 +40,12 @@ def advise_on_invalid_certificates(evidence: Evidence) -> Advice | None:
         return None
     why = " or ".join(dict.fromkeys(reasons.values()))
     headline = f"The certificates on {join_names(reasons)} {why}, so the members refuse each other."
+    if cluster.hosts[0].is_kubeadm_node and not is_ca_expired:  # kubeadm renews no CA
+        return Advice(headline, list_renewal_steps(evidence, reasons), tuple(reasons))
     if cluster.is_externally_managed:
-        step = NextStep("fix", describe_external_renewal(cluster, is_ca_expired=is_ca_expired), members=tuple(reasons))
+        files = "the CA and all certificates" if is_ca_expired else "them"
+        text = f"Replace {files} with the tool that manages etcd, then check again. The data needs no restore"
+        step = NextStep("fix", text, members=tuple(reasons))
     else:
         renewal = advise_renewal(cluster, "ca" if is_ca_expired else "peer", evidence.rotation_stage)
         step = run_step("Replace the CA" if is_ca_expired else "Renew them", renewal.command)

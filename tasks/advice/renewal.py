@@ -42,12 +42,3 @@ def advise_renewal(cluster: Cluster, cert_name: str, rotation_stage: str) -> Ren
         command = Command("rotate-ca", "--stage", rotation_stage, "--plan", cluster=cluster)
         return RenewalAdvice(_ROTATION_INSTRUCTIONS.get(rotation_stage, "replace it"), command)
     return RenewalAdvice("replace it", Command("renew-certificates", cluster=cluster))
-
-
-def describe_external_renewal(cluster: Cluster, *, is_ca_expired: bool) -> str:
-    """Say how to replace the certificates of members that another tool manages; no flow does that."""
-    if cluster.hosts[0].is_kubeadm_node and not is_ca_expired:  # kubeadm renews no CA
-        step = "Run `kubeadm certs renew all` on each of these hosts"
-    else:
-        step = f"Replace {'the CA and all certificates' if is_ca_expired else 'them'} with the tool that manages etcd"
-    return f"{step}, then check again. The data needs no restore"

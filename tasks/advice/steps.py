@@ -53,6 +53,12 @@ def rebuild_step(cluster: Cluster, name: str, text: str) -> NextStep:
     return run_step(text, cluster.member_change_command("replace-member", name))
 
 
+def join_command(state: ClusterState, name: str, *options: str) -> Command:
+    """Return the command that gives a host a new member of the serving cluster, whether that lists it or not."""
+    is_listed = state.quorum is not None and name in state.quorum.membership_by_host
+    return state.cluster.member_change_command("replace-member" if is_listed else "add-member", name, *options)
+
+
 def remove_member_step(cluster: Cluster, member_id: str, text: str) -> NextStep:
     """Return the step that removes an entry from the member list, given by its hexadecimal id."""
     return run_step(text, Command("etcdctl", "--", "member", "remove", member_id, cluster=cluster))

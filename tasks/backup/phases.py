@@ -19,6 +19,7 @@ from tasks.config.cluster import Cluster
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_errors
 from tasks.etcd.connect import MemberAddress, ReachableMembers
+from tasks.etcd.ranking import find_members_with_other_writes, select_largest_cluster
 from tasks.hosts.lock import ClusterLock
 from tasks.messages import Command, Message
 from tasks.output.progress import emit
@@ -106,11 +107,31 @@ class Backup:
         return "stored" if self.verification_errors else self.cluster.snapshots.verify
 
     @property
+    def split_warning(self) -> Message | None:
+        """Which members may have writes that the snapshot lacks; None if all that respond are one cluster."""
+        names = find_members_with_other_writes(self.sources.statuses)
+        if not names:
+            return None
+        return Message(
+            f"the members are not one cluster, and {', '.join(names)} may have writes that this snapshot of "
+            f"{self.snapshot.manifest.source} lacks; to see what to do: ",
+            Command("check-cluster", cluster=self.cluster),
+        )
+
+    @property
+    def is_of_minority(self) -> bool:
+        """Whether the cluster that was read has at most half of the members, and nobody has confirmed its data."""
+        member_count = len(select_largest_cluster(self.sources.statuses))
+        return 2 * member_count <= len(self.cluster.members) and not self.snapshot.manifest.is_confirmed
+
+    @property
     def later_failures(self) -> list[str | Message]:
         """What has failed although the snapshot is stored, one sentence each."""
         failures: list[str | Message] = list(self.snapshot.lost_snapshot_warnings)
         if self.snapshot.kubernetes_keys_problem:
             failures.append(self.snapshot.kubernetes_keys_problem)
+        if self.split_warning and self.is_of_minority:
+            failures.append(self.split_warning)
         if missing_data := self.comparison.missing_data:
             check_command, confirmation = (
                 Command("check-cluster", cluster=self.cluster),

@@ -16,14 +16,19 @@ from tasks.cluster.needs import check_any_store_writable, check_snapshot_keys
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, LockHeld
 from tasks.etcd.connect import ReachableMembers, find_reachable_members
+from tasks.etcd.ranking import find_members_with_other_writes
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.messages import Message
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.events import publish_event
 from tasks.output.progress import emit
+from tasks.polling import poll_for
 from tasks.run import task
 from tasks.snapshots.format.signing import check_signing_secret
+
+#: For so long, members that name different leaders may only be in an election.
+_ELECTION_SECONDS = 3
 
 _read_timeline = task("read-timeline")(read_current_timeline)
 
@@ -120,4 +125,8 @@ def rank_members(cluster: Cluster) -> ReachableMembers:
         SnapshotError: No member can be read.
     """
     emit("phase", "check the members")
-    return find_reachable_members(cluster)
+    for _ in poll_for(_ELECTION_SECONDS, interval=1):
+        members = find_reachable_members(cluster)
+        if not find_members_with_other_writes(members.statuses):
+            break
+    return members

@@ -11,6 +11,7 @@ from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
+from tasks.kubernetes.certificates import KUBELET_CONFIG
 from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
 from tasks.run import task
 
@@ -19,8 +20,16 @@ from tasks.run import task
 def certificate_findings(inspection: HealthInspection) -> list[Finding]:
     """Check the certificates of all members; of those that another tool manages, only when they expire."""
     if inspection.state is None or inspection.cluster.is_externally_managed:
-        return list(endpoint_expiry_findings(inspection.readable_cert_expiries))
+        return list(endpoint_expiry_findings(_list_external_expiries(inspection)))
     return list(host_certificate_findings(inspection.cluster, inspection.facts))
+
+
+def _list_external_expiries(inspection: HealthInspection) -> dict[str, dict[str, datetime]]:
+    """With kubeadm, also those of Kubernetes, except that of the kubelet, which renews it."""
+    expiries = inspection.readable_cert_expiries
+    for name, node in inspection.evidence.kubernetes_certificates.items():
+        expiries[name] |= {file: expiry for file, expiry in node.expiries.items() if file != KUBELET_CONFIG}
+    return expiries
 
 
 def host_certificate_findings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
@@ -81,7 +90,7 @@ def endpoint_expiry_findings(expiries: Mapping[str, Mapping[str, datetime]]) -> 
         yield Finding("ok", "certificates", text, member)
         return
     level: FindingLevel = "error" if days < CERTIFICATE_ERROR_DAYS else "warning"
-    remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`)"
+    remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`), and check again"
     if kind == "client":
         remedy = "copy the current one from a control-plane node; if that one expires, too, renew it there first"
     yield Finding(level, "certificates", text, member, remedy)

@@ -1,4 +1,4 @@
-"""Whether the API servers next to kubeadm's members work."""
+"""Whether the control planes next to kubeadm's members work."""
 
 from __future__ import annotations
 
@@ -8,25 +8,35 @@ from typing import NamedTuple
 from tasks.checks.inspection import HealthInspection
 from tasks.findings import Finding
 from tasks.kubernetes.api_server import ApiServerStatus, find_missing_api_servers, probe_api_servers
+from tasks.kubernetes.certificates import NodeCertificates, read_kubernetes_certificates
 from tasks.messages import Message
 
 
-class ApiServerCheck(NamedTuple):
-    """Findings about the API servers, and their states by host."""
+class KubernetesCheck(NamedTuple):
+    """Findings about the control planes; the states of their API servers, and their certificates, by host."""
 
     findings: list[Finding]
     statuses: Mapping[str, ApiServerStatus]
+    certificates: Mapping[str, NodeCertificates]
 
 
-def check_api_servers(inspection: HealthInspection) -> ApiServerCheck:
-    """Ask the API servers whose members serve."""
+def check_kubernetes(inspection: HealthInspection) -> KubernetesCheck:
+    """Ask the API servers whose members serve, and read the certificates of all nodes."""
     state = inspection.state
     if state is None:
-        return ApiServerCheck([], {})
+        return KubernetesCheck([], {}, {})
     serving_facts = {name: state.facts[name] for name in state.serving_members}
     statuses = probe_api_servers(state.cluster, serving_facts, state.serving_members)
     statuses |= find_missing_api_servers(state.cluster, serving_facts)
-    return ApiServerCheck([api_server_finding(name, status) for name, status in statuses.items()], statuses)
+    findings = [api_server_finding(name, status) for name, status in statuses.items()]
+    certificates, errors = read_kubernetes_certificates(state.cluster, state.facts)
+    for name, error in errors.items():
+        text = Message("its certificates were not checked: ", error.message)
+        findings.append(Finding("warning", "kubernetes", text, name, error.remedy or ""))
+    for name, node in certificates.items():
+        if node.outdated_programs:
+            findings.append(Finding("error", "kubernetes", node.outdated_reason, name))
+    return KubernetesCheck(findings, statuses, certificates)
 
 
 def api_server_finding(host_name: str, status: ApiServerStatus) -> Finding:

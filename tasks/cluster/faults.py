@@ -105,7 +105,33 @@ def find_separate_members(state: ClusterState) -> tuple[str, ...]:
         for name, view in state.views.items()
         if view.status.cluster_id != state.quorum.cluster_id
         or serving_ids.isdisjoint(member.member_id for member in view.members)
+        or (name not in state.quorum.healthy and view.status.member_id in serving_ids)
     )
+
+
+def find_hosts_left_out(state: ClusterState) -> tuple[str, ...]:
+    """Return the hosts that have the current data, or may have it, and that a serving minority does not list.
+
+    An emptied first node of kubeadm leads such a cluster, and so does a member after ``--force-new-cluster``. Neither
+    its ids nor its revision show whether it has the data of the others.
+    """
+    quorum, current = state.quorum, state.current_timeline_number
+    if quorum is None or 2 * len(quorum.membership_by_host) > len(state.cluster.hosts):
+        return ()
+    return tuple(
+        host.name
+        for host in state.observed.hosts
+        if host.name not in quorum.membership_by_host
+        and (dict(host.data).get(current) or (host.name in state.unreachable_hosts and was_listed(state, host.name)))
+    )
+
+
+def was_listed(state: ClusterState, name: str) -> bool:
+    """Whether a host is or was a member of the current timeline; that is assumed if the timeline has no record."""
+    timeline = state.find_timeline(state.current_timeline_number)
+    if state.quorum is None or timeline is None:
+        return True
+    return name in state.quorum.membership_by_host or name in dict(timeline.members)
 
 
 def have_all_addresses_changed(state: ClusterState) -> bool:

@@ -120,7 +120,8 @@ def describe_members(
             continue
         # Another leader alone may be an election; with another member list, it is --force-new-cluster.
         has_other_members = _member_ids(views[status.name]) != _member_ids(views[largest[0].name])
-        if has_other_members and status.leader_id != largest[0].leader_id:
+        is_twin = status.member_id == largest[0].member_id and status not in largest
+        if is_twin or (has_other_members and status.leader_id != largest[0].leader_id):
             copies[status.name] = replace(copies[status.name], is_split=True)
         else:
             serving.append(status)

@@ -20,6 +20,7 @@ from tasks.etcd.members import (
     cluster_with_running_settings,
     count_voters,
 )
+from tasks.etcd.ranking import group_by_cluster
 from tasks.etcd.tasks import get_cluster_view, get_member_status
 from tasks.hosts.facts import HostFacts
 from tasks.messages import Command, Message
@@ -53,9 +54,7 @@ def require_healthy_members(cluster: Cluster) -> tuple[MemberStatus, ...]:
         HealthCheckFailed: They are not one healthy cluster.
     """
     members = tuple(run_on_hosts(cluster.hosts, get_member_status.submit).require_all("querying the members").values())
-    clusters = {member.cluster_id for member in members}
-    leaders = {member.leader_id for member in members}
-    if len(clusters) > 1 or len(leaders) > 1 or leaders == {"0"}:
+    if len(group_by_cluster(members)) > 1 or not members[0].has_leader:
         details = "; ".join(
             f"{member.name}: cluster {member.cluster_id}, leader {member.leader_id}" for member in members
         )

@@ -120,6 +120,8 @@ def _build_group(cluster: Cluster, view: ClusterView, views: Mapping[str, Cluste
         and other.status.leader_id != "0"
         # After --force-new-cluster, a member has the same ids, but lists only itself.
         and view.status.member_id in {member.member_id for member in other.members}
+        # `etcdutl snapshot restore` without a member list gives each host a cluster of its own, all with the same ids.
+        and (other is view or other.status.member_id != view.status.member_id)
     }
     return Quorum(
         members=view.members,

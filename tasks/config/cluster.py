@@ -299,9 +299,9 @@ class Cluster:
         """Return a copy with another version of etcd."""
         return replace(self, release=replace(self.release, version=version))
 
-    def member_change_command(self, flow: str, member: str) -> Command:
+    def member_change_command(self, flow: str, member: str, *options: str) -> Command:
         """Return the command that adds, removes or replaces one member, for messages."""
-        return Command(flow, member, "--confirm", self.name, cluster=self)
+        return Command(flow, member, *options, "--confirm", self.name, cluster=self)
 
     @property
     def unregister_hint(self) -> Message:
@@ -340,7 +340,7 @@ class Cluster:
         raise InputError(
             f"{command} changes programs, settings or certificates of etcd, which another tool manages here "
             f"(etcd.existing: {self.etcd.existing})",
-            remedy="use that tool; etcd-flows backs up, checks, repairs and restores such a cluster"
+            remedy=Message("use that tool; for a broken node, run: ", Command("check-cluster", cluster=self))
             if self.hosts[0].is_kubeadm_node
             else "use that tool. To take full control instead, remove `existing` from the cluster file, and run: "
             + Command("adopt-cluster", "--plan", cluster=self),

@@ -10,6 +10,7 @@ cluster that most members serve is read. Whether its data is the newest is for t
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -40,15 +41,31 @@ def rank_members_to_read(statuses: Sequence[MemberStatus]) -> tuple[RankedMember
     )
 
 
-def select_largest_cluster(statuses: Sequence[MemberStatus]) -> list[MemberStatus]:
-    """The members that follow the same leader, of whom there are most; without any leader, the newest cluster.
+def group_by_cluster(statuses: Sequence[MemberStatus]) -> list[list[MemberStatus]]:
+    """Group the members that follow the same leader, and those of each cluster that have none.
 
-    The cluster id alone is not enough: a member keeps it with ``--force-new-cluster``.
+    The cluster id alone is not enough: a member keeps it with ``--force-new-cluster``. Neither is the leader's id:
+    members that were each restored without a member list all have the same, and each leads itself.
     """
-    groups = dict[tuple[str, str], list[MemberStatus]]()
+    leader_counts = Counter((status.cluster_id, status.leader_id) for status in statuses if status.is_leader)
+    groups = dict[tuple[str, str, str], list[MemberStatus]]()
     for status in sorted(statuses, key=lambda status: status.name):
-        groups.setdefault((status.cluster_id, status.leader_id), []).append(status)
-    return max(groups.values(), key=rank_cluster, default=[])
+        leads_itself = status.is_leader and leader_counts[status.cluster_id, status.leader_id] > 1
+        groups.setdefault((status.cluster_id, status.leader_id, status.name if leads_itself else ""), []).append(status)
+    return list(groups.values())
+
+
+def select_largest_cluster(statuses: Sequence[MemberStatus]) -> list[MemberStatus]:
+    """The members that follow the same leader, of whom there are most; without any leader, the newest cluster."""
+    return max(group_by_cluster(statuses), key=rank_cluster, default=[])
+
+
+def find_members_with_other_writes(statuses: Sequence[MemberStatus]) -> tuple[str, ...]:
+    """Name the members outside the largest cluster that follow another leader, or have a higher revision."""
+    largest = select_largest_cluster(statuses)
+    _, newest_revision = rank_cluster(largest)
+    others = [status for status in statuses if status not in largest]
+    return tuple(status.name for status in others if status.has_leader or status.revision > newest_revision)
 
 
 def rank_cluster(statuses: Sequence[MemberStatus]) -> tuple[int, int]:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.advice.live import summarize_backups
+from tasks.advice.known_data import summarize_backups
 from tasks.advice.restore import build_salvage_command, list_other_sources
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.cluster.inventory import build_restore_command, read_running_members

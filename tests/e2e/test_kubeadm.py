@@ -19,6 +19,7 @@ from tests.support.cli.cluster_cli import CLI, KILLED_CLI
 from tests.support.cli.docs_runner import ROOT, parse_blocks
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters.external_cluster import LOSE_DATA, ExternalCluster, describe_files
+from tests.support.kubernetes.nodes import assert_works
 from tests.support.kubernetes.releases import require_release
 
 # In `make test`, test_existing.py has a stand-in for the kubelet.
@@ -37,18 +38,6 @@ def nodes(lab: Lab, make_product: MakeProduct, first_release: Release) -> Extern
     hosts = lab.boot_fresh_hosts(3, [kubernetes.NODE_IMAGE])
     kubernetes.create_control_plane(hosts, first_release)
     return ExternalCluster.discover(make_product(), hosts, "", "/etc/kubernetes")
-
-
-def assert_works(nodes: ExternalCluster) -> None:
-    """Assert that controllers, scheduler and kubelet run a pod, and that kubeadm's setup is unchanged."""
-    first = nodes.hosts[0]
-    for host in nodes.hosts:
-        # The backup of a cluster that is seconds old lacks it, until the controllers have started again.
-        run_kubectl(host, "wait --for=create configmap/kube-root-ca.crt --timeout=120s")
-    name = run_kubectl(first, f"create deployment probe --image {kubernetes.PAUSE_IMAGE} -o name").strip()
-    run_kubectl(first, f"rollout status {name}")
-    run_kubectl(first, f"delete {name}")
-    nodes.assert_unchanged()
 
 
 def assert_restores(nodes: ExternalCluster, name: str, restore: Callable[[], object]) -> None:

@@ -152,6 +152,6 @@ def test_expired_certificates_are_renewed_as_advised(node: ExternalCluster) -> N
     host.write("/root/expired.yaml", yaml.safe_dump(settings | {"kubernetesVersion": VERSION}))
     host.exec("kubeadm certs renew etcd-server --config /root/expired.yaml; sleep 2")
     check_result = node.product.run("check-cluster").json
-    assert not check_result["command"], check_result
     host.exec(check_result["steps"][0]["text"].split("`")[1], timeout=200)
+    assert node.product.run_printed_command(check_result["command"]).code == 0
     assert_api_works_now(node)

@@ -130,7 +130,8 @@ def test_a_member_that_was_restored_by_hand_is_not_backed_up(cluster: RunningClu
     write_keys(host, "alone", 3)
     write_keys(cluster.hosts[0], "majority", 5)
     assert product.run_ok("snapshot-backup").json["stores"]["local"]["source"] != host.name
-    stored = run_printed_command(cluster, check(cluster, "two-clusters")["command"]).json["previous_data"]
+    _, rebuild_command = list_alternatives(check(cluster, "two-clusters"))
+    stored = run_printed_command(cluster, rebuild_command).json["previous_data"]
 
     restore_command, confirmation = list_alternatives(check(cluster, "data-missing"))
     assert stored in restore_command

@@ -30,7 +30,8 @@ KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf"
 _REPOSITORY = "images.invalid"
 #: A container image that every node has; it only sleeps.
 PAUSE_IMAGE = f"{_REPOSITORY}/pause:3.10"
-_IGNORED_PREFLIGHT_CHECKS = "--ignore-preflight-errors=SystemVerification,Swap"
+#: What `kubeadm init` and `kubeadm join` need on these nodes.
+IGNORED_PREFLIGHT_CHECKS = "--ignore-preflight-errors=SystemVerification,Swap"
 #: What `kubeadm upgrade apply` needs on these nodes.
 UPGRADE_OPTIONS = (
     "--yes --ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration,CreateJob"
@@ -158,12 +159,12 @@ def create_control_plane(
     ]
     first.write("/root/kubeadm.yaml", yaml.safe_dump_all(documents))
     output = first.exec(
-        f"kubeadm init --config /root/kubeadm.yaml --upload-certs {_IGNORED_PREFLIGHT_CHECKS}", timeout=600
+        f"kubeadm init --config /root/kubeadm.yaml --upload-certs {IGNORED_PREFLIGHT_CHECKS}", timeout=600
     )
     join = re.search(r"kubeadm join .*?--certificate-key \w+", output, re.DOTALL)
     assert join, output
     for host in others:
-        host.exec(f"{join[0]} {_IGNORED_PREFLIGHT_CHECKS}", timeout=600)
+        host.exec(f"{join[0]} {IGNORED_PREFLIGHT_CHECKS}", timeout=600)
     first.exec(f"{KUBECTL} taint nodes --all node-role.kubernetes.io/control-plane-")
 
 
@@ -178,7 +179,7 @@ def join_worker(host: LabHost, control_plane_node: LabHost, release: Release) ->
     _prepare(host)
     _install_programs(host, release)
     join = control_plane_node.exec("kubeadm token create --print-join-command").strip()
-    host.exec(f"{join} {_IGNORED_PREFLIGHT_CHECKS}", timeout=600)
+    host.exec(f"{join} {IGNORED_PREFLIGHT_CHECKS}", timeout=600)
 
 
 def reset_and_join(host: LabHost, other_node: LabHost) -> None:
@@ -187,7 +188,7 @@ def reset_and_join(host: LabHost, other_node: LabHost) -> None:
     run_kubectl(other_node, f"delete node {host.name}")
     key = other_node.exec("kubeadm init phase upload-certs --upload-certs --config /root/kubeadm.yaml").split()[-1]
     join = other_node.exec(f"kubeadm token create --print-join-command --certificate-key {key}").strip()
-    host.exec(f"{join} {_IGNORED_PREFLIGHT_CHECKS}", timeout=600)
+    host.exec(f"{join} {IGNORED_PREFLIGHT_CHECKS}", timeout=600)
 
 
 def upgrade_node(host: LabHost, release: Release) -> None:

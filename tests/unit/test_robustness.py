@@ -36,7 +36,7 @@ def test_most_seeds_make_large_and_compacted_databases_and_some_an_existing_clus
     counts = Counter(condition for seed in range(200) for condition in generate_history(seed).conditions)
     assert 100 < counts[Condition.LARGE] < 180
     assert 100 < counts[Condition.COMPACTIONS] < 180
-    assert 10 < counts[Condition.EXISTING] < 40
+    assert 10 < counts[Condition.KUBELET] < counts[Condition.EXISTING] < 50
 
 
 def test_an_existing_cluster_is_not_upgraded() -> None:

@@ -41,6 +41,7 @@ class _SiteKind(NamedTuple):
 
     host_count: int
     is_existing: bool
+    is_like_kubelet: bool
     version: str
 
 
@@ -89,14 +90,21 @@ def _parse_arguments() -> argparse.Namespace:
 
 def _get_site_kind(history: EventHistory) -> _SiteKind:
     version = NEWEST_ETCD_VERSIONS["3.6"] if Condition.ETCD_3_6 in history.conditions else DEFAULT_ETCD_VERSION
-    return _SiteKind(history.host_count, Condition.EXISTING in history.conditions, version)
+    conditions = history.conditions
+    return _SiteKind(history.host_count, Condition.EXISTING in conditions, Condition.KUBELET in conditions, version)
 
 
 def _build_site(lab: Lab, mirror: Path, kind: _SiteKind) -> Site:
     home, cache, scratch = (Path(tempfile.mkdtemp(dir=lab.directory)) for _ in range(3))
     os.environ["PREFECT_HOME"] = os.environ[FIRST_RUNS] = str(scratch)
     product = ClusterCli(lab, home, mirror, cache, {"PREFECT_HOME": str(home / "prefect")})
-    return Site(product, kind.host_count, is_existing=kind.is_existing, version=kind.version)
+    return Site(
+        product,
+        kind.host_count,
+        is_existing=kind.is_existing,
+        is_like_kubelet=kind.is_like_kubelet,
+        version=kind.version,
+    )
 
 
 def _explore(site: Site, history: EventHistory, seed: int, options: argparse.Namespace) -> bool:

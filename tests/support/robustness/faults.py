@@ -250,15 +250,24 @@ def repair_everything(site: Site, hosts: list[LabHost]) -> None:
 
 def restore_by_hand(site: Site, hosts: list[LabHost]) -> None:
     """Restore the newest valid snapshot with etcdutl, as a cluster of only these hosts."""
+    members = ",".join(f"{host.name}={_peer_url(site, host)}" for host in hosts)
+    identity = "--name $ETCD_NAME --initial-advertise-peer-urls $ETCD_INITIAL_ADVERTISE_PEER_URLS"
+    _restore_with_etcdutl(site, hosts, f"--initial-cluster {members} {identity}")
+
+
+def restore_each_alone(site: Site, hosts: list[LabHost]) -> None:
+    """Restore the newest valid snapshot without a member list: each host is a cluster, and all have the same ids."""
+    _restore_with_etcdutl(site, hosts, "")
+
+
+def _restore_with_etcdutl(site: Site, hosts: list[LabHost], options: str) -> None:
     database = next(filter(None, map(site.unpack_snapshot, reversed(site.list_snapshots()))))
     for host in hosts:
         (host.root / "root/snapshot.db").write_bytes(database)
-    members = ",".join(f"{host.name}={_peer_url(site, host)}" for host in hosts)
     data_dir = _get_data_dir(site)
     script = f"""
         . /etc/etcd/etcd.env; [ -d {data_dir} ] || install -d -o etcd -m 700 {data_dir}; cd {data_dir}
-        /opt/bin/etcdutl snapshot restore /root/snapshot.db --data-dir new --initial-cluster {members} \\
-            --name $ETCD_NAME --initial-advertise-peer-urls $ETCD_INITIAL_ADVERTISE_PEER_URLS
+        /opt/bin/etcdutl snapshot restore /root/snapshot.db --data-dir new {options}
         rm -rf member; mv new/member .; rmdir new; chown -R etcd: member"""
     _while_stopped(site, hosts, script)
 

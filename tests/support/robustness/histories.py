@@ -32,6 +32,8 @@ class Condition(StrEnum):
     FIVE_MEMBERS = "five-members"
     #: Another tool manages the cluster (``etcd.existing``).
     EXISTING = "existing"
+    #: With ``existing``: members without data are started as kubeadm's manifests say, the first as a cluster alone.
+    KUBELET = "kubelet"
     #: The cluster starts with etcd 3.6 instead of the default version, so that it can be upgraded.
     ETCD_3_6 = "etcd-3.6"
     #: The product takes every database for a large one.
@@ -98,6 +100,7 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "damage-snapshot": FaultKind(faults.damage_snapshot, (0,), 3),
     "expire": FaultKind(faults.expire_certificates, _ANY_HOSTS, 2),
     "restore-by-hand": FaultKind(faults.restore_by_hand, (1, 1, 2, 3), 3, is_traceless=True),
+    "restore-each-alone": FaultKind(faults.restore_each_alone, (1, 2, 3, 3), 1, is_traceless=True),
     "force-new-cluster": FaultKind(faults.force_new_cluster, (1,), 2, is_traceless=True),
     "force-new-cluster-left": FaultKind(faults.leave_force_new_cluster, (1,), 1, is_traceless=True),
     "remove-by-hand": FaultKind(faults.remove_member, (1,), 1),
@@ -242,8 +245,9 @@ def generate_history(seed: int) -> EventHistory:
 
 
 def _choose_conditions(chance: random.Random) -> frozenset[Condition]:
-    """A fifth have five members, and a tenth are existing clusters. Most are large, and most are compacted."""
-    conditions = chance.choices([[Condition.FIVE_MEMBERS], [Condition.EXISTING], []], weights=[2, 1, 7])[0]
+    """A fifth have five members, and nearly as many are existing clusters. Most are large, and most are compacted."""
+    sites = [[Condition.FIVE_MEMBERS], [Condition.EXISTING], [Condition.EXISTING, Condition.KUBELET], []]
+    conditions = chance.choices(sites, weights=[4, 1, 2, 13])[0]
     for condition in (Condition.LARGE, Condition.COMPACTIONS):
         if chance.random() < 3 / 4:
             conditions.append(condition)

@@ -1,4 +1,7 @@
-"""The cluster of histories that start with ``existing``: kubespray's setup, which etcd-flows may not change."""
+"""The cluster of histories that start with ``existing``: kubespray's setup, which etcd-flows may not change.
+
+With ``kubelet``, its members have joined one by one, and start again with the member lists of kubeadm's manifests.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,11 @@ _LAYOUT = replace(
 )
 
 
-def install_with_other_tool(hosts: list[LabHost], version: str, pki_dir: Path) -> dict[str, str]:
+def install_with_other_tool(hosts: list[LabHost], version: str, pki_dir: Path, *, like_kubelet: bool) -> dict[str, str]:
     """Install and start a cluster, and write a client certificate into a new directory.
+
+    Args:
+        like_kubelet: Whether an emptied first member forms a cluster alone, and the others try to join the ones before.
 
     Returns:
         The section ``client_certificate`` of the cluster file.
@@ -44,6 +50,9 @@ def install_with_other_tool(hosts: list[LabHost], version: str, pki_dir: Path) -
         shutil.copy(programs / "etcdutl", host.root / "opt/bin")
         etcdctl = _LAYOUT.etcdctl_command.format(name=host.name, address=host.address)
         host.write("/usr/local/bin/etcdctl", f'#!/bin/sh\nexec {etcdctl} "$@"\n', 0o755)
+    if like_kubelet:
+        _join_one_by_one(hosts)
+    for host in hosts:
         host.sync_disks()
     hosts[0].exec("etcdctl put /registry/namespaces/default in-use")
     cert, key = ca.leaf("apiserver-etcd-client", hosts[0].name, hosts[0].address)
@@ -52,3 +61,17 @@ def install_with_other_tool(hosts: list[LabHost], version: str, pki_dir: Path) -
         (pki_dir / name).touch(mode=0o600)
         (pki_dir / name).write_bytes(content)
     return {"ca": f"{pki_dir}/ca.crt", "cert": f"{pki_dir}/client.crt", "key": f"{pki_dir}/client.key"}
+
+
+def _join_one_by_one(hosts: list[LabHost]) -> None:
+    """Create the cluster again as kubeadm does, so that it has the ids which its first member gets alone."""
+    for host in hosts:
+        host.exec(f"systemctl kill -s KILL etcd; systemctl stop etcd; rm -r {_LAYOUT.data}/member")
+    members = list[str]()
+    for host in hosts:
+        peer_url, state = f"https://{host.address}:2380", "existing" if members else "new"
+        if members:  # etcd refuses until its members have been connected for five seconds
+            hosts[0].exec(f"until etcdctl member add {host.name} --peer-urls {peer_url}; do sleep 1; done", timeout=120)
+        members.append(f"{host.name}={peer_url}")
+        settings = f"ETCD_INITIAL_CLUSTER={','.join(members)}\nETCD_INITIAL_CLUSTER_STATE={state}\n"
+        host.exec(f"cat >>{_ENV_FILE}; systemctl start etcd", stdin=settings, timeout=120)

@@ -107,6 +107,7 @@ class Site:
 
     Args:
         is_existing: Whether another tool sets the cluster up (``etcd.existing``).
+        is_like_kubelet: Whether that tool starts members without data as kubeadm's kubelet does.
         version: Of etcd, at the start of each history.
 
     Attributes:
@@ -127,6 +128,7 @@ class Site:
         host_count: int = 3,
         *,
         is_existing: bool = False,
+        is_like_kubelet: bool = False,
         version: str = DEFAULT_ETCD_VERSION,
     ) -> None:
         self.product = product = product.with_real_power_cuts()
@@ -146,7 +148,7 @@ class Site:
 
         run_on_hosts(self.hosts, lambda host: host.add_disk(_DATA_DISK_MIB, DATA_DISK))
         self._empty_images = self._save_images("empty")
-        self._create_cluster(version)
+        self._create_cluster(version, is_like_kubelet=is_like_kubelet)
         content = yaml.safe_load(product.file.read_text())
         public_key = product.run_ok("key", program=(*CLI, "snapshots")).json["public_key"]
         content["snapshots"]["signing"] = {"trusted_keys": [public_key]}  # or the cluster is never called healthy
@@ -157,7 +159,7 @@ class Site:
         self._first_images = self._save_images("bootstrapped")
         shutil.copytree(product.directory, self._directory / "operator")
 
-    def _create_cluster(self, version: str) -> None:
+    def _create_cluster(self, version: str, *, is_like_kubelet: bool) -> None:
         product = self.product
         # With the default timeouts, most of a run is spent waiting for hosts that are off and members without a quorum.
         timeouts: dict[str, Any] = {"ssh": {"connect_timeout": 3}, "retries": {"attempts": 2}}
@@ -165,7 +167,9 @@ class Site:
             product.write_cluster_file, self.hosts, snapshots=product.snapshot_settings, **timeouts
         )
         if self.is_existing:
-            certificate = install_with_other_tool(self.hosts, version, self.client_pki_dir)
+            certificate = install_with_other_tool(
+                self.hosts, version, self.client_pki_dir, like_kubelet=is_like_kubelet
+            )
             write_cluster_file(etcd={"existing": "etcd.service", "start_timeout": 20}, client_certificate=certificate)
         else:
             write_cluster_file(version=version, etcd={"quota": "256MiB", "start_timeout": 20})

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tasks.advice.data import advise_on_api_servers
 from tasks.advice.evidence import Evidence
+from tasks.advice.kubeadm import advise_on_api_servers
 from tasks.kubernetes.api_server import ApiServerStatus
 from tests.support.members.member_facts import CLUSTER, make_cluster_state
 

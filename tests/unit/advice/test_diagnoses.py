@@ -20,9 +20,11 @@ from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
 from tasks.etcd.members import MemberListEntry
 from tasks.findings import Finding
 from tasks.hosts.facts import EtcdIds
+from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH
 from tasks.install.host_steps import DataDirChanged, moved_data_dir_errors
 from tasks.install.unmanaged import StartedByHand
 from tasks.kubernetes.api_server import ApiServerStatus
+from tasks.kubernetes.certificates import NodeCertificates
 from tasks.next_steps import NextStep
 from tasks.preflight.probe import ListeningSocket
 from tasks.timelines.inventory import DataCopy
@@ -88,6 +90,19 @@ def observe_without_certificates(monkeypatch: pytest.MonkeyPatch) -> Evidence:
     return observe("stalled, stalled, stalled")
 
 
+def observe_reset_node(conditions: str) -> Evidence:
+    """The third host is a node of kubeadm."""
+    cluster = replace(CLUSTER, hosts=(*HOSTS[:2], replace(THIRD, service="static-pod", existing=KUBEADM_MANIFEST_PATH)))
+    return with_state(conditions, cluster=cluster)
+
+
+def observe_certificates(expiries: dict[str, datetime], *outdated_programs: str) -> Evidence:
+    certificates = {THIRD.name: NodeCertificates(expiries, outdated_programs)}
+    return observe("runs, runs, runs", kubernetes_certificates=certificates)
+
+
+LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
+SERVED = DataCopy("etcd-01:/var/lib/etcd", "member", "c", 1, 5, 0.0, cluster_revision=5, host="etcd-01")
 ROOT_OWNS_FILES = {"owner": "etcd", "file_owners": ("etcd", "root")}
 MOVED_ENTRIES = tuple(replace(entry, peer_urls=(f"https://192.0.2.{n}:2380",)) for n, entry in enumerate(ENTRIES))
 HEAD = DataCopy("20261222T000000Z-6f3a9c1e", "backup", "c", 1, 9, 0.0)
@@ -99,6 +114,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "no-response": observe("off, off, off"),
     "started-by-hand": block_third(StartedByHand("in tmux").with_steps([NextStep("stop", "Stop it")])),
     "data-dir-changed": block_third(DataDirChanged("it is elsewhere", remedy="set it again")),
+    "node-reset": observe_reset_node("runs, runs, new"),
     "host-blocked": observe("runs, runs, foreign"),
     "disk-not-mounted": observe("runs, runs, unmounted"),
     "disk-unwritable": observe("runs, runs, read-only"),
@@ -116,6 +132,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "peers-unreachable": observe(
         "stalled, stalled, emptied", blocked_connections=(Finding("error", "", "does not reach", "etcd-01", "allow"),)
     ),
+    "newer-data-elsewhere": observe("runs, runs, emptied", missing_data=MissingData((HEAD,), SERVED)),
     "addresses-changed": change_member_list("stalled, stalled, stalled", MOVED_ENTRIES),
     "voters-not-in-file": change_member_list("runs, runs, runs", (*ENTRIES, STRANGER)),
     "voter-never-started": change_member_list("stalled, stalled, emptied", (*ENTRIES, STRANGER)),
@@ -162,7 +179,9 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
         "runs, runs, runs", wrong_voters=Membership(ENTRIES, frozenset({"a0", "a1", "a2", "f"}))
     ),
     "member-misnamed": change_member_list("runs, runs, runs", (replace(ENTRIES[0], name=THIRD.name), *ENTRIES[1:])),
+    "kubernetes-certificates-expired": observe_certificates({"scheduler.conf": LONG_AGO}),
     "api-server-down": observe("runs, runs, runs", api_servers={"etcd-01": ApiServerStatus("failing")}),
+    "controllers-not-restarted": observe_certificates({}, "kube-scheduler"),
     "member-error": observe("runs, runs, runs", health_errors=(Finding("error", "database", "full", None, "raise"),)),
     "unknown": with_state("runs, runs, runs", quorum=None),
     "healthy": observe("runs, runs, runs"),
@@ -233,3 +252,61 @@ def test_members_that_serve_on_the_loopback_port_have_lost_no_quorum() -> None:
     probe = MemberProbe(process=OLD_PROCESS, loopback_port="serves", client_port="none")
     evidence = observe("stalled, stalled, stalled", probes={host.name: probe for host in HOSTS})
     assert "QUORUM LOST" not in diagnose(evidence).headline
+
+
+SURVIVOR = replace(SERVED, name="etcd-03:/var/lib/etcd", revision=12, cluster_revision=None, host=THIRD.name)
+KEEP_SERVED = "--accept current-data --confirm prod-a"
+
+
+@pytest.mark.parametrize(
+    ("conditions", "heads", "restored", "keeping"),
+    [
+        ("alone, emptied, stalled", (HEAD, SURVIVOR), SURVIVOR.name, f"add-member prod-a etcd-02 {KEEP_SERVED}"),
+        # The empty cluster has passed the survivor's revision.
+        ("alone, emptied, stalled", (), f"{THIRD.name}:", f"add-member prod-a etcd-02 {KEEP_SERVED}"),
+        ("runs, runs, stalled", (SURVIVOR,), SURVIVOR.name, f"replace-member prod-a etcd-03 {KEEP_SERVED}"),
+        ("runs, runs, emptied", (HEAD,), HEAD.name, "snapshot-backup prod-a --accept current-data"),
+    ],
+)
+def test_no_member_joins_a_cluster_that_may_lack_newer_data_before_a_person_has_chosen(
+    conditions: str, heads: tuple[DataCopy, ...], restored: str, keeping: str
+) -> None:
+    advice = diagnose(observe(conditions, missing_data=MissingData(heads, SERVED) if heads else None))
+    first, *_, last = (str(step.command) for step in advice.alternatives)
+    assert (advice.diagnosis, advice.step_kinds) == ("newer-data-elsewhere", {"choose"})
+    assert (restored in first, last) == (True, f"etcd-flows {keeping}")
+
+
+def test_writes_of_a_cluster_with_a_lower_revision_do_not_delay_a_repair() -> None:
+    missing_data = MissingData((replace(HEAD, revision=SERVED.revision - 1),), SERVED)
+    assert diagnose(observe("runs, runs, emptied", missing_data=missing_data)).flow == "replace-member"
+
+
+def test_members_with_equal_ids_that_each_lead_themselves_are_separate_clusters() -> None:
+    state = make_state("alone, alone, alone")
+    view = state.views["etcd-01"]
+    views = {name: replace(view, status=replace(view.status, name=name)) for name in state.views}
+    advice = diagnose(Evidence(build_cluster_state(CLUSTER, state.facts, views=views)))
+    assert str(advice.headline).startswith("3 CLUSTERS")
+    assert advice.flows == {"disaster-restore"}
+
+
+@pytest.mark.parametrize(("is_listed", "kinds"), [(True, ["run", "join"]), (False, ["join"])])
+def test_a_reset_node_joins_after_its_member_was_removed(is_listed: bool, kinds: list[str]) -> None:
+    evidence = observe_reset_node("runs, runs, new")
+    if not is_listed:
+        evidence = Evidence(replace(evidence.state, quorum=make_state("runs, runs, removed").quorum))
+    assert [step.kind for step in diagnose(evidence).steps] == kinds
+
+
+@pytest.mark.parametrize(
+    ("files", "commands"),
+    [
+        (["admin.conf"], ["certs renew all"]),
+        (["kubelet.conf"], ["kubeconfig kubelet"]),
+        (["admin.conf", "kubelet.conf"], ["certs renew all", "kubeconfig kubelet"]),
+    ],
+)
+def test_the_kubelet_gets_its_own_renewal(files: list[str], commands: list[str]) -> None:
+    advice = diagnose(observe_certificates(dict.fromkeys(files, LONG_AGO)))
+    assert re.findall("certs renew all|kubeconfig kubelet", str(advice.text)) == commands

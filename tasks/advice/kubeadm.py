@@ -1,0 +1,126 @@
+"""The advice for the nodes of kubeadm, which adds their members, and issues their certificates. Pure.
+
+:mod:`tasks.advice.diagnoses` has the conditions.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from datetime import UTC, datetime
+
+from tasks.advice.evidence import Evidence
+from tasks.advice.model import Advice
+from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, remove_member_step
+from tasks.cluster import faults
+from tasks.cluster.state import ClusterState
+from tasks.kubernetes.api_server import API_SERVER_LOG
+from tasks.kubernetes.certificates import KUBELET_CONFIG
+from tasks.next_steps import NextStep
+
+_KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf"
+_PRINT_JOIN_COMMAND = (
+    "kubeadm token create --print-join-command --certificate-key "
+    '"$(kubeadm init phase upload-certs --upload-certs | tail -n 1)"'
+)
+_KUBELET_FILES = "/etc/kubernetes/kubelet.conf /var/lib/kubelet/pki/kubelet-client*"
+_RESTART_TEXT = "Restart the control plane, one node at a time; it reads its certificates only when it starts"
+
+
+def advise_on_reset_nodes(evidence: Evidence) -> Advice | None:
+    """Advise to join a node again that has neither etcd's manifest nor data, while the others serve the newest."""
+    state = evidence.state
+    if state.quorum is None or evidence.newer_copies or faults.find_hosts_left_out(state):
+        return None
+    names = [
+        name
+        for name, facts in state.facts.items()
+        if state.cluster.host(name).is_kubeadm_node and not facts.service.known and not facts.data_dir.has_wal
+    ]
+    if not names:
+        return None
+    # kubeadm joins no node while any member is down, so those that are listed come first.
+    listed_names = [name for name in names if name in state.quorum.membership_by_host]
+    name = (listed_names or names)[0]
+    headline = f"{name} was reset or reinstalled; the other members still serve clients."
+    details = ("its member is still listed, so kubeadm can't join it",) if listed_names else ()
+    return Advice(headline, list_rejoin_steps(state, name), (name,), details=details)
+
+
+def list_rejoin_steps(state: ClusterState, name: str) -> tuple[NextStep, ...]:
+    """Return the steps that give a node a new member of the serving cluster; its old member is removed first."""
+    other_name = state.serving_members[0]
+    preparation = f"{_KUBECTL} delete node {shlex.quote(name)} --ignore-not-found; {_PRINT_JOIN_COMMAND}"
+    text = (
+        f"Run `{preparation}` on {other_name}. On {name}, or a new machine in its place, run `kubeadm reset --force`, "
+        "and then the command that was printed"
+    )
+    join = NextStep("join", text, members=(name,))
+    entry = state.quorum.membership_by_host.get(name) if state.quorum else None
+    if entry is None:
+        return (join,)
+    return remove_member_step(state.cluster, entry.member_id, "Remove its member, so that a node can join"), join
+
+
+def advise_on_expired_certificates(evidence: Evidence) -> Advice | None:
+    """Advise to renew the certificates of Kubernetes' control plane."""
+    expired_files = _list_expired_files(evidence)
+    if not expired_files:
+        return None
+    details = describe_reasons({name: ", ".join(files) for name, files in expired_files.items()})
+    headline = f"etcd is healthy, but certificates of Kubernetes have expired on {join_names(expired_files)}."
+    return Advice(headline, list_renewal_steps(evidence, ()), tuple(expired_files), details=details)
+
+
+def _list_expired_files(evidence: Evidence) -> dict[str, tuple[str, ...]]:
+    now, nodes = datetime.now(UTC), evidence.kubernetes_certificates
+    return {name: files for name, certificates in nodes.items() if (files := certificates.list_expired(now))}
+
+
+def list_renewal_steps(evidence: Evidence, member_names: Iterable[str]) -> tuple[NextStep, ...]:
+    """Return the steps after which nothing on the nodes uses an expired certificate.
+
+    Args:
+        member_names: The nodes on which those of etcd have expired.
+    """
+    expired_files, steps = _list_expired_files(evidence), list[NextStep]()
+    node_names = [name for name, files in expired_files.items() if files != (KUBELET_CONFIG,)]
+    if names := tuple(sorted({*member_names, *node_names})):
+        steps.append(NextStep("fix", f"Run `kubeadm certs renew all` on {join_names(names)}", members=names))
+    # kubeadm does not renew the kubelet's (kubernetes.io, "Kubelet client certificate rotation fails").
+    for name in (name for name, files in expired_files.items() if KUBELET_CONFIG in files):
+        renewal = f"kubeadm init phase kubeconfig kubelet --node-name {shlex.quote(name)}"
+        text = (
+            f"On {name}, renew that of the kubelet: `rm -f {_KUBELET_FILES}; {renewal} && systemctl restart kubelet`. "
+            "When Kubernetes works again, `kubeadm init phase kubelet-finalize all` lets it renew itself in the future"
+        )
+        steps.append(NextStep("fix", text, members=(name,)))
+    return (*steps, bootstrap_step(evidence.cluster, _RESTART_TEXT)) if names else tuple(steps)
+
+
+def advise_on_outdated_controllers(evidence: Evidence) -> Advice | None:
+    """Advise to restart the programs that still use their certificates from before a renewal."""
+    nodes = evidence.kubernetes_certificates
+    reasons = {name: node.outdated_reason for name, node in nodes.items() if node.outdated_programs}
+    if not reasons:
+        return None
+    headline = f"etcd is healthy, but Kubernetes still uses its previous certificates on {join_names(reasons)}."
+    details = (*describe_reasons(reasons), "once those have expired, nothing is scheduled")
+    return Advice(headline, (bootstrap_step(evidence.cluster, _RESTART_TEXT),), tuple(reasons), details=details)
+
+
+def advise_on_api_servers(evidence: Evidence) -> Advice | None:
+    """Advise on the API servers of a healthy etcd that are known not to work."""
+    cluster, statuses = evidence.cluster, evidence.api_servers
+    missing = tuple(name for name, status in statuses.items() if status.state == "missing")
+    failing = tuple(name for name, status in statuses.items() if status.state == "failing")
+    if not (names := failing or missing):
+        return None
+    prefix = "KUBERNETES IS DOWN: " if len(failing) + len(missing) == len(cluster.hosts) else ""
+    headline = f"{prefix}etcd is healthy, but the API server does not work on {join_names(names)}."
+    steps: tuple[NextStep, ...] = (NextStep("fix", "Put that file back", members=names),)
+    if failing:
+        review = f"If its log ({API_SERVER_LOG}) shows a cause on the host, correct that"
+        steps = (NextStep("review", review, members=names), bootstrap_step(cluster, "Restart it"))
+    details = describe_reasons({name: statuses[name].reason for name in names})
+    return Advice(headline, steps, names, details=details)

@@ -1,0 +1,171 @@
+"""Common accidents of three real kubeadm nodes end well if the steps of check-cluster are followed literally.
+
+The tests share the nodes. The first needs a cluster that was never restored, whose first node has its original ids.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from typing import Any
+
+import pytest
+
+from tests.lab import kubernetes
+from tests.lab.kubernetes import IGNORED_PREFLIGHT_CHECKS, Release, run_kubectl
+from tests.lab.lab import Lab
+from tests.support.cli.cluster_cli import CLI, list_alternatives
+from tests.support.cli.fixtures import MakeProduct
+from tests.support.existing_clusters.external_cluster import LOSE_DATA, ExternalCluster, describe_files
+from tests.support.kubernetes.nodes import assert_works
+from tests.support.kubernetes.releases import require_release
+
+# In `make test`, the table of diagnoses is tested with states like these.
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
+
+MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
+STOP_ETCD = f"mv {MANIFEST} /root/; while kill -9 $(pidof etcd); do sleep 1; done"
+START_ETCD = f"mv /root/etcd.yaml {MANIFEST}; systemctl restart kubelet"
+VERSION = "1.34.3"
+EXPIRED_CONFIG = f"""apiVersion: kubeadm.k8s.io/v1beta4
+kind: ClusterConfiguration
+kubernetesVersion: {VERSION}
+certificateValidityPeriod: 1s
+"""
+
+
+@pytest.fixture(scope="module")
+def release() -> Release:
+    return require_release(VERSION, "3.6")
+
+
+@pytest.fixture(scope="module")
+def nodes(lab: Lab, make_product: MakeProduct, release: Release) -> ExternalCluster:
+    hosts = lab.boot_fresh_hosts(3, [kubernetes.NODE_IMAGE])
+    kubernetes.create_control_plane(hosts, release)
+    return ExternalCluster.discover(make_product(), hosts, "", "/etc/kubernetes")
+
+
+def check(nodes: ExternalCluster, diagnosis: str) -> dict[str, Any]:
+    """Return the report of check-cluster, which has to have this diagnosis."""
+    report: dict[str, Any] = nodes.product.run("check-cluster").json
+    assert report["diagnosis"] == diagnosis, report
+    return report
+
+
+def run_advised(nodes: ExternalCluster, command: str) -> None:
+    result = nodes.product.run_printed_command(command)
+    assert result.code == 0, result.output
+
+
+def find_shell_commands(step: dict[str, Any]) -> list[str]:
+    return re.findall("`(.*?)`", step["text"])
+
+
+def assert_refused(nodes: ExternalCluster, words: str, *command: str) -> None:
+    result = nodes.product.run(*command, "--confirm", "prod-a")
+    assert result.code == 3, result.output
+    assert words in result.errors[0]["message"], result.errors
+
+
+def assert_repaired(nodes: ExternalCluster, config_map: str) -> None:
+    """Assert that each API server has this object, and that a new Deployment gets its pods."""
+    assert all(run_kubectl(host, f"get configmap {config_map}") for host in nodes.hosts)
+    assert_works(nodes)
+
+
+def accept_new_files(nodes: ExternalCluster) -> None:
+    nodes.before = [describe_files(host, *nodes.setup) for host in nodes.hosts]
+
+
+def test_the_survivor_of_two_emptied_nodes_is_restored_and_not_added_to_an_empty_cluster(
+    nodes: ExternalCluster,
+) -> None:
+    first, second, third = nodes.hosts
+    nodes.product.run_ok("snapshot-backup")
+    run_kubectl(third, "create configmap not-in-a-backup")
+    third.exec("kill -STOP $(pidof etcd)")  # or the first node would follow it in half of the runs
+    for host in (first, second):
+        host.exec(LOSE_DATA)
+    first.exec("until pidof etcd; do sleep 1; done; sleep 10", timeout=300)
+    third.exec("kill -CONT $(pidof etcd); until pidof etcd; do sleep 1; done; sleep 10", timeout=300)
+
+    restore = list_alternatives(check(nodes, "newer-data-elsewhere"))[0]
+    assert f"--from-data-dir {third.name}:" in restore
+    for command in (("add-member", second.name), ("add-member", third.name), ("disaster-restore",)):
+        assert_refused(nodes, "DATA MISSING", *command)
+    run_advised(nodes, restore)
+    assert_repaired(nodes, "not-in-a-backup")
+
+
+def test_nodes_that_were_each_restored_alone_are_three_clusters(nodes: ExternalCluster, release: Release) -> None:
+    product = nodes.product
+    run_kubectl(nodes.hosts[0], "create configmap restored-by-hand")
+    product.run_ok("snapshot-backup")
+    product.run_ok("fetch", "latest", "snapshot.db", program=(*CLI, "snapshots"))
+    for host in nodes.hosts:
+        shutil.copy(product.directory / "snapshot.db", host.root / "root")
+        shutil.copy(release.programs["etcdutl"], host.root / "usr/local/bin")
+        host.exec(f"{STOP_ETCD}; rm -r /var/lib/etcd")
+    for host in nodes.hosts:
+        host.exec(f"etcdutl snapshot restore /root/snapshot.db --data-dir /var/lib/etcd; {START_ETCD}")
+    for host in nodes.hosts:
+        run_kubectl(host, "get configmap restored-by-hand")
+
+    report = check(nodes, "two-clusters")
+    assert report["headline"].startswith("3 CLUSTERS")
+    backup = product.run("snapshot-backup")
+    assert (backup.code, "not one cluster" in backup.json["failed_afterwards"][0]) == (1, True)
+    assert_refused(nodes, "3 CLUSTERS", "add-member", nodes.hosts[2].name)
+    run_advised(nodes, list_alternatives(report)[0])
+    assert_repaired(nodes, "restored-by-hand")
+
+
+def test_a_reset_node_whose_member_is_still_listed_joins_again(nodes: ExternalCluster) -> None:
+    first, second, _ = nodes.hosts
+    run_kubectl(first, "create configmap before-the-reset")
+    second.exec("kubeadm reset --force --skip-phases remove-etcd-member; rm -rf /var/lib/etcd/*", timeout=600)
+
+    removal, join = check(nodes, "node-reset")["steps"]
+    assert_refused(nodes, "was reset", "replace-member", second.name)
+    run_advised(nodes, removal["command"])
+    assert check(nodes, "node-reset")["steps"] == [join]
+    preparation, reset = find_shell_commands(join)
+    printed_command = first.exec(preparation, timeout=300).splitlines()[-1]
+    second.exec(f"{reset}; {printed_command} {IGNORED_PREFLIGHT_CHECKS}", timeout=600)
+    accept_new_files(nodes)
+    assert_repaired(nodes, "before-the-reset")
+
+
+def test_after_all_certificates_have_expired_the_controllers_work_again(nodes: ExternalCluster) -> None:
+    hosts = {host.name: host for host in nodes.hosts}
+    run_kubectl(nodes.hosts[0], "create configmap before-the-expiry")
+    for host in nodes.hosts:
+        host.write("/root/expired.yaml", EXPIRED_CONFIG)
+        host.exec("kubeadm certs renew all --config /root/expired.yaml; sleep 2")
+    for host in nodes.hosts:  # open connections outlast their certificates
+        host.exec("kill -9 $(pidof etcd kube-controller-manager kube-scheduler); systemctl restart kubelet")
+    for host in nodes.hosts:
+        host.exec("until pidof etcd && pidof kube-controller-manager; do sleep 1; done", timeout=300)
+
+    renewal, restart = check(nodes, "certificates-invalid")["steps"]
+    for name in renewal["members"]:
+        hosts[name].exec(*find_shell_commands(renewal), timeout=300)
+    for host in nodes.hosts:
+        run_kubectl(host, "get configmap before-the-expiry")
+    assert check(nodes, "controllers-not-restarted")["command"] == restart["command"]
+    run_advised(nodes, restart["command"])
+    accept_new_files(nodes)
+    assert_repaired(nodes, "before-the-expiry")
+
+
+def test_a_member_is_rebuilt_without_waiting_for_the_api_server_of_its_node(nodes: ExternalCluster) -> None:
+    """A kubelet whose API server hangs would start etcd only after 120 s, which is too late for this cluster file."""
+    first, second, _ = nodes.hosts
+    run_kubectl(first, "create configmap before-the-repair")
+    second.exec(LOSE_DATA)
+    command = check(nodes, "member-without-data")["command"]
+    assert "replace-member" in shlex.split(command)
+    run_advised(nodes, command)
+    assert_repaired(nodes, "before-the-repair")
