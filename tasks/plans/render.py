@@ -24,7 +24,7 @@ def render_plan(plan: Plan, place: str = "host") -> Iterator[Block]:
         yield Headline(f"{plan.cluster}: nothing to do.")
         yield Notes(plan.notes, label="note")
         return
-    yield from render_plan_summary(plan)
+    yield from render_plan_cost(plan)
     yield Headline(f"{plan.flow} {plan.cluster}: {_format_step_count(plan, place)} (plan {plan.digest[:12]})")
     yield Notes(plan.all_notes, label="note")
     first_number = 1
@@ -33,7 +33,7 @@ def render_plan(plan: Plan, place: str = "host") -> Iterator[Block]:
         first_number += len(stage.phases)
 
 
-def render_plan_summary(plan: Plan) -> Iterator[Block]:
+def render_plan_cost(plan: Plan) -> Iterator[Block]:
     """Yield what the plan costs; nothing if it has no summary."""
     if plan.summary:
         yield Headline(plan.summary.headline)

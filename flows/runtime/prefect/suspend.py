@@ -35,7 +35,7 @@ from tasks.output.plain import format_state_message
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.plans.model import Plan
-from tasks.plans.render import render_plan_summary
+from tasks.plans.render import render_plan_cost
 from tasks.polling import NO_TIMEOUT, poll_for
 from tasks.run import current_run
 
@@ -157,7 +157,7 @@ def format_approval_message(plan: Plan, deadline: datetime, run_url: str) -> str
     Args:
         run_url: The page of the run; empty if it is unknown.
     """
-    blocks = [*render_plan_summary(plan), Text(_describe_how_to_approve(deadline, run_url))]
+    blocks = [*render_plan_cost(plan), Text(_describe_how_to_approve(deadline, run_url))]
     return format_state_message(blocks, failed=False)
 
 
