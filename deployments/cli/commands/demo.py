@@ -191,7 +191,7 @@ class Demo:
         for name in DEMO_MEMBERS:
             if self._count_keys(name) != keys:
                 raise EtcdFlowsError(f"{name} does not have all {keys} keys", remedy=f"see the logs in {self.root}")
-        print_message(f"All {keys} keys are back on all members.", "ok")
+        print_message(f"All {keys} keys are back on all members: no client wrote after that backup.", "ok")
 
     def _write_keys(self, member: str, prefix: str) -> None:
         """Write keys in one transaction, as soon as there is a leader."""
