@@ -161,11 +161,15 @@ def test_after_all_certificates_have_expired_the_controllers_work_again(nodes: E
 
 
 def test_a_member_is_rebuilt_without_waiting_for_the_api_server_of_its_node(nodes: ExternalCluster) -> None:
-    """A kubelet whose API server hangs would start etcd only after 120 s, which is too late for this cluster file."""
+    """A kubelet whose API server hangs would start etcd only after its requests have timed out."""
     first, second, _ = nodes.hosts
     run_kubectl(first, "create configmap before-the-repair")
     second.exec(LOSE_DATA)
     command = check(nodes, "member-without-data")["command"]
     assert "replace-member" in shlex.split(command)
+    since = second.exec("date +%s").strip()
     run_advised(nodes, command)
+    log = second.exec(f"journalctl -u kubelet --since @{since} | grep -F 'pod=\"kube-system/etcd-'", check=False)
+    assert "mirror pod" in log
+    assert not re.search('mirror pod" err="Timeout', log), log
     assert_repaired(nodes, "before-the-repair")

@@ -9,7 +9,7 @@ Hold: the kubelet runs every pod whose manifest is in its directory, and there i
 3. It ends the process: a kubelet that has not reached an API server since it started leaves it running.
 
 Start: unless the state file still has ``HELD=yes``, the new data is linked (see :mod:`tasks.hosts.kinds.other_setup`),
-and ``pod_start`` moves the manifest back.
+and ``pod_start`` moves the manifest back. If the kubelet then waits for the node's API server, that is ended.
 
 The other pods of the control plane are stopped and started in the same way, by hooks that each restore gets. A host on
 which the kubelet would run a copy of a manifest can't be held, and is refused: :mod:`tasks.install.static_pod_checks`.

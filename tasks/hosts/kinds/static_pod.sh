@@ -45,9 +45,19 @@ pod_back() {
   sync_dirs "${etcd_runs%/*}" "$etcd_aside"
 }
 
+# Before the kubelet starts a pod, it tells its API server. That of this node hangs without etcd, for 34 s in each of
+# three requests (seen with 1.34). Ending it makes them fail at once; the kubelet then starts it again, too.
 pod_start() {
   case $(pod_status) in activating*) kubelet_restart ;; esac
   pod_back "${etcd_runs##*/}"
+  for etcd_second in 1 2 3 4 5; do
+    [ -z "$(etcd_process)" ] || return 0
+    etcd_waited_for=$(api_server_processes)
+    [ -n "$etcd_waited_for" ] || return 0
+    [ "$etcd_second" = 5 ] || sleep 1
+  done
+  # shellcheck disable=SC2086 # one word for each process
+  kill -9 $etcd_waited_for 2>/dev/null || :
 }
 
 pod_stop() {
@@ -163,6 +173,10 @@ restart_control_plane() {
 }
 
 previous_control_plane_processes() { control_plane_processes | grep -xF "$etcd_previous" || :; }
+
+api_server_processes() {
+  for etcd_pid in $(control_plane_processes); do ! grep -qsx kube-apiserver "/proc/$etcd_pid/comm" || echo "$etcd_pid"; done
+}
 
 # Only in static pods, and by the whole name: Calico's kube-controllers often runs on these hosts, too.
 control_plane_processes() {
