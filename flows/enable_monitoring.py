@@ -102,9 +102,9 @@ def plan_monitoring(changes: MonitoringChanges) -> Plan:
         host_phase("remove-grafana", "remove Grafana", [changes.grafana_removal]),
         host_phase("install-programs", "prepare the monitoring host", [*changes.accounts, *changes.installs]),
         # Each program's own tool checks a configuration before it replaces the current one.
-        host_phase("configure-programs", "configure", [*credentials, *changes.configurations]),
-        host_phase("start-programs", "start or reload", changes.starts),
-        host_phase("verify-targets", "verify", [changes.scrape_verification]),
+        host_phase("configure-programs", "configure the monitoring", [*credentials, *changes.configurations]),
+        host_phase("start-programs", "start or reload the monitoring", changes.starts),
+        host_phase("verify-targets", "verify that Prometheus scrapes the members", [changes.scrape_verification]),
         host_phase("verify-grafana", "verify Grafana", [changes.grafana_verification]),
         host_phase("test-receivers", "test the receivers", [changes.receiver_test]),
     ]

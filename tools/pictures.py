@@ -235,7 +235,7 @@ def restore(pictures: Pictures) -> None:
     page.get_by_role("button", name="Submit").click()
     run = pictures.wait_for_restore_state("PAUSED")["id"]
     pictures.open_artifact(f"{CLUSTER}-disaster-restore-plan")
-    pictures.take("ui-plan", "stop and hold all members")
+    pictures.take("ui-plan", "stop all members")
     dialog = pictures.open_approval_form(run)
     dialog.locator("textarea").first.fill("prod-b")
     dialog.get_by_role("button", name="Resume").click()

@@ -132,7 +132,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 
 
 _verbose_option = click.option(
-    "--verbose", "-v", is_flag=True, help="Also show steps as they start, passed checks, and Prefect's log."
+    "--verbose", "-v", is_flag=True, help="Also show the plan, each step, passed checks, and Prefect's log."
 )
 
 

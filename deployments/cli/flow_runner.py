@@ -46,7 +46,7 @@ def run_flow_command(
         _interrupt_on_signals()
         # Problems in the file are reported before any import that takes time.
         cluster_argument = load_cluster(cluster_name).cluster.cli_argument
-        with show_progress(verbose=verbose, quiet=as_json):
+        with show_progress(verbose=verbose, quiet=as_json) as progress:
             api = _find_responding_api(verbose)
             flow = _import_flow(module_name)
             if api:
@@ -65,7 +65,7 @@ def run_flow_command(
         )
         _print_stderr(Message("interrupted: ", next_step))
         return 1
-    return print_report(report, as_json=as_json, verbose=verbose)
+    return print_report(report, as_json=as_json, verbose=verbose, shown_notes=progress.shown_notes)
 
 
 def _import_flow(module_name: str) -> DirectFlow[Any, Report]:

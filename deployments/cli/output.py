@@ -6,6 +6,7 @@ import json
 import os
 import sys
 import tempfile
+import time
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -16,10 +17,12 @@ import click
 
 from tasks.errors import EtcdFlowsError
 from tasks.messages import Message
-from tasks.output.blocks import Block, Headline, Text, Tone
+from tasks.output.blocks import Block, Headline, Notes, Text, Tone
 from tasks.output.errors import ErrorReport, render_error
 from tasks.output.plain import format_plain
 from tasks.output.progress import (
+    PHASE_END_KINDS,
+    PROGRESS_LINE_INTERVAL,
     ProgressEvent,
     ProgressKind,
     format_progress_event,
@@ -27,6 +30,8 @@ from tasks.output.progress import (
     throttle_progress,
 )
 from tasks.output.report import Report
+from tasks.output.running_phase import RunningPhase
+from tasks.output.units import replace_unprintable
 
 if TYPE_CHECKING:
     from tasks.output.terminal import Terminal
@@ -60,18 +65,26 @@ def print_data(text: str) -> None:
     click.echo(text.encode(errors="surrogateescape"), nl=False)
 
 
-def print_report(report: Report, *, as_json: bool, verbose: bool = False, errors: Iterable[EtcdFlowsError] = ()) -> int:
+def print_report(
+    report: Report,
+    *,
+    as_json: bool,
+    verbose: bool = False,
+    errors: Iterable[EtcdFlowsError] = (),
+    shown_notes: Sequence[Notes] = (),
+) -> int:
     """Print a report on stdout, and return its exit code.
 
     Args:
         verbose: Print its details first.
         errors: Why parts of the report are missing. They follow on stderr; the JSON has them in its own fields.
+        shown_notes: Lists that are on the screen already, and are not repeated.
     """
     if as_json:
         print_data(json.dumps(report.to_json(), indent=2) + "\n")
         return report.exit_code
     details = [*report.render_details(), Text("")] if verbose else []
-    print_blocks([*details, *report.render()])
+    print_blocks(block for block in (*details, *report.render()) if block not in shown_notes)
     for error in errors:
         print_error(error, as_json=False)
     return report.exit_code
@@ -140,41 +153,132 @@ def _save_traceback(error: Exception) -> str:
 
 
 _EVENT_TONES: dict[ProgressKind, Tone] = {"done": "ok", "failed": "error", "warning": "warning"}
+#: The events that say what a phase is doing right now.
+_ACTIVITY_KINDS: tuple[ProgressKind, ...] = ("phase", "start", "progress", "detail")
+
+
+class ProgressDisplay:
+    """Shows the events of a run on stderr: one line for each phase when it has ended, news and warnings.
+
+    A terminal also shows the running phase, and bars for transfers. Elsewhere, slow work gets a line now and then.
+
+    Args:
+        verbose: Show a line for every event instead, as in Prefect's log.
+        quiet: Show only warnings and failed steps.
+
+    Attributes:
+        shown_notes: The lists that a terminal has shown, which a report need not repeat.
+    """
+
+    def __init__(self, *, verbose: bool, quiet: bool) -> None:
+        self.shown_notes: list[Notes] = []
+        self._verbose, self._quiet = verbose, quiet
+        self._terminal = _open_terminal(sys.stderr)
+        self._phases: list[RunningPhase] = []  # the outermost first; the others are only steps of that one
+        self._last_line_at = time.monotonic()
+        self._needs_blank_line = False
+
+    @property
+    def is_live(self) -> bool:
+        """Whether it can redraw lines."""
+        return self._terminal is not None
+
+    def show(self, event: ProgressEvent) -> None:
+        """Show an event, if it is for this display."""
+        if self._quiet and event.kind not in ("warning", "failed"):
+            return
+        with suppress(OSError):  # a closed terminal, or a log on a full disk, must not interrupt a run
+            if self._terminal and event.transfer:
+                self._terminal.update_bar(event.host, str(event.text), event.transfer)
+            elif self._verbose or self._quiet:
+                self._print_log_line(event)
+            else:
+                self._show_briefly(event)
+
+    def close(self) -> None:
+        """Remove what is live, and set the result apart."""
+        with suppress(OSError):
+            if self._terminal:
+                self._terminal.clear_progress()
+            self._end_paragraph()
+
+    def _print_log_line(self, event: ProgressEvent) -> None:
+        if event.kind == "phase":
+            self._print(Headline(format_progress_event(event)))
+        elif event.kind not in PHASE_END_KINDS:
+            self._print_message(event)
+
+    def _show_briefly(self, event: ProgressEvent) -> None:
+        if self._phases and event.kind in _ACTIVITY_KINDS:
+            place = f"{event.host}: " if event.host else ""
+            self._phases[0].activity = replace_unprintable(f"{place}{event.text!s}")
+        match event.kind:
+            case "phase":
+                self._start_phase(event)
+            case "phase-done" | "phase-failed" if self._phases:
+                self._end_phase(event)
+            case "failed":
+                if self._phases:
+                    self._phases[0].has_failed_step = True
+                self._print_message(event)
+            case "info" | "warning":
+                self._print_message(event)
+            case "progress" if event.transfer or self._seems_stuck():
+                self._print_message(event)
+
+    def _seems_stuck(self) -> bool:
+        """Whether nothing on the screen has moved for a while."""
+        if self._terminal and self._phases:
+            return False
+        return time.monotonic() - self._last_line_at >= PROGRESS_LINE_INTERVAL
+
+    def _start_phase(self, event: ProgressEvent) -> None:
+        self._phases.append(RunningPhase(replace_unprintable(str(event.text))))
+        if self._terminal:
+            self._terminal.show_phase(self._phases[0])
+
+    def _end_phase(self, event: ProgressEvent) -> None:
+        phase = self._phases.pop()
+        if self._phases:
+            return
+        if self._terminal:
+            self._terminal.show_phase(None)
+        if event.kind == "phase-failed" or phase.has_failed_step:
+            self._print(Text(phase.format_line("✗", event.seconds or 0.0), "error"))
+        else:
+            self._print(Text(phase.format_line("✓", event.seconds or 0.0)))
+        self._needs_blank_line = True
+
+    def _print_message(self, event: ProgressEvent) -> None:
+        if not event.blocks:
+            self._print(Text(format_progress_event(event), _EVENT_TONES.get(event.kind, "neutral"), indent=1))
+            return
+        self._end_paragraph()
+        self._print(*event.blocks)
+        self._needs_blank_line = True
+        self._end_paragraph()
+        if self._terminal and sys.stdout.isatty():
+            self.shown_notes += [block for block in event.blocks if isinstance(block, Notes)]
+
+    def _print(self, *blocks: Block) -> None:
+        print_blocks(blocks, stderr=True)
+        self._last_line_at = time.monotonic()
+
+    def _end_paragraph(self) -> None:
+        if self._needs_blank_line:
+            self._needs_blank_line = False
+            if self._terminal:
+                self._terminal.print_blank_line()
+            else:
+                click.echo(err=True)
 
 
 @contextmanager
-def show_progress(*, verbose: bool = False, quiet: bool = False) -> Iterator[None]:
-    """Show progress events on stderr while the block runs. Transfers are bars on a terminal, and lines elsewhere.
-
-    Args:
-        verbose: Also show steps when they start.
-        quiet: Show only warnings and failed steps.
-    """
-    terminal = _open_terminal(sys.stderr)
-
-    def show(event: ProgressEvent) -> None:
-        if quiet and event.kind not in ("warning", "failed"):
-            return
-        if event.kind == "start" and not verbose:
-            return
-        with suppress(OSError):  # a closed terminal, or a log on a full disk, must not interrupt a run
-            if terminal and event.transfer:
-                terminal.update_bar(event.host, str(event.text), event.transfer)
-            else:
-                print_blocks(_render_event(event), stderr=True)
-
+def show_progress(*, verbose: bool = False, quiet: bool = False) -> Iterator[ProgressDisplay]:
+    """Show progress events on stderr while the block runs; see :class:`ProgressDisplay`."""
+    display = ProgressDisplay(verbose=verbose, quiet=quiet)
     try:
-        with subscribe_to_progress(show if terminal else throttle_progress(show)):
-            yield
+        with subscribe_to_progress(display.show if display.is_live else throttle_progress(display.show)):
+            yield display
     finally:
-        if terminal:
-            with suppress(OSError):
-                terminal.remove_bars()
-
-
-def _render_event(event: ProgressEvent) -> Sequence[Block]:
-    if event.blocks:
-        return event.blocks
-    if event.kind == "phase":
-        return [Headline(format_progress_event(event))]
-    return [Text(format_progress_event(event), _EVENT_TONES.get(event.kind, "neutral"))]
+        display.close()

@@ -39,7 +39,7 @@ from flows.runtime.prefect.overview import update_overview_page
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices, set_form_snapshot_choices
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
-from tasks.messages import NO_CLUSTER, Command
+from tasks.messages import Command
 from tasks.output.blocks import Block, CommandLine, Text
 from tasks.output.progress import ProgressMeter
 from tasks.output.units import plural
@@ -104,8 +104,6 @@ class RegistrationPlan:
         other_clusters = sorted(other_owners - {"", *self.left})
         if other_clusters:
             yield Text(f"other registered clusters, unchanged: {', '.join(other_clusters)}", indent=2)
-            purpose = f"to unregister one that no longer exists, such as {other_clusters[0]}"
-            yield CommandLine(Command("deploy", "--remove", other_clusters[0], cluster=NO_CLUSTER), purpose, indent=2)
         for cluster_name, schedules in self.left.items():
             text = (
                 f"{cluster_name} is left as it is: registering it from here would remove the schedules of {schedules}"

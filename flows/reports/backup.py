@@ -20,7 +20,7 @@ from tasks.snapshots.capture.upload import CompletedBackup
 from tasks.snapshots.catalog.prune import describe_removed
 from tasks.snapshots.catalog.retention import KEPT_FOR_ITS_REASON
 from tasks.snapshots.catalog.sidecars import VerificationLevel
-from tasks.snapshots.format.manifest import Manifest
+from tasks.snapshots.format.manifest import Manifest, shorten_snapshot_id
 from tasks.snapshots.verify.findings import decryption_findings
 
 
@@ -141,7 +141,8 @@ class BackupReport(Report):
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""
         manifest = self.completed.manifest
-        headline = f"{manifest.cluster}: snapshot {self.snapshot} stored in {format_duration(self.seconds)}"
+        short_id = shorten_snapshot_id(self.snapshot)
+        headline = f"{manifest.cluster}: snapshot {short_id} stored in {format_duration(self.seconds)}"
         if self.partial:
             headline += ", but NOT IN ALL STORES"
         success_tone: Tone = "warning" if self.warnings else "ok"

@@ -23,6 +23,8 @@ from tasks.output.units import plural
 #: Checks whose errors end when the right members are rebuilt or restored.
 _MEMBER_CHECKS = ("member", "membership", "leader", "data")
 _REBUILDING_FLOWS = ("add-member", "replace-member", "disaster-restore")
+#: Checks whose results are also shown if they have passed.
+_SUMMARY_CHECKS = ("data", "backups")
 
 
 class FindingsReport(Report):
@@ -143,18 +145,56 @@ class CheckReport(FindingsReport):
         return "check"
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """Yield the state first, and the next command last."""
         if self.advice.is_healthy:
-            yield from self.render_first_error()
+            yield from self._render_verdict()
         else:
             yield Headline(Message(f"{self.cluster}: ", self.headline), "error")
-            yield Notes([Message("  - ", to_single_line(line)) for line in self.details])
-            yield from render_steps(self.steps, self.alternatives, indent=2)
-            yield Text(f"diagnosis: {self.diagnosis}", indent=2)
             yield Text("")
-        reservation = "" if self.exit_code else _find_reservation(self.findings)
-        yield from self.render_problems(reservation or "healthy")
-        yield Notes(format_remedies(self.cluster, map(self._drop_competing_remedy, self.findings)))
+            yield Notes([Message("  - ", to_single_line(line)) for line in self.details])
+        findings = [finding for finding in self.findings if not self._is_symptom(finding)]
+        yield self._table_of(finding for finding in findings if finding.level not in ("ok", "skipped"))
+        skipped = [Message(f"{finding.check}: ", finding.summary) for finding in findings if finding.level == "skipped"]
+        yield Notes(skipped, title="not fully checked:")
+        yield Text("")
+        remedies = format_remedies(self.cluster, map(self._drop_competing_remedy, findings))
+        if self.advice.is_healthy:
+            yield Notes([line.lstrip(" ") for line in remedies], title="what to do:")
+            return
+        yield Notes([line.lstrip(" ") for line in remedies], title="about these findings:")
+        yield Text("")
+        yield Text(f"what to do (diagnosis: {self.diagnosis}):")
+        yield from render_steps(self.steps, self.alternatives, indent=2)
+
+    def render_details(self) -> Iterator[Block]:
+        """Yield the checks that have passed, and the errors that the diagnosis explains."""
+        yield self._table_of(finding for finding in self.findings if finding.level == "ok" or self._is_symptom(finding))
+
+    def _render_verdict(self) -> Iterator[Block]:
+        """For a cluster whose members need nothing: its state, and what is known about its data and its backups."""
+        if self.exit_code:
+            yield from self.render_first_error()
+            return
+        verdict = Message(f"{self.cluster}: ", self.headline)
+        passed = [finding for finding in self.findings if finding.level == "ok" and finding.check in _SUMMARY_CHECKS]
+        has_backup = any(finding.check == "backups" for finding in passed)
+        if has_backup and not _find_reservation(self.findings):
+            verdict += ", and can be restored"
+        warning_count = sum(finding.level == "warning" for finding in self.findings)
+        if warning_count:
+            verdict += f"; {plural(warning_count, 'warning')}"
+        yield Headline(verdict, "warning" if warning_count else "ok")
+        yield Text("")
+        yield Notes([Message(f"  {finding.check + ':':9} ", finding.text) for finding in passed])
+        yield Text("")
+
+    def _is_symptom(self, finding: Finding) -> bool:
+        """Whether an error of a member only repeats the diagnosis, and ends with the advised command."""
+        if finding.level != "error" or not self.command:
+            return False
+        if finding.check in _MEMBER_CHECKS and self.advice.flow in _REBUILDING_FLOWS:
+            return True
+        return finding.check in ("member", "service") and finding.host in self.members
 
     def _drop_competing_remedy(self, finding: Finding) -> Finding:
         """The finding, without its remedy if that would compete with the advised command.
@@ -167,6 +207,4 @@ class CheckReport(FindingsReport):
         if finding.check == "leader" and finding.host and self.members:
             return replace(finding, remedy="")
         is_covered = finding.level != "error" or finding.remedy == self.command or finding.check == "service"
-        if finding.check in _MEMBER_CHECKS and self.advice.flow in _REBUILDING_FLOWS:
-            is_covered = True
         return replace(finding, remedy="") if self.command and is_covered else finding

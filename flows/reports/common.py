@@ -79,7 +79,7 @@ class PlanModel(ReportPart):
 
     def render_notes(self) -> Notes:
         """Return only the plan's notes, for the report of a run that has applied it."""
-        return Notes(self.notes, label="note")
+        return Notes(tuple(self.notes), label="note")
 
 
 class PlannedReport(Report):

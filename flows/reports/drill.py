@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from flows.reports.common import PhaseTiming
+from flows.reports.common import PhaseTiming, render_timings
 from tasks.backup.drill import DrillOutcome, build_drills_table
 from tasks.config.cluster import Cluster
 from tasks.messages import Message
-from tasks.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.output.units import format_duration, plural
 from tasks.snapshots.catalog.drills import DrillRecord
 from tasks.snapshots.catalog.lost_keys import LostKeys
+from tasks.snapshots.format.manifest import shorten_snapshot_id
 
 #: Maximum number of earlier drills in the report; the artifact ``drills`` has more.
 _MAX_EARLIER_DRILLS = 10
@@ -87,7 +88,7 @@ class DrillReport(Report):
 
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""
-        subject = f"{self.cluster}: snapshot {self.snapshot} from store {self.store}"
+        subject = f"{self.cluster}: snapshot {shorten_snapshot_id(self.snapshot)} from store {self.store}"
         if not self.passed:
             yield Headline(f"{subject} FAILED VERIFICATION: {self.why_failed}", "error")
             yield Text(Message("what to do: ", self.remedy), indent=2)
@@ -95,7 +96,6 @@ class DrillReport(Report):
         headline = f"{subject} was restored successfully in {format_duration(self.seconds)}"
         yield Headline(headline, "warning" if self.warnings else "ok")
         yield Notes(self.warnings, label="warning", tone="warning")
-        yield Table.of(("phase", "took"), [(timing.phase, format_duration(timing.seconds)) for timing in self.phases])
         keys = f"{plural(self.key_count or 0, 'key')}, {self.keys_read} of them read with their values"
         yield Text(f"revision {self.revision}, hash {self.hash}; {keys}", indent=2)
         if self.kubernetes_keys:
@@ -109,3 +109,7 @@ class DrillReport(Report):
         if self.metrics_error:
             yield Notes([Message("not reported to Prometheus: ", self.metrics_error)], label="warning", tone="warning")
         yield build_drills_table(self.earlier_drills[:_MAX_EARLIER_DRILLS], "earlier drills:")
+
+    def render_details(self) -> Iterator[Block]:
+        """Yield how long each phase took."""
+        yield render_timings(self.phases)

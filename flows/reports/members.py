@@ -68,9 +68,12 @@ class JoinReport(PlannedReport):
             return
         yield Headline(f"{self.plan.cluster}: {self.member} is a full member now, after {self.seconds:.1f} s", "ok")
         yield render_members(self.members)
-        yield render_timings(self.phases)
         if self.previous_data_dir:
             yield from self._render_previous_data()
+
+    def render_details(self) -> Iterator[Block]:
+        """Yield how long each phase took."""
+        yield render_timings(self.phases)
 
     def _render_previous_data(self) -> Iterator[Block]:
         place = f"{self.member}:{self.previous_data_dir}"

@@ -18,10 +18,10 @@ from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.install.download import fetch_etcd_releases
 from tasks.messages import Message, Options
-from tasks.output.progress import emit, emit_blocks
+from tasks.output.progress import emit
 from tasks.plans.executor import run_stages
 from tasks.plans.model import Outcome, Plan, RunContext
-from tasks.plans.render import publish_plan, render_plan
+from tasks.plans.render import announce_plan, publish_plan
 from tasks.releases.fetch import CachedRelease
 from tasks.run import current_run, task
 
@@ -62,7 +62,7 @@ def apply_plan(
     """
     if plan.empty:
         return None
-    emit_blocks("info", render_plan(plan))
+    announce_plan(plan)
     releases = fetch_releases(cluster, plan)  # first: it may take long, or fail
     if approval:
         require_approval(plan, approval)
@@ -87,7 +87,7 @@ def _check_plan_change(shown_plan: Plan, current_plan: Plan, approval: ApprovalR
     publish_plan(current_plan)
     if not exact and not needs_consent(shown_plan, current_plan):
         emit("warning", "the hosts have changed since the plan was shown: the plan was recomputed")
-        emit_blocks("info", render_plan(current_plan))
+        announce_plan(current_plan)
     elif approval:
         raise approval_needed_error(current_plan, approval)
     else:

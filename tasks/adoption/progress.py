@@ -40,7 +40,7 @@ from tasks.install.previous_setup import (
     read_previous_setup,
 )
 from tasks.messages import Command, Message
-from tasks.output.progress import emit
+from tasks.output.progress import report_phase
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import certificate_fingerprint
 from tasks.pki.plan import PkiPlan, plan_certificates
@@ -96,6 +96,7 @@ class Adoption:
 
 
 @task("inspect-cluster")
+@report_phase("check hosts and members")
 def inspect_for_adoption(cluster: Cluster) -> AdoptionState:
     """Read the state of all hosts and members, whichever unit runs them. Nothing is changed.
 
@@ -103,7 +104,6 @@ def inspect_for_adoption(cluster: Cluster) -> AdoptionState:
         EtcdFlowsError: A host does not respond.
         Refused: See :func:`find_previous_units`.
     """
-    emit("phase", "check hosts and members")
     cluster, managed_facts, errors = gather_facts(cluster)
     remedy = Message(
         "remove it from the cluster file, and return to the previous setup: ", _build_return_command(cluster)

@@ -222,7 +222,8 @@ _PROCESSES = (
     Diagnosis(
         "member-stopped",
         "A member has the current data, in which no damage was seen, and was stopped.",
-        "`bootstrap-cluster`.",
+        "`bootstrap-cluster`. If you have run that member with `--force-new-cluster` while the others still have a "
+        "quorum, use `replace-member` instead: it would tell them that they were removed, and they would exit.",
         processes.advise_on_stopped_members,
     ),
     Diagnosis(

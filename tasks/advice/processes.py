@@ -160,11 +160,8 @@ def advise_on_stopped_members(evidence: Evidence) -> Advice | None:
     names = tuple(name for name in evidence.members_to_start if name not in _list_exiting_members(evidence))
     if not names:
         return None
-    instruction = "Start etcd"
-    if state.quorum:  # after --force-new-cluster, its peers would be told that they were removed, and exit
-        instruction += ", unless it has run with --force-new-cluster (then use replace-member)"
     headline = f"{join_names(names)} stopped, but the data is still there."
-    return Advice(headline, (bootstrap_step(state.cluster, instruction),), names)
+    return Advice(headline, (bootstrap_step(state.cluster, "Start etcd"),), names)
 
 
 def advise_on_exiting_members(evidence: Evidence) -> Advice | None:

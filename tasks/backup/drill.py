@@ -34,7 +34,7 @@ from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Notes, Table
 from tasks.output.events import publish_event
-from tasks.output.progress import emit
+from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_duration, format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.run import task
@@ -198,10 +198,9 @@ class Drill:
     @contextmanager
     def _timed(self, phase_name: str) -> Iterator[None]:
         started = time.monotonic()
-        yield
-        seconds = time.monotonic() - started
-        self._timings.append((phase_name, seconds))
-        emit("done", phase_name, seconds=seconds)
+        with report_phase(phase_name):
+            yield
+        self._timings.append((phase_name, time.monotonic() - started))
 
 
 def _check_member_accepts_writes(client: EtcdClient, value: bytes) -> None:
@@ -224,7 +223,7 @@ def choose_drill_state(repository: SnapshotRepository, selector: str) -> Catalog
         selector = _random_selector(repository.catalogs)
     entry = find_stored_state(repository.catalogs, selector)
     name = f"{entry.id}, the state at {entry.recovery_target}," if entry.recovery_target else entry.id
-    emit("phase", f"restore {name} from {entry.store} ({format_size(entry.manifest.db_bytes)})")
+    emit("info", f"restoring {name} from {entry.store} ({format_size(entry.manifest.db_bytes)})")
     return entry
 
 

@@ -26,10 +26,10 @@ from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.prune import (
     MAX_CAPTURE_DURATION,
     RetentionReview,
-    check_snapshots_exist,
     find_valid_copies_of_damaged,
     has_recent_scheduled_backup,
     plan_prune,
+    resolve_snapshot_names,
     review_retention,
 )
 from tasks.snapshots.catalog.retention import RetentionDecision
@@ -104,7 +104,7 @@ def review_stores(
     if is_left_to_schedule:
         prune_command = Command("prune-snapshots", cluster=cluster)
         emit(
-            "info",
+            "detail",
             Message("old snapshots are removed by the next scheduled backup, or by ", prune_command.in_backticks),
         )
     plan = plan_prune(cluster.name, store_reviews, cluster.snapshots.continuous)
@@ -136,10 +136,9 @@ def choose_retention_time(local_time: datetime, host_times: Iterable[datetime]) 
     return host_time
 
 
-def _select_named_copies(catalogs: Mapping[str, Catalog], named_ids: Collection[str]) -> dict[str, list[str]]:
+def _select_named_copies(catalogs: Mapping[str, Catalog], names: Collection[str]) -> dict[str, list[str]]:
     """The named snapshots to remove, by store. The valid copies of a snapshot that is damaged elsewhere are kept."""
-    if named_ids:
-        check_snapshots_exist(catalogs.values(), named_ids)
+    named_ids = resolve_snapshot_names(catalogs.values(), names) if names else []
     valid_copies = find_valid_copies_of_damaged(catalogs.values(), named_ids)
     for store_name, snapshot_id in sorted(valid_copies):
         emit(
@@ -157,7 +156,7 @@ def _select_named_copies(catalogs: Mapping[str, Catalog], named_ids: Collection[
 
 def _publish_decisions(plan: Plan, store_reviews: Iterable[RetentionReview]) -> None:
     for note in plan.notes:
-        emit("info", note)
+        emit("detail", note)
     publish_plan(plan, "store")
     for review in store_reviews:
         table = Table.of(RETENTION_HEADINGS, format_retention_rows(review))

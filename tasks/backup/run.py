@@ -21,7 +21,7 @@ from tasks.messages import Message
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.events import publish_event
-from tasks.output.progress import emit
+from tasks.output.progress import report_phase
 from tasks.run import task
 from tasks.snapshots.format.signing import check_signing_secret
 
@@ -113,11 +113,11 @@ def _publish_result(backup: Backup, seconds: float) -> str | Message:
 
 
 @task("rank-members")
+@report_phase("check the members")
 def rank_members(cluster: Cluster) -> ReachableMembers:
     """Find the members that a snapshot can be read from, best first.
 
     Raises:
         SnapshotError: No member can be read.
     """
-    emit("phase", "check the members")
     return find_reachable_members(cluster)

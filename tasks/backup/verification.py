@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing
 from tasks.messages import Message
 from tasks.output.events import publish_event
-from tasks.output.progress import emit
+from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size, plural
 from tasks.run import task
 from tasks.snapshots.catalog.find import find_snapshot
@@ -126,15 +126,15 @@ def verify_copies(
         if time.monotonic() > deadline:
             emit("warning", "time limit reached: the next run verifies the others")
             break
-        emit("phase", f"open {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})")
-        try:
-            copy = _verify_and_record(repository.stores[entry.store], entry, verify_copy, signing_key)
-        except StoreError as error:
-            store_errors[entry.store] = error
-            emit("failed", error.message, host=entry.store)
-            continue
-        copies.append(copy)
-        emit("failed" if copy.has_failed else "done", copy.summary, host=entry.store)
+        with report_phase(f"open {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})"):
+            try:
+                copy = _verify_and_record(repository.stores[entry.store], entry, verify_copy, signing_key)
+            except StoreError as error:
+                store_errors[entry.store] = error
+                emit("failed", error.message, host=entry.store)
+                continue
+            copies.append(copy)
+            emit("failed" if copy.has_failed else "done", copy.summary, host=entry.store)
     return VerificationRun(queue, tuple(copies), store_errors, time.monotonic() - started)
 
 

@@ -23,7 +23,7 @@ from tasks.etcd.members import ClusterView
 from tasks.etcd.tasks import get_cluster_view, get_endpoint_cert_expiries
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
-from tasks.output.progress import emit
+from tasks.output.progress import report_phase
 from tasks.parallel import run_on_hosts
 from tasks.pki.renewal import host_cert_expiries
 from tasks.restore.previous_data import add_unfinished_restore
@@ -98,9 +98,9 @@ def inspect_health(cluster: Cluster) -> HealthInspection:
     return _inspect_hosts(cluster) if cluster.hosts else _inspect_endpoints(cluster)
 
 
+@report_phase("check the members")
 def _inspect_endpoints(cluster: Cluster) -> HealthInspection:
     """Query members that another tool manages, through their client ports."""
-    emit("phase", "check the members")
     endpoints = list_member_endpoints(cluster)
     views, errors = run_on_hosts(endpoints, get_cluster_view.submit)
     tls_endpoints = [member for member in endpoints if member.certificate]
@@ -108,11 +108,10 @@ def _inspect_endpoints(cluster: Cluster) -> HealthInspection:
     return HealthInspection(Evidence.from_client_ports(cluster, views, errors), expiries)
 
 
+@report_phase("check hosts and members")
 def _inspect_hosts(cluster: Cluster) -> HealthInspection:
-    emit("phase", "check the hosts")
     cluster, facts, host_errors = gather_facts(cluster)
     hook_findings = tuple(restart_hook_findings(cluster, facts))
-    emit("phase", "check the members")
     state = inspect_members(cluster, facts, host_errors, get_member_reports(cluster, facts))
     expiries = {name: host_cert_expiries(cluster.host(name), host_facts) for name, host_facts in facts.items()}
     evidence = add_unfinished_restore(Evidence(state, unfinished_nodes=tuple(find_unfinished_nodes(state))))

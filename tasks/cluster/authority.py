@@ -128,4 +128,4 @@ def ensure_operator_certificate(cluster: Cluster, authority: object | None) -> N
     except EtcdFlowsError as error:
         emit("warning", Message("the operator's client certificate was not issued: ", error.message))
         return
-    emit("info", f"the operator's client certificate: {files.cert} (with {files.key.name} and {files.ca.name})")
+    emit("detail", f"the operator's client certificate: {files.cert} (with {files.key.name} and {files.ca.name})")

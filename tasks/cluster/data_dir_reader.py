@@ -232,7 +232,7 @@ class DataDirReader:
         hashkv = self._read_hash(copy)
         if not loss:
             append_checksum(database)
-            emit("info", f"{listing.where}: revision {contents.revision}")
+            emit("detail", f"{listing.where}: revision {contents.revision}")
         else:
             emit("warning", f"{listing.where}: writes after revision {contents.revision} may be missing, since {loss}")
         return replace(copy, hashkv=hashkv)

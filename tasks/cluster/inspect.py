@@ -16,7 +16,7 @@ from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.connect import check_password_readable
 from tasks.etcd.errors import EtcdctlUnusable, check_login_accepted
 from tasks.hosts.facts import HostFacts
-from tasks.output.progress import emit
+from tasks.output.progress import report_phase
 from tasks.pki.client import client_cert_paths
 from tasks.polling import poll_for
 from tasks.run import task
@@ -28,6 +28,7 @@ _ELECTION_SECONDS = 10
 
 
 @task("inspect-cluster")
+@report_phase("check hosts and members")
 def inspect_cluster(cluster: Cluster, lost_hosts: Collection[str] = ()) -> ClusterState:
     """Read the facts of all hosts, and what the members report. Hosts that do not respond are part of the result.
 
@@ -41,7 +42,6 @@ def inspect_cluster(cluster: Cluster, lost_hosts: Collection[str] = ()) -> Clust
         InputError: ``etcd.extra`` is invalid for the etcd version of the cluster.
         Refused: Two hosts are the same machine.
     """
-    emit("phase", "check hosts and members")
     cluster, facts, errors = gather_facts(cluster)
     state = inspect_members(cluster, facts, errors, lost_hosts=lost_hosts)
     for attempt in poll_for(_ELECTION_SECONDS, interval=1):

@@ -112,7 +112,7 @@ def host_lock(
     token = _held.set(lock)
     try:
         if lock.hosts:
-            emit("info", f"locked on {plural(len(lock.hosts), 'host')}")
+            emit("detail", f"locked on {plural(len(lock.hosts), 'host')}")
         yield lock, outputs
     finally:
         _held.reset(token)

@@ -104,7 +104,7 @@ def plan_final_backup(state: ClusterState, operation: str) -> Stage:
     step = Step("", "back-up", "take a snapshot, and write it to all stores")
     steps = (step,) if state.cluster.snapshots.stores else ()
     return Stage(
-        ClusterPhase("back-up", "back up the data that is in use now", steps, back_up),
+        ClusterPhase("back-up", "back up the resulting data", steps, back_up),
         title=f"after {operation}",
         on_failure=warn_and_continue(f"no backup was taken after {operation}", state.cluster, "snapshot-backup"),
     )

@@ -188,7 +188,7 @@ def _wait_for_response(host: Host, seconds: float) -> None:
     with suppress(EtcdFlowsError), open_shell(host) as shell:
         facts = read_member_facts(shell)
         if facts.service.running:
-            emit("info", "wait until it has hashed its data for the restarted member", host=host.name)
+            emit("detail", "wait until it has hashed its data for the restarted member", host=host.name)
             connect_member(with_running_settings(host, facts), seconds).status()
 
 
@@ -268,7 +268,7 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
         CommandFailed: The script could not run.
     """
     while (output := shell.run(script, timeout=2 * seconds + 20, check=False)).code == _EXIT_STILL_LOADING:
-        emit("info", "etcd is still loading its data", host=shell.host.name)
+        emit("progress", "etcd is still loading its data", host=shell.host.name)
     if output.code not in (0, EXIT_MEMBER_FAILS, _EXIT_TIMED_OUT):
         raise CommandFailed(
             f"the health check could not run: {last_error_line(output.stderr)}",

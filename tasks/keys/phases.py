@@ -33,7 +33,7 @@ from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.local.durable import fsync_directory
 from tasks.messages import Command, Message, Options
 from tasks.output.keys import format_key
-from tasks.output.progress import emit
+from tasks.output.progress import emit, report_phase
 from tasks.output.units import plural
 from tasks.plans.model import Step
 from tasks.plans.phases import ClusterPhase
@@ -60,7 +60,6 @@ def compare_keys(
     """
     keyspaces, selection = add_deleted_dependents(keyspaces, selection, policy, undo)
     snapshot, live = keyspaces
-    emit("phase", f"compare {snapshot.name} with the running cluster")
     words = (*selection.words, *format_policy_options(policy))
     undo_range = str(undo) if undo else ""
     omitted = tuple(map(format_key, related.list_omitted(selection))) if related else ()
@@ -77,9 +76,19 @@ def compare_keys(
     plans_dir = key_plans_dir(cluster.pki)
     current, limits = current_keyspace(live), transaction_limits(cluster.etcd)
     try:
-        comparison = compare_keyspaces(
-            snapshot, current, selection, policy, header, plans_dir, get=live.get, undo=undo, show=show, limits=limits
-        )
+        with report_phase(f"compare {snapshot.name} with the running cluster"):
+            comparison = compare_keyspaces(
+                snapshot,
+                current,
+                selection,
+                policy,
+                header,
+                plans_dir,
+                get=live.get,
+                undo=undo,
+                show=show,
+                limits=limits,
+            )
     except StillTerminating as error:
         raise still_terminating_error(
             cluster, keyspaces, error.key, selection.registry, header.build_command()
@@ -217,7 +226,7 @@ def write_keys(restore: KeyRestore, check_lock_held: Callable[[], None]) -> None
         emit("start", "the next batch", step=f"batch after {progress.processed}")
         if time.monotonic() - last_reported > _PROGRESS_INTERVAL_SECONDS:
             last_reported = time.monotonic()
-            emit("info", f"{progress.processed} of {plural(plan.write_count, 'key')}")
+            emit("progress", f"{progress.processed} of {plural(plan.write_count, 'key')}")
 
     plan.started_marker.touch()
     fsync_directory(plan.started_marker.parent)

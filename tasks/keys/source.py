@@ -16,7 +16,7 @@ from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
 from tasks.messages import Command, Message
-from tasks.output.progress import emit
+from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size
 from tasks.run import task
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
@@ -84,19 +84,17 @@ def _open_keyspaces(cluster: Cluster, source: KeySource) -> Iterator[ComparedKey
                     raise
                 keyspace, future_revision_error = None, error
             if keyspace is not None:
-                emit("info", f"the cluster still has {keyspace.name}")
+                emit("detail", f"the cluster still has {keyspace.name}")
                 yield ComparedKeyspaces(keyspace, members)
                 return
     with open_repository(cluster, source.store) as repository:
         entry = _find_source_snapshot(repository, source, future_revision_error)
-        emit("phase", f"open {entry.id} from {entry.store} ({format_size(entry.manifest.db_bytes)})")
         store = repository.stores[entry.store]
         scratch_dir = Path(source.scratch) if source.scratch else None
-        with (
-            connect_to_members(cluster) as members,
-            open_snapshot_keyspace(cluster, entry, store, scratch_dir) as snapshot,
-        ):
-            emit("info", f"the snapshot is at revision {snapshot.revision}")
+        with connect_to_members(cluster) as members, ExitStack() as stack:
+            with report_phase(f"open {entry.id} from {entry.store} ({format_size(entry.manifest.db_bytes)})"):
+                snapshot = stack.enter_context(open_snapshot_keyspace(cluster, entry, store, scratch_dir))
+            emit("detail", f"the snapshot is at revision {snapshot.revision}")
             notes = (*snapshot.notes, *snapshot_expiry_notes(cluster, entry))
             yield ComparedKeyspaces(replace(snapshot, notes=notes), members)
 

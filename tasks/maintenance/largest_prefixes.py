@@ -10,7 +10,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.etcd.connect import connect_to_members
 from tasks.messages import Message
 from tasks.output.keys import format_key
-from tasks.output.progress import emit
+from tasks.output.progress import emit, report_phase
 from tasks.output.report import NamedKeys, ReportPart
 from tasks.run import task
 
@@ -32,13 +32,13 @@ class PrefixUsage(ReportPart):
 
 
 @task("find-largest-prefixes")
+@report_phase("read all keys")
 def find_largest_prefixes(cluster: Cluster) -> list[PrefixUsage]:
     """The prefixes with the most data and those with the most writes, the largest first. It reads all keys.
 
     Raises:
         EtcdFlowsError: No member's client port can be reached.
     """
-    emit("phase", "read all keys")
     keys, sizes, writes = Counter[bytes](), Counter[bytes](), Counter[bytes]()
     with connect_to_members(cluster) as members:
         for item in current_keyspace(members).items([prefix_key_range(b"")]):

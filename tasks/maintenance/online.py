@@ -213,7 +213,7 @@ def _defragment_member(survey: DatabaseSurvey, name: str, context: RunContext, *
         except TransientHostError as error:
             # The member continues without the connection: a retry would block it again as soon as it has finished.
             raise CommandFailed.from_cause(error, host=name) from error
-    emit("info", f"database: {format_size(before.db_bytes)} -> {format_size(after.db_bytes)}", host=name)
+    emit("detail", f"database: {format_size(before.db_bytes)} -> {format_size(after.db_bytes)}", host=name)
     return after
 
 

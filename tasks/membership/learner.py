@@ -183,7 +183,7 @@ class WaitForLearner(PlainAction):
                 raise _learner_failure(shell, reason)
             if now - last_logged_at > _LOG_INTERVAL_SECONDS:
                 last_logged_at = now
-                emit("info", _format_progress(progress, peer_status), host=host.name)
+                emit("progress", _format_progress(progress, peer_status), host=host.name)
 
 
 def _query_peer_status(shell: Shell) -> MemberStatus | None:

@@ -21,7 +21,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.membership.checks import foreign_host_reason, membership_change_errors, quorum_loss_errors
 from tasks.messages import Command, Message
-from tasks.output.progress import emit
+from tasks.output.progress import report_phase
 from tasks.pki.plan import removable_pki_files
 from tasks.plans.executor import warn_and_continue
 from tasks.plans.model import Phase, Stage, Step
@@ -66,11 +66,12 @@ def inspect_for_removal(cluster: Cluster, host: Host) -> MemberRemoval:
     Raises:
         Refused: See :func:`prepare_removal`; or another member of this cluster runs at the address.
     """
-    emit("phase", "check hosts and members")
-    cluster, facts, errors = gather_facts(cluster)
-    warn_unreachable_hosts(errors)
-    own_facts, foreign_reason = split_off_foreign_host(cluster, host, facts)
-    return prepare_removal(inspect_members(cluster, own_facts, errors), host, foreign_reason)
+    with report_phase("check hosts and members"):
+        cluster, facts, errors = gather_facts(cluster)
+        warn_unreachable_hosts(errors)
+        own_facts, foreign_reason = split_off_foreign_host(cluster, host, facts)
+        state = inspect_members(cluster, own_facts, errors)
+    return prepare_removal(state, host, foreign_reason)
 
 
 def split_off_foreign_host(

@@ -15,7 +15,7 @@ from tasks.messages import Message
 
 #: How good the news is. A terminal shows it as a colour; the text must be clear without it.
 Tone = Literal["neutral", "ok", "warning", "error"]
-#: Cells of a table with at most this many characters are never wrapped, for example sizes and times.
+#: Cells of a table with at most this many characters are never wrapped in Markdown, for example sizes and times.
 MAX_UNWRAPPED_CELL = 10
 
 
@@ -67,7 +67,8 @@ class Table:
 
     Args:
         title: A line above the table.
-        narrow_columns: Headings of the columns that Prefect's narrow artifact view shows; empty for all.
+        narrow_columns: Headings of the columns that are always shown; empty for all. Prefect's narrow artifact view
+            shows no others. A terminal drops the others from the right, until the table fits. A pipe gets all.
         row_tones: The tone of each row, which colours its first cell; empty if all are neutral.
     """
 

@@ -19,9 +19,20 @@ from tasks.output.blocks import Block
 from tasks.output.plain import format_plain
 from tasks.output.units import format_duration, format_size
 
-#: ``phase`` starts a phase; ``start``, ``done`` and ``failed`` are about a step; ``info`` and ``warning`` are messages;
-#: ``progress`` is about a transfer. ``failed`` is final, and its text is the cause; a retry is a ``warning``.
-ProgressKind = Literal["phase", "start", "done", "failed", "info", "warning", "progress"]
+ProgressKind = Literal[
+    "phase",  # a phase has started
+    "phase-done",
+    "phase-failed",
+    "start",  # a step has started
+    "done",
+    "failed",  # final, and its text is the cause; a retry is a warning
+    "progress",  # a transfer, or other slow work, is still running
+    "detail",  # bookkeeping: only for logs, and with --verbose
+    "info",  # news for the operator
+    "warning",
+]
+#: The kinds that end a phase. Logs leave them out: they have the end of each step.
+PHASE_END_KINDS: tuple[ProgressKind, ...] = ("phase-done", "phase-failed")
 TransferUnit = Literal["bytes", "items"]
 
 
@@ -44,7 +55,7 @@ class ProgressEvent:
     text: str | Message
     host: str | None = None
     step: str | None = None
-    seconds: float | None = None  # duration of the step, for ``done``
+    seconds: float | None = None  # duration of the step or the phase that has ended
     at: float = field(default_factory=time.time)
     transfer: TransferProgress | None = None  # only for ``progress``
     blocks: tuple[Block, ...] = ()  # what the text was formatted from, if it is more than a sentence
@@ -72,6 +83,23 @@ def emit_blocks(kind: ProgressKind, blocks: Iterable[Block]) -> None:
     """Publish a message that is more than a sentence, such as a table of findings or a plan."""
     blocks = tuple(blocks)
     _dispatch(ProgressEvent(kind, format_plain(blocks), blocks=blocks))
+
+
+@contextmanager
+def report_phase(name: str) -> Iterator[None]:
+    """Publish the start and the end of a phase, around a block or as a decorator. It is one line on the terminal.
+
+    Args:
+        name: What is done, in the operator's words: ``stop all members``.
+    """
+    started = time.monotonic()
+    emit("phase", name)
+    try:
+        yield
+    except BaseException:
+        emit("phase-failed", name, seconds=time.monotonic() - started)
+        raise
+    emit("phase-done", name, seconds=time.monotonic() - started)
 
 
 def warn_about_retry(activity: str, cause: str | Message, next_attempt: int, max_attempts: int, delay: float) -> None:
@@ -184,7 +212,7 @@ def format_amounts(transfer: TransferProgress) -> str:
 
 
 def throttle_progress(listener: ProgressListener) -> ProgressListener:
-    """Adapt a listener that writes lines: it gets one ``progress`` event per :data:`PROGRESS_LINE_INTERVAL` at most."""
+    """Adapt a listener that writes lines: transfers reach it once per :data:`PROGRESS_LINE_INTERVAL` at most."""
     next_line_at = 0.0
 
     def throttled(event: ProgressEvent) -> None:
@@ -211,7 +239,7 @@ def report_if_slow(activity: str, soon: float = FIRST_PROGRESS_SECONDS) -> Itera
     def report() -> None:
         wait = soon
         while not has_ended.wait(wait):
-            emit("info", f"{activity} ({time.monotonic() - started:.0f} s so far)")
+            emit("progress", f"{activity} ({time.monotonic() - started:.0f} s so far)")
             wait = PROGRESS_INTERVAL_SECONDS
 
     # Prefect finds its run log through the context.
@@ -249,7 +277,8 @@ def report_slow_steps(every: float = PROGRESS_INTERVAL_SECONDS) -> Iterator[None
             for host, event in running_steps.copy().items():
                 if now - reported_at[host] >= every:
                     reported_at[host] = now
-                    emit("info", Message(event.text, f": still running after {now - event.at:.0f} s"), host=host)
+                    reminder = Message(event.text, f": still running after {now - event.at:.0f} s")
+                    emit("progress", reminder, host=host)
 
     # Prefect finds its run log through the context.
     thread = threading.Thread(target=contextvars.copy_context().run, args=(report,), daemon=True, name="long steps")

@@ -1,4 +1,4 @@
-"""Show blocks and progress bars on a terminal, with ``rich``.
+"""Show blocks and live progress on a terminal, with ``rich``.
 
 A sentence may contain a command, and a command with a line break can't be pasted. So sentences get no line breaks:
 spaces fill each row after its last word, and the terminal itself continues in the next row.
@@ -8,19 +8,22 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TextIO
 
 from rich import box, progress
 from rich.cells import cell_len
-from rich.console import Console
+from rich.console import Console, RenderableType
+from rich.spinner import Spinner
 from rich.table import Column
 from rich.table import Table as RichTable
 from rich.text import Text as RichText
 
-from tasks.output.blocks import MAX_UNWRAPPED_CELL, Block, CommandLine, Headline, Table, Tone, Verbatim, add_spacing
+from tasks.output.blocks import Block, CommandLine, Headline, Table, Tone, Verbatim, add_spacing
 from tasks.output.plain import COLUMN_GAP, format_lines
 from tasks.output.progress import TransferProgress, format_amounts
+from tasks.output.running_phase import RunningPhase
 
 _COLOURS: dict[Tone, str] = {"neutral": "", "ok": "green", "warning": "yellow", "error": "red"}
 _COMMAND_STYLE = "cyan"
@@ -30,13 +33,14 @@ _WORD = re.compile(r"""( *)((?:(?<!\w)(?:'[^']*'|"[^"]*"|`[^`]*`)|[^ ])+)""")
 _HANGING_INDENT = 4
 #: Only a line below the headings.
 _TABLE_BOX = box.Box("    \n    \n ─  \n    \n    \n    \n    \n    \n")
-
-
+#: A cell up to this width is a value, such as a time or a size, and is never wrapped. Longer ones are sentences, which
+#: get rows of at least this width.
+_MAX_VALUE_WIDTH = 24
 _DEFAULT_WIDTH = 80
 
 
 class Terminal:
-    """A terminal that shows blocks, and below them a bar for each transfer that is running.
+    """A terminal that shows blocks, and below them the phase and the transfers that are running.
 
     It has no colours or other styles if NO_COLOR is set and not empty (no-color.org).
     """
@@ -53,7 +57,7 @@ class Terminal:
         )
         if self._console.width < 1:  # rich takes COLUMNS=0 literally
             self._console.width = _DEFAULT_WIDTH
-        self._display: progress.Progress | None = None
+        self._display = _LiveDisplay(self._console)
         self._bars: dict[str, progress.TaskID] = {}
 
     def print_blocks(self, blocks: Iterable[Block]) -> None:
@@ -61,46 +65,69 @@ class Terminal:
         for block in add_spacing(blocks):
             _print_block(self._console, block)
 
+    def print_blank_line(self) -> None:
+        """Print an empty line, which :meth:`print_blocks` does only between other lines."""
+        self._console.line()
+
+    def show_phase(self, phase: RunningPhase | None) -> None:
+        """Show the phase that is running, until this is called with None. It leaves nothing behind."""
+        self._display.phase = phase
+        self._start_or_stop_display()
+
     def update_bar(self, host: str | None, activity: str, transfer: TransferProgress) -> None:
         """Add or move the bar of a transfer. That of a finished transfer leaves nothing behind."""
         label = f"{host}: {activity}" if host else activity
-        if transfer.finished:
-            self._remove_bar(label)
-            return
-        if self._display is None:
-            self._display = _create_bar_display(self._console)
-            self._display.start()
-        amounts = format_amounts(transfer)
-        if label not in self._bars:
-            self._bars[label] = self._display.add_task(label, total=transfer.total, amounts=amounts)
-        self._display.update(self._bars[label], total=transfer.total, completed=transfer.done, amounts=amounts)
-
-    def remove_bars(self) -> None:
-        """Remove all bars, and show the cursor again."""
-        self._bars.clear()
-        if self._display:
-            self._display.stop()
-            self._display = None
-
-    def _remove_bar(self, label: str) -> None:
-        if self._display and label in self._bars:
+        if not transfer.finished:
+            amounts = format_amounts(transfer)
+            if label not in self._bars:
+                self._bars[label] = self._display.add_task(label, total=transfer.total, amounts=amounts)
+            self._display.update(self._bars[label], total=transfer.total, completed=transfer.done, amounts=amounts)
+        elif label in self._bars:
             self._display.remove_task(self._bars.pop(label))
-        if not self._bars:
-            self.remove_bars()
+        self._start_or_stop_display()
+
+    def clear_progress(self) -> None:
+        """Remove the running phase and all bars, and show the cursor again."""
+        while self._bars:
+            self._display.remove_task(self._bars.popitem()[1])
+        self.show_phase(None)
+
+    def _start_or_stop_display(self) -> None:
+        if self._display.phase or self._bars:
+            self._display.start()
+        elif self._display.live.is_started:
+            self._display.stop()
+            self._display = _LiveDisplay(self._console)  # after a restart, rich would erase the lines above it
 
 
-def _create_bar_display(console: Console) -> progress.Progress:
-    label_column = Column(no_wrap=True, max_width=console.width * 2 // 5)
-    return progress.Progress(
-        progress.TextColumn("   {task.description}", markup=False, table_column=label_column),
-        progress.BarColumn(bar_width=30),
-        progress.TextColumn("{task.fields[amounts]}", markup=False),
-        console=console,
-        transient=True,
-        redirect_stdout=False,
-        redirect_stderr=False,
-        refresh_per_second=5,
-    )
+class _LiveDisplay(progress.Progress):
+    """The rows that are redrawn: the running phase, its current step, and a bar for each transfer."""
+
+    def __init__(self, console: Console) -> None:
+        self.phase: RunningPhase | None = None
+        self._spinner = Spinner("dots")
+        label_column = Column(no_wrap=True, max_width=console.width * 2 // 5)
+        super().__init__(
+            progress.TextColumn("    {task.description}", markup=False, table_column=label_column),
+            progress.BarColumn(bar_width=30),
+            progress.TextColumn("{task.fields[amounts]}", markup=False),
+            console=console,
+            transient=True,
+            redirect_stdout=False,
+            redirect_stderr=False,
+            refresh_per_second=4,
+        )
+
+    def get_renderables(self) -> Iterable[RenderableType]:
+        """Yield the rows; rich calls this for each refresh."""
+        if phase := self.phase:
+            now = time.monotonic()
+            line = phase.format_line(str(self._spinner.render(now)), now - phase.started)
+            yield RichText(line, no_wrap=True, overflow="ellipsis")
+            if phase.activity:
+                yield RichText(f"    {phase.activity}", "dim", no_wrap=True, overflow="ellipsis")
+        if self.tasks:
+            yield from super().get_renderables()
 
 
 def _print_block(console: Console, block: Block) -> None:
@@ -155,35 +182,22 @@ def _print_command(console: Console, block: CommandLine) -> None:
 def _print_table(console: Console, table: Table) -> None:
     if table.title:
         _print_sentence(console, table.title, "bold")
-    used_columns = [
-        column for column, cells in enumerate(zip(table.headings, *table.text_rows, strict=True)) if any(cells)
-    ]
-    parts = _split_columns(_select_columns(table, used_columns or [0]), console.width)
-    if not parts:
-        for line in _format_records(table):
-            _print_sentence(console, line)
-    for number, part in enumerate(parts):
-        if number:
-            console.line()
-        _print_grid(console, part)
+    fitted_table = _drop_columns(table, console.width)
+    if _can_fit(fitted_table, console.width):
+        _print_grid(console, fitted_table)
+        return
+    for line in _format_records(table):
+        _print_sentence(console, line)
 
 
-def _split_columns(table: Table, width: int) -> list[Table]:
-    """Return the table if it fits; otherwise several tables that each start with its first column.
-
-    The result is empty if these do not fit either, or if the first column does not identify the rows.
-    """
-    if _can_fit(table, width):
-        return [table]
-    if len({row[0] for row in table.text_rows}) < len(table.text_rows):
-        return []
-    groups = [[0]]
-    for column in range(1, len(table.headings)):
-        if len(groups[-1]) > 1 and not _can_fit(_select_columns(table, [*groups[-1], column]), width):
-            groups.append([0])
-        groups[-1].append(column)
-    parts = [_select_columns(table, group) for group in groups]
-    return parts if all(_can_fit(part, width) for part in parts) else []
+def _drop_columns(table: Table, width: int) -> Table:
+    """Leave out the empty columns; then, from the right and until the table fits, those that are no narrow columns."""
+    columns = [column for column, cells in enumerate(zip(table.headings, *table.text_rows, strict=True)) if any(cells)]
+    required_headings = table.narrow_columns or table.headings
+    optional_columns = [column for column in columns if table.headings[column] not in required_headings]
+    while optional_columns and not _can_fit(_select_columns(table, columns), width):
+        columns.remove(optional_columns.pop())
+    return _select_columns(table, columns or [0])
 
 
 def _select_columns(table: Table, columns: Sequence[int]) -> Table:
@@ -208,7 +222,7 @@ def _wrap_cell(cell: str, width: int) -> str:
 
 
 def _can_fit(table: Table, width: int) -> bool:
-    """Whether the table fits without cutting a word, which rich itself would do."""
+    """Whether the table fits without wrapping a value or cutting a word, which rich itself would do."""
     return _add_gaps(_measure_minimum_widths(table)) <= width
 
 
@@ -231,10 +245,11 @@ def _measure_minimum_widths(table: Table) -> list[int]:
 
 
 def _measure_minimum_width(cell: str) -> int:
-    """Return the width of a short cell, or that of the longest word of a longer one."""
-    if len(cell) <= MAX_UNWRAPPED_CELL:
+    """Return the width of a value; for a sentence, that of its rows, which have to hold its longest word."""
+    if cell_len(cell) <= _MAX_VALUE_WIDTH:
         return cell_len(cell)
-    return max((cell_len(word) for _gap, word in _WORD.findall(cell)), default=0)
+    word_widths = [cell_len(word) for _gap, word in _WORD.findall(cell)]
+    return max([_MAX_VALUE_WIDTH, *word_widths])
 
 
 def _format_records(table: Table) -> Iterator[str]:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, LockLost
 from tasks.messages import Command, Message
-from tasks.output.progress import emit
+from tasks.output.progress import emit, report_phase
 from tasks.plans.model import Phase, PhaseFailure, PhaseRecord, Recovery, RunContext, Stage
 
 
@@ -51,19 +51,19 @@ def run_phases(phases: Iterable[Phase], context: RunContext) -> None:
 
 
 def run_phase(phase: Phase, context: RunContext) -> None:
-    """Log the heading of a phase, run it, and record its start and end in the outcome.
+    """Run a phase; publish its start and its end, and record them in the outcome.
 
     Raises:
         LockLost: The lock was lost before the phase has started, or before it has failed.
         EtcdFlowsError: The phase has failed.
     """
     context.lock.check_held()
-    emit("phase", phase.name)
-    run_and_record(phase, context)
+    with report_phase(phase.name):
+        run_and_record(phase, context)
 
 
 def run_and_record(phase: Phase, context: RunContext) -> None:
-    """Like :func:`run_phase`, without a heading in the log: for a phase that runs at the same time as another."""
+    """Like :func:`run_phase`, without a line of its own: for a phase that runs at the same time as another."""
     started = time.monotonic()
     try:
         phase.run(context)

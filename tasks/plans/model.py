@@ -110,7 +110,7 @@ class Phase(ABC):
 
     Args:
         task: Name of its task in Prefect, after what it does: ``stop-member``.
-        name: Its heading in the plan and in the log: ``stop and hold all members``.
+        name: Its heading in the plan and in the log: ``stop all members``.
         undo: For a phase on hosts: steps that restore a healthy member's previous settings if it fails.
         meanwhile: Another phase that this one runs at the same time. The next phase starts when both have ended.
         milestone: A name under which reports find the times of this phase in the :class:`Outcome`.

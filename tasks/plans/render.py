@@ -9,6 +9,7 @@ from tasks.host_names import format_host_names
 from tasks.messages import Message
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Block, Headline, Notes, Text, Verbatim
+from tasks.output.progress import emit_blocks
 from tasks.output.units import plural
 from tasks.plans.diagram import format_mermaid
 from tasks.plans.model import Phase, Plan, Stage
@@ -20,12 +21,22 @@ def render_plan(plan: Plan, place: str = "host") -> Iterator[Block]:
     Args:
         place: What the steps are applied to: ``host`` or ``store``.
     """
+    yield from render_plan_summary(plan, place)
+    yield from render_plan_steps(plan, place)
+
+
+def render_plan_summary(plan: Plan, place: str = "host") -> Iterator[Block]:
+    """Yield the headline and the notes: what a run shows before its phases. For ``place``, see :func:`render_plan`."""
     if plan.empty:
         yield Headline(f"{plan.cluster}: nothing to do.")
         yield Notes(plan.notes, label="note")
         return
     yield Headline(f"{plan.flow} {plan.cluster}: {_format_step_count(plan, place)} (plan {plan.digest[:12]})")
     yield Notes(plan.notes, label="note")
+
+
+def render_plan_steps(plan: Plan, place: str = "host") -> Iterator[Block]:
+    """Yield the stages with their phases and steps. For ``place``, see :func:`render_plan`."""
     first_number = 1
     for stage in plan.stages:
         yield from _render_stage(stage, first_number, place)
@@ -85,6 +96,12 @@ def _list_steps(title: str, lines: list[str | Message]) -> Notes:
     if title:
         return Notes(lines, title)
     return Notes([Message("  ", line) for line in lines])
+
+
+def announce_plan(plan: Plan) -> None:
+    """Show a plan that is about to be applied: its summary to everyone, and its steps in logs."""
+    emit_blocks("info", render_plan_summary(plan))
+    emit_blocks("detail", render_plan_steps(plan))
 
 
 def publish_plan(plan: Plan, place: str = "host") -> None:

@@ -13,7 +13,7 @@ from tasks.messages import Message, Options
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Notes, Text
 from tasks.output.findings import findings_table, format_remedies
-from tasks.output.progress import emit, emit_blocks
+from tasks.output.progress import emit, emit_blocks, report_phase
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.parallel import run_on_hosts
@@ -45,10 +45,14 @@ def run_preflight_checks(
     """
     if cluster.is_externally_managed:
         return ()
-    emit("phase", "check the hosts before anything is changed")
-    queries = {name: ProbeQuery.for_host(cluster, cluster.host(name), host_facts) for name, host_facts in facts.items()}
-    probes, probe_errors = run_on_hosts(map(cluster.host, facts), lambda host: probe_host.submit(queries[host.name]))
-    connections = _probe_all_connections(cluster, facts)
+    with report_phase("check the hosts before anything is changed"):
+        queries = {
+            name: ProbeQuery.for_host(cluster, cluster.host(name), host_facts) for name, host_facts in facts.items()
+        }
+        probes, probe_errors = run_on_hosts(
+            map(cluster.host, facts), lambda host: probe_host.submit(queries[host.name])
+        )
+        connections = _probe_all_connections(cluster, facts)
     findings = apply_waivers(preflight_findings(cluster, facts, probes, connections, {**errors, **probe_errors}), waive)
     blocks = (
         findings_table(findings, all_hosts=[host.name for host in cluster.hosts]),
@@ -63,7 +67,7 @@ def log_preflight_findings(cluster: Cluster, findings: tuple[Finding, ...]) -> N
     problems = [finding for finding in findings if finding.level != "ok"]
     passed_count = len(findings) - len(problems)
     if not problems:
-        emit("info", f"preflight: {plural(passed_count, 'check')}, all passed")
+        emit("detail", f"preflight: {plural(passed_count, 'check')}, all passed")
         return
     summary = Text(f"preflight: {plural(passed_count, 'check')} passed; review these:", "warning")
     remedies = format_remedies(cluster.name, [finding for finding in problems if finding.level != "error"])

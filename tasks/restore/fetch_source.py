@@ -430,7 +430,7 @@ def prepare_snapshot_file(
     if not changes:
         return replace(unchanged, keys=source.contents.keys)
     deleted = sum(len(lease.keys) for lease in changes.revoke)
-    emit("info", "preparing the snapshot for the restore" + ", without its history" * compacted)
+    emit("detail", "preparing the snapshot for the restore" + ", without its history" * compacted)
     target = source.path if source.path.parent == scratch else scratch / "prepared.db"
     edited = write_edited_snapshot(source.path, target, changes)
     revision = changes.revision if deleted else source.contents.last_record

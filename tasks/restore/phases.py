@@ -61,7 +61,7 @@ def record_current_timeline(restore: Restore) -> list[Phase]:
 def copy_and_unpack(restore: Restore, meanwhile: Phase) -> Phase:
     """Copy the snapshot to each host, and create a new data directory from it, next to the one in use."""
     steps = tuple(step for host in restore.start_order for step in _copy_steps(restore, host))
-    return HostPhase("copy-data", "copy the data to all hosts, next to the data in use", steps, meanwhile=meanwhile)
+    return HostPhase("copy-data", "copy the data to all hosts", steps, meanwhile=meanwhile)
 
 
 def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
@@ -98,7 +98,7 @@ def stop_and_hold_all_members(restore: Restore) -> Phase:
         facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)
         if held := restore.held_state_files.get(host.name):
             steps.append(plan_stop_and_hold(host, facts, previous, held, is_data_given_up=is_given_up))
-    return host_phase("stop-member", "stop and hold all members", steps, milestone=Milestone.STOPPED)
+    return host_phase("stop-member", "stop all members", steps, milestone=Milestone.STOPPED)
 
 
 def check_no_newer_data(restore: Restore) -> Phase:
@@ -185,4 +185,4 @@ def back_up_restored_data(restore: Restore) -> Phase:
 
     step = Step("", "back-up", "take a snapshot, and write it to all stores")
     steps = (step,) if restore.cluster.snapshots.stores else ()
-    return ClusterPhase("back-up", "back up the data that is in use now", steps, back_up)
+    return ClusterPhase("back-up", "back up the restored data", steps, back_up)

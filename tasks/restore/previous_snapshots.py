@@ -188,7 +188,7 @@ def store_previous_data_dirs(
             snapshot = _find_snapshot_with_data(newest, stored, replacement, comparison)
             if not snapshot:
                 snapshot = reader.store_as_snapshot(read_dirs[newest], superseded_by=replacement.timeline_number)
-            emit("info", f"data from before the restore is in snapshot {snapshot}", host=newest.host)
+            emit("detail", f"data from before the restore is in snapshot {snapshot}", host=newest.host)
             compared += history.to_compared_copies(snapshot, followers if history.has_any(in_step) else ())
             backups = tuple(map(history.add_holders, backups))
     # One member that has served shows what the cluster has accepted until it was stopped.

@@ -48,7 +48,7 @@ def _leave_stopped(state: str, context: RunContext, failure: PhaseFailure) -> No
 
 
 def _roll_back(restore: Restore, context: RunContext, failure: PhaseFailure) -> None:
-    emit("phase", "nothing was replaced: start the members on their previous data")
+    emit("info", "nothing was replaced: starting the members on their previous data")
     try:
         failure.error.state = _start_on_previous_data(restore, context)
     except LockLost:
@@ -73,7 +73,7 @@ def _start_on_previous_data(restore: Restore, context: RunContext) -> str:
     checks = [plan_readiness_check(context.cluster, host) for host in hosts_to_wait_for]
     rollback: list[Phase] = [
         host_phase("restart-member", "start the members", starts),
-        host_phase("wait-for-member", "wait until the member is ready", checks),
+        host_phase("wait-for-member", "wait until the members are ready", checks),
     ]
     if restore.cluster.restore.before_stop:
         rollback.append(phases.run_hooks_after_verification(restore))

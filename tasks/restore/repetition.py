@@ -31,6 +31,7 @@ from tasks.restore.previous_data import add_unfinished_restore
 from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.snapshots.database.contents import DatabaseContents
+from tasks.snapshots.format.manifest import is_name_of_snapshot
 from tasks.timelines import rules
 from tasks.timelines.record import Timeline, TimelineSource
 from tasks.untrusted_input import to_printable_text
@@ -81,12 +82,12 @@ def _is_created_as_requested(state: ClusterState, timeline: Timeline, owner: Clu
 
 
 def _is_id_of(selector: str, source: TimelineSource) -> bool:
-    """Whether an id or its first characters, perhaps with ``@REVISION``, name this data."""
-    id_prefix, _, revision = selector.partition("@")
+    """Whether an id, its end or its start, perhaps with ``@REVISION``, name this data."""
+    name, _, revision = selector.partition("@")
     snapshot_id, _, rebuilt_revision = source.name.partition("@")
-    if source.kind != "snapshot" or not id_prefix:
+    if source.kind != "snapshot":
         return False
-    return snapshot_id.startswith(id_prefix) and revision in (rebuilt_revision, str(source.revision))
+    return is_name_of_snapshot(name, snapshot_id) and revision in (rebuilt_revision, str(source.revision))
 
 
 def check_repeated_id(state: ClusterState, choice: SnapshotChoice, command: Command) -> None:

@@ -76,7 +76,7 @@ def plan_data_dir_assignment(state: ClusterState, identity: ClusterIdentity) -> 
         elif rule_step.what in ("write the state file", "switch", "lift the hold"):
             writes.append(_plan_state_file_write(state, rule_step))
     stop = host_phase("stop-member", "stop members that run on previous data", stops)
-    assign = host_phase("assign-data", "choose the data of the members", writes)
+    assign = host_phase("assign-data", "assign the data directories to the members", writes)
     return DataDirAssignment([*adoption, stop, assign], after_start)
 
 
@@ -93,7 +93,7 @@ def _plan_empty_cluster(state: ClusterState, identity: ClusterIdentity) -> list[
         writes.append(Step(host.name, "state", f"point etcd to {path}", write))
     return [
         host_phase("create-directory", "create the data directories", creations),
-        host_phase("assign-data", "choose the data of the members", writes),
+        host_phase("assign-data", "assign the data directories to the members", writes),
     ]
 
 
@@ -148,8 +148,8 @@ def plan_first_timeline(state: ClusterState, timeline: Timeline, now: int, exclu
         write = WriteStateFile(state_files[host.name], facts.state)
         writes.append(Step(host.name, "state", f"note that the member uses {path}", write))
     phases: list[Phase] = [
-        host_phase("record-timeline", "record the data of the cluster", records),
-        host_phase("assign-data", "write the state files", writes),
+        host_phase("record-timeline", "register the data directories", records),
+        host_phase("assign-data", "assign the data directories to the members", writes),
     ]
     return FirstTimeline(phases, state_files)
 

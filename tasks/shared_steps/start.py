@@ -22,7 +22,7 @@ def wait_for_members(cluster: Cluster, names: Collection[str], milestone: str = 
     """Wait until each of these members has a leader, and accepts a write."""
     steps = (host_steps.plan_readiness_check(cluster, host) for host in cluster.hosts if host.name in names)
     return host_phase(
-        "wait-for-member", "wait until the member is ready", steps, milestone=milestone, role="await-members"
+        "wait-for-member", "wait until the members are ready", steps, milestone=milestone, role="await-members"
     )
 
 

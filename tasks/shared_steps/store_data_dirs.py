@@ -139,7 +139,7 @@ def store_data_of_member(
     is_same_cluster = serving is not None and _is_of_cluster(state, copy, serving)
     # A restore by hand that nobody has written to: with its other cluster id, a snapshot would seem to be a head.
     if verdict == "equal" and not is_same_cluster:
-        emit("info", f"the other members have all of its data (revision {data.revision})", host=host_name)
+        emit("detail", f"the other members have all of its data (revision {data.revision})", host=host_name)
         return StoredDataDir(verdict=verdict)
     is_ahead = serving is not None and is_same_cluster and data.revision > serving.revision
     if verdict == "not-compared" and (host_name in diverged_members or is_ahead):

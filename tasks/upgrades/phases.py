@@ -76,7 +76,7 @@ def _check_rehearsal_passes(state: ClusterState, versions: Sequence[str]) -> Non
     if rehearsal.snapshot_only_reason:
         emit("warning", Message("rehearsed only with a snapshot on one member: ", rehearsal.snapshot_only_reason))
     slowest = max(seconds for version in rehearsal.versions for _, seconds in version.restart_seconds)
-    emit("info", f"the upgrade works with copies of the data; the slowest restart took {format_duration(slowest)}")
+    emit("detail", f"the upgrade works with copies of the data; the slowest restart took {format_duration(slowest)}")
 
 
 def plan_snapshot_before_upgrade(state: ClusterState, accept: Collection[str]) -> Phase:

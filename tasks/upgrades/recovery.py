@@ -90,7 +90,7 @@ def _try_previous_version(state: ClusterState, host: Host, change: VersionChange
     formats = {_data_format(status) for status in get_member_statuses(state.cluster, state.facts).values()}
     if not formats <= {"", minor_version_of(change.previous_version)}:
         return False
-    emit("phase", f"return {host.name} to etcd {change.previous_version}")
+    emit("info", f"returning {host.name} to etcd {change.previous_version}")
     try:
         run_phases([_plan_member_version(state.cluster, host, state.facts[host.name])], context)
     except HealthCheckFailed as error:
@@ -136,7 +136,7 @@ def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunCont
     running_versions = {status.version for status in state.statuses.values()}
     if running_versions == {version} or not (version in running_versions or _has_previous_format(state)):
         return ""
-    emit("phase", f"roll back to etcd {version}")
+    emit("info", f"rolling back to etcd {version}")
     try:
         changes = find_version_changes(state)
         if not changes:  # a member is unhealthy

@@ -146,7 +146,7 @@ def test_a_read_only_filesystem_is_named_before_etcd_is_started(trio: RunningClu
     host.exec("systemctl stop etcd; mount -o remount,ro /var/lib/etcd")
     report = check(trio)
     assert (report["diagnosis"], report["members"]) == ("disk-unwritable", [host.name])
-    table = trio.product.run("check-cluster", as_json=False).stdout
+    table = trio.product.run("check-cluster", "--verbose", as_json=False).stdout
     assert "all hosts" not in next(line for line in table.splitlines() if "etcd is inactive" in line)
     assert trio.product.run("replace-member", host.name, "--confirm", "prod-a").code == 3
     host.exec("mount -o remount,rw /var/lib/etcd")

@@ -74,7 +74,7 @@ def test_a_plan_changes_nothing_on_bare_hosts(built_cluster: BuiltCluster) -> No
     phases = {phase["name"]: {step["name"] for step in phase["steps"]} for phase in answer["plan"]["phases"]}
     assert phases["prepare the hosts"] == {"account", "release", "pki", "config"}
     assert phases["start the members"] == {"start"}
-    assert phases["wait until the member is ready"] == {"gate"}
+    assert phases["wait until the members are ready"] == {"gate"}
 
 
 def test_three_members_are_one_healthy_cluster(built_cluster: BuiltCluster) -> None:

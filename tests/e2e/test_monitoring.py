@@ -61,8 +61,8 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     assert [phase["name"] for phase in plan["phases"] if phase not in restarts] == [
         "verify that all members are healthy",
         "prepare the monitoring host",
-        "configure",
-        "start or reload",
+        "configure the monitoring",
+        "start or reload the monitoring",
         "verify",
         "verify Grafana",
         "test the receivers",

@@ -163,7 +163,10 @@ ABSENCES = {
 
 
 def test_with_everything_the_cluster_is_healthy(cluster: RunningCluster) -> None:
-    assert "prod-a: healthy; " in cluster.product.run_ok("check-cluster", as_json=False).output
+    assert (
+        "prod-a: healthy (3/3 members), and can be restored"
+        in cluster.product.run_ok("check-cluster", as_json=False).output
+    )
 
 
 @pytest.mark.parametrize("name", ABSENCES)

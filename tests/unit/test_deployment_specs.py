@@ -309,7 +309,9 @@ def test_clusters_of_another_machine_stay() -> None:
     )
     plan = plan_registration(client, local_clusters, "")
     assert (plan.is_empty, plan.pool) == (True, "own")
-    assert "etcd-flows deploy --remove prod-b" in format_plain(plan.render())
+    text = format_plain(plan.render())
+    assert "other registered clusters, unchanged: prod-b" in text
+    assert "--remove" not in text, "nothing shows that it no longer exists"
     assert plan_registration(client, {}, "").is_empty
 
     removed = plan_registration(client, local_clusters, "", ["prod-b"])

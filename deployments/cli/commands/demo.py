@@ -19,7 +19,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from collections.abc import Container, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -91,12 +91,12 @@ class Demo:
         self._lose_all_members()
         self._restore(keys, version)
 
-    def run_command(self, verb: str, *options: str, code: int = 0, paragraphs: Container[int] = (0,)) -> None:
+    def run_command(self, verb: str, *options: str, code: int = 0, paragraphs: Sequence[int] = (0,)) -> None:
         """Print a command of etcd-flows, run it, and print parts of its report.
 
         Args:
             code: The expected exit code.
-            paragraphs: The parts of the report to print, counted from 0.
+            paragraphs: The parts of the report to print, counted from 0; -1 is the last.
 
         Raises:
             EtcdFlowsError: The command had another exit code; all of its output was printed.
@@ -128,8 +128,8 @@ class Demo:
                 f"`etcd-flows {verb}` exited with code {process.returncode} instead of {code}",
                 remedy=f"read its output above, and the logs in {self.root}/etcd-0*/var/log",
             )
-        parts = [part for number, part in enumerate(report.strip().split("\n\n")) if number in paragraphs]
-        print_blocks([Verbatim("\n\n".join(parts))])
+        parts = report.strip().split("\n\n")
+        print_blocks([Verbatim("\n\n".join(parts[number] for number in paragraphs if number < len(parts)))])
 
     def etcdctl(self, member: str, words: str, stdin: str = "") -> str:
         """Run the etcdctl that was installed for a member; returns its output, empty if it failed."""
@@ -159,7 +159,7 @@ class Demo:
         print_message(f"kill -9: {leader}, which was the leader", "error")
         follower = next(name for name in DEMO_MEMBERS if name != leader)
         self._write_keys(follower, "invoice")
-        self.run_command("check-cluster", code=1)
+        self.run_command("check-cluster", code=1, paragraphs=(0, -1))
         print_message("The command that built the cluster also repairs it:")
         self.run_command("bootstrap-cluster")
         return self._count_keys(leader)

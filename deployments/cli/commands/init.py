@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 import click
 import pyrage
+from pydantic import TypeAdapter, ValidationError
 
 from deployments.cli.command_builder import CommandWithProgress
 from deployments.cli.discover import DiscoveredEtcd, discover_etcd, fetch_existing_client_cert
@@ -33,6 +34,7 @@ from tasks.config.load import parse_cluster
 from tasks.config.ownership import describe_foreign_control
 from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.config.snapshots import parse_store_location
+from tasks.config.values import ClusterName
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
 from tasks.local.state_dir import may_create_files_in, write_file_atomically
@@ -109,6 +111,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: b
 
     Without hosts, the endpoints, the certificates and the login are taken from the ETCDCTL_* variables, and tested.
     """
+    _check_cluster_name(name)
     file = Path(f"{name}.yaml")
     if os.path.lexists(file):
         raise InputError(f"{file} exists already", remedy="choose another name, or edit that file")
@@ -123,6 +126,18 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: b
     if server_name:
         raise InputError("--server-name is for a cluster that is reached without SSH", remedy="omit it, or the hosts")
     return print_report(_init_from_hosts(name, file, logins, backups, kubernetes_keys), as_json=False)
+
+
+def _check_cluster_name(name: str) -> None:
+    """Refuse a name before anything is asked: later, it would be reported as a mistake in a file that nobody has."""
+    try:
+        TypeAdapter(ClusterName).validate_python(name)
+    except ValidationError:
+        raise InputError(
+            f"{name!r} can't be the name of a cluster",
+            state="nothing was written",
+            remedy="choose one with 1 to 63 lower-case letters, digits and '-', no '-' first or last, such as prod-a",
+        ) from None
 
 
 def _init_from_hosts(

@@ -99,7 +99,8 @@ class StatusReport(Report):
         """Yield one row per cluster, then what needs attention."""
         rows = [status.overview.cells for status in self.clusters]
         tones: list[Tone] = ["ok" if status.state == "healthy" else "error" for status in self.clusters]
-        yield Table.of(rows[0].keys(), [row.values() for row in rows], row_tones=tones)
+        narrow_columns = ("cluster", "state", "last backup", "at risk")
+        yield Table.of(rows[0].keys(), [row.values() for row in rows], narrow_columns=narrow_columns, row_tones=tones)
         for status in self.clusters:
             if status.attention:
                 yield Text("")

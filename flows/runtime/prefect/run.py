@@ -35,7 +35,14 @@ from flows.runtime.prefect.snapshot_list import update_snapshots
 from tasks.messages import Message
 from tasks.output.overview_line import LinePart
 from tasks.output.plain import format_plain
-from tasks.output.progress import ProgressEvent, emit, format_progress_event, subscribe_to_progress, throttle_progress
+from tasks.output.progress import (
+    PHASE_END_KINDS,
+    ProgressEvent,
+    emit,
+    format_progress_event,
+    subscribe_to_progress,
+    throttle_progress,
+)
 from tasks.output.snapshot_list import SnapshotList
 from tasks.output.units import plural
 from tasks.run import Pending, Run, TaskCall, current_run
@@ -132,6 +139,8 @@ def use_prefect_run(deployed_cluster: DeployedCluster | None = None) -> Iterator
 
 def write_progress_to_run_log(event: ProgressEvent) -> None:
     """Write an event to the log of the current flow run or task run."""
+    if event.kind in PHASE_END_KINDS:
+        return
     run = current_run()
     if event.blocks:
         event = replace(event, text=format_plain(run.format_messages_in(event.blocks)))

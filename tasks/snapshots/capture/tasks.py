@@ -9,7 +9,7 @@ from pathlib import Path
 from tasks.config.cluster import Cluster
 from tasks.etcd.connect import find_reachable_members
 from tasks.hosts.lock import ClusterLock
-from tasks.output.progress import emit
+from tasks.output.progress import report_phase
 from tasks.run import task
 from tasks.snapshots.capture.comparison import warn_if_backup_lacks_data
 from tasks.snapshots.capture.member import open_snapshot_capture, read_source_hash
@@ -57,9 +57,9 @@ def take_snapshot(
     request = replace(request, for_changes=for_changes, superseded_by=superseded_by)
     with open_cluster_stores(cluster) as stores:
         sources = find_reachable_members(cluster)
-        emit("phase", f"take a snapshot and write it to {', '.join(stores)}")
-        open_capture = partial(open_snapshot_capture, cluster)
-        backup = capture_to_stores(request, stores, sources, open_capture, release_lock)
+        with report_phase(f"take a snapshot and write it to {', '.join(stores)}"):
+            open_capture = partial(open_snapshot_capture, cluster)
+            backup = capture_to_stores(request, stores, sources, open_capture, release_lock)
         if for_changes:  # it takes the place of a scheduled backup
             read_hash = partial(read_source_hash, sources.addresses[backup.source.name])
             warn_if_backup_lacks_data(

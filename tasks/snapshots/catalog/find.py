@@ -27,7 +27,14 @@ from tasks.snapshots.catalog.recovery_target import (
 )
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
-from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, Manifest, parse_snapshot_id_time
+from tasks.snapshots.format.manifest import (
+    CORRUPT_ALARM_NOTE,
+    Manifest,
+    check_name_unambiguous,
+    is_name_of_snapshot,
+    parse_snapshot_id_time,
+    shorten_snapshot_id,
+)
 
 #: Maximum characters for the reason of a snapshot, and for what is wrong with it; ``snapshots show`` prints all.
 MAX_TABLE_NOTE_CHARS = 60
@@ -72,21 +79,23 @@ def format_time_ago(now: datetime, then: datetime) -> str:
 
 def build_snapshots_table(groups: Sequence[SnapshotCopies], now: datetime) -> Table:
     """Build the table of ``snapshots list``: one row per snapshot, in the given order."""
-    headings = ("snapshot", "age", "kind", "keys", "size", "revision", "verified", "stores", "reason")
-    return Table.of(headings, [_snapshot_row(copies, now) for copies in groups])
+    headings = ("snapshot", "age", "kind", "keys", "verified", "stores", "time (UTC)", "size", "revision", "reason")
+    rows = [_snapshot_row(copies, now) for copies in groups]
+    return Table.of(headings, rows, narrow_columns=("snapshot", "age", "kind", "keys", "reason"))
 
 
 def _snapshot_row(copies: SnapshotCopies, now: datetime) -> tuple[str, ...]:
     manifest, key_count = copies[0].manifest, count_snapshot_keys(copies)
     return (
-        manifest.id,
+        shorten_snapshot_id(manifest.id),
         format_time_since(now, copies[0].taken_at),
         manifest.kind,
         "-" if key_count is None else str(key_count),
-        format_size(manifest.db_bytes),
-        format_revision_range(manifest),
         _describe_verification_of_copies(copies, now),
         ", ".join(copy.store for copy in copies),
+        f"{copies[0].taken_at:%Y-%m-%d %H:%M:%S}",
+        format_size(manifest.db_bytes),
+        format_revision_range(manifest),
         describe_snapshot(copies),
     )
 
@@ -255,7 +264,7 @@ def find_snapshot(
     Args:
         catalogs: The catalogs of all stores, in order of preference.
         selector: ``latest``, ``before TIME`` (the newest that was complete by then), ``at TIME``, ``at revision N``, or
-            the unique start of an id; ``ID@N`` is that snapshot at another revision.
+            an id, its end or its start; ``ID@N`` is that snapshot at another revision.
         damaged: Whether snapshots that are known to be damaged may be found by id.
 
     Raises:
@@ -271,8 +280,8 @@ def find_snapshot(
         target = parse_recovery_target(selector)
         base = replace(find_snapshot_for_target(catalogs, usable, target), recovery_target=target)
         return replace(base, previous_state_time=last_stored_time_before(catalogs, base, target))
-    id_prefix, _, revision = selector.partition("@")
-    entry = _find_by_id(catalogs, id_prefix, damaged=damaged)
+    name, _, revision = selector.partition("@")
+    entry = _find_by_id(catalogs, name, damaged=damaged)
     return _select_revision(catalogs, entry, parse_recovery_target(f"revision {revision}")) if revision else entry
 
 
@@ -430,18 +439,12 @@ def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[Cat
     )
 
 
-def _find_by_id(catalogs: Sequence[Catalog], id_prefix: str, *, damaged: bool) -> CatalogEntry:
+def _find_by_id(catalogs: Sequence[Catalog], name: str, *, damaged: bool) -> CatalogEntry:
     entries = _all_entries(catalogs)
-    ids = sorted({entry.id for entry in entries if id_prefix and entry.id.startswith(id_prefix)})
-    if id_prefix in ids:
-        ids = [id_prefix]
-    if len(ids) > 1:
-        raise InputError(
-            f"{id_prefix!r} matches {len(ids)} snapshots: {', '.join(ids[:4])}{', ...' if len(ids) > 4 else ''}",
-            remedy="give more characters of the id",
-        )
+    ids = sorted({entry.id for entry in entries if is_name_of_snapshot(name, entry.id)})
+    check_name_unambiguous(name, ids)
     if not ids:
-        raise _unknown_id_error(catalogs, id_prefix)
+        raise _unknown_id_error(catalogs, name)
     copies = [entry for entry in entries if entry.id == ids[0]]
     best = _best_copy(copies)
     if best.invalid_reason and not damaged:
@@ -452,24 +455,24 @@ def _find_by_id(catalogs: Sequence[Catalog], id_prefix: str, *, damaged: bool) -
     return best
 
 
-def _unknown_id_error(catalogs: Sequence[Catalog], id_prefix: str) -> InputError:
+def _unknown_id_error(catalogs: Sequence[Catalog], name: str) -> InputError:
     for catalog in catalogs:
         for ignored in catalog.ignored:
-            if id_prefix and ignored.id.startswith(id_prefix):
+            if is_name_of_snapshot(name, ignored.id):
                 return InputError(
                     Message(f"the manifest of {ignored.id} in {catalog.store} can't be used: ", ignored.reason),
                     remedy=ignored.remedy or "use another snapshot, or its manifest in another store",
                 )
     for catalog in catalogs:
         for entry in catalog.deleted:
-            if id_prefix and entry.id.startswith(id_prefix):
+            if is_name_of_snapshot(name, entry.id):
                 return InputError(
                     f"snapshot {entry.id} was deleted or damaged in {catalog.store}",
                     state="nothing was touched; it can be recovered",
                     remedy=Message("run `", lost_snapshots_remedy(catalog), "`"),
                 )
     return InputError(
-        f"no snapshot's id starts with {id_prefix[:60]!r} in {', '.join(catalog.store for catalog in catalogs)}",
+        f"no snapshot's id starts or ends with {name[:60]!r} in {', '.join(catalog.store for catalog in catalogs)}",
         remedy=Message(
             Command("snapshots list").in_backticks, " shows the ids; or use latest, or 'before 2026-11-24T14:30'"
         ),

@@ -36,7 +36,12 @@ from tasks.snapshots.catalog.retention import (
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.catalog.sidecars import sidecar_key_prefix
-from tasks.snapshots.format.manifest import manifest_key, parse_snapshot_id_time
+from tasks.snapshots.format.manifest import (
+    check_name_unambiguous,
+    manifest_key,
+    parse_snapshot_id_time,
+    shorten_snapshot_id,
+)
 from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore
 from tasks.snapshots.stores.phase import StorePhase
 
@@ -103,19 +108,26 @@ def review_retention(
     return RetentionReview(catalog, decisions, _find_old_orphans(store, catalog, now), now)
 
 
-def check_snapshots_exist(catalogs: Iterable[Catalog], named: Collection[str]) -> None:
-    """Check that all named snapshots exist.
+def resolve_snapshot_names(catalogs: Iterable[Catalog], names: Collection[str]) -> list[str]:
+    """Return the complete id of each snapshot that is named by its id, or by the end of it.
+
+    The start of an id is not enough for a removal: a day or an hour may match another snapshot than was meant.
 
     Raises:
-        InputError: No store has one of them.
+        InputError: No store has one of them, or a name matches several.
     """
-    known_ids = {candidate.id for catalog in catalogs for candidate in _retention_candidates(catalog)}
-    for snapshot_id in named:
-        if snapshot_id not in known_ids:
+    known_ids = sorted({candidate.id for catalog in catalogs for candidate in _retention_candidates(catalog)})
+    named_ids = []
+    for name in names:
+        ids = [snapshot_id for snapshot_id in known_ids if name in (snapshot_id, shorten_snapshot_id(snapshot_id))]
+        check_name_unambiguous(name, ids)
+        if not ids:
             raise InputError(
-                f"no store that answered has a snapshot {snapshot_id[:60]!r}",
-                remedy=Message("give the complete id, as in ", Command("snapshots list").in_backticks),
+                f"no store that answered has a snapshot {name[:60]!r}",
+                remedy=Message("give its id as in ", Command("snapshots list").in_backticks),
             )
+        named_ids += ids
+    return named_ids
 
 
 def has_recent_scheduled_backup(review: RetentionReview) -> bool:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 import secrets
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -21,7 +22,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from tasks.errors import ManifestError
+from tasks.errors import InputError, ManifestError
 from tasks.etcd.members import HashKV
 from tasks.hosts.json_records import JsonRecordFormat
 from tasks.timelines.record import Timeline, TimelineNumber
@@ -181,6 +182,34 @@ def is_snapshot_id(text: str) -> bool:
     with suppress(ValueError):  # not a date, such as the 30th of February
         return _SNAPSHOT_ID_PATTERN.fullmatch(text) is not None and bool(datetime.fromisoformat(text[:16]))
     return False
+
+
+def shorten_snapshot_id(snapshot_id: str) -> str:
+    """Return the random end of an id, ``4f2a9c1e``, by which people name a snapshot; ``@REVISION`` stays after it.
+
+    Any other name, such as that of a file, is returned as it is.
+    """
+    if not is_snapshot_id(snapshot_id.partition("@")[0]):
+        return snapshot_id
+    return snapshot_id.partition("-")[2]
+
+
+def is_name_of_snapshot(name: str, snapshot_id: str) -> bool:
+    """Whether a name is this id, its random end, or its start. It may be the name of other snapshots, too."""
+    return bool(name) and (name == shorten_snapshot_id(snapshot_id) or snapshot_id.startswith(name))
+
+
+def check_name_unambiguous(name: str, ids: Sequence[str]) -> None:
+    """Check that at most one id has matched a name.
+
+    Raises:
+        InputError: Several have.
+    """
+    if len(ids) > 1:
+        raise InputError(
+            f"{name!r} matches {len(ids)} snapshots: {', '.join(ids[:4])}{', ...' if len(ids) > 4 else ''}",
+            remedy="give the complete id",
+        )
 
 
 def manifest_key(snapshot_id: str) -> str:

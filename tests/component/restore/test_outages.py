@@ -238,7 +238,7 @@ def test_a_command_line_restore_finishes_when_the_server_dies(
     )
     assert run.stderr
     early_stderr = b""
-    while b"== stop and hold" not in early_stderr and (line := run.stderr.readline()):
+    while b"stop all members" not in early_stderr and (line := run.stderr.readline()):
         early_stderr += line
     server.kill()
     try:

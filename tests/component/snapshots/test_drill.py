@@ -52,7 +52,7 @@ def test_a_drill_needs_only_the_store_and_the_key_and_finds_damage(
     def drill_with(keys: DecryptionKeys) -> DrillOutcome:
         reported_phases.clear()
         with subscribe_to_progress(
-            lambda event: reported_phases.append(str(event.text)) if event.kind == "done" else None
+            lambda event: reported_phases.append(str(event.text)) if event.kind == "phase-done" else None
         ):
             return run_drill(Drill(entry, store, keys, release, scratch_parent))
 

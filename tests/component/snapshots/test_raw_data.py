@@ -238,7 +238,7 @@ def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_reporte
     (data_dir / MEMBER_DB_PATH).parent.mkdir()
     shutil.copyfile(copy.database, data_dir / MEMBER_DB_PATH)
     assert read_directory(reader, data_dir).has_whole_log, "an intact database shows that it was not applied"
-    assert emit.call_args.args[0] == "info"
+    assert emit.call_args.args[0] == "detail"
 
 
 def test_a_database_from_the_leader_that_was_not_renamed_yet_is_used(

@@ -14,7 +14,7 @@ from tests.support.robustness.statements import Document
 
 _NOTHING_LOST = r"\b(nothing|no writes?|no data) (is|are|was|were|will be) lost"
 _ALL_WRITES_KEPT = r"restored data has all writes"
-_HEALTHY = r"^\S+: healthy[,;]"
+_HEALTHY = r"^\S+: healthy\b"
 
 
 def check_output(output: str) -> None:
@@ -33,7 +33,7 @@ def check_text(command: Sequence[str], report: Document, text: str) -> None:
     if command[0] == "check-cluster":
         _check_verdict(report, text)
     elif command[0] == "snapshot-backup":
-        _require_line(text, f"snapshot {report['snapshot']} stored")
+        _require_line(text, f"snapshot {report['snapshot'].rpartition('-')[2]} stored")
     elif command[0] in ("add-member", "replace-member"):
         _check_previous_data(report, text)
     elif command[0] == "disaster-restore" and report["applied"]:

@@ -37,9 +37,9 @@ def test_bare_hosts_get_user_release_certificates_and_settings_before_any_start(
     assert [phase.name for phase in plan.phases] == [
         "prepare the hosts",
         "create the data directories",
-        "choose the data of the members",
+        "assign the data directories to the members",
         "start the members",
-        "wait until the member is ready",
+        "wait until the members are ready",
     ]
     assert [step.name for step in plan.phases[0].steps_on("etcd-02")] == ["account", "release", "pki", "config"]
     assert all(phase.hosts == ("etcd-01", "etcd-02", "etcd-03") for phase in plan.phases)

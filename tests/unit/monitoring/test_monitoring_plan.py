@@ -55,8 +55,12 @@ def test_a_new_host_is_installed_configured_started_verified_and_tested_in_this_
     assert {phase.hosts for phase in host_phases} == {("10.0.0.21",)}
     assert [(phase.task, phase.name, [step.name for step in phase.steps]) for phase in host_phases] == [
         ("install-programs", "prepare the monitoring host", accounts_and_releases),
-        ("configure-programs", "configure", ["grafana-password", *(f"{service}-config" for service in services)]),
-        ("start-programs", "start or reload", [f"{service}-run" for service in services]),
+        (
+            "configure-programs",
+            "configure the monitoring",
+            ["grafana-password", *(f"{service}-config" for service in services)],
+        ),
+        ("start-programs", "start or reload the monitoring", [f"{service}-run" for service in services]),
         ("verify-targets", "verify", ["targets"]),
         ("verify-grafana", "verify Grafana", ["grafana"]),
         ("test-receivers", "test the receivers", ["receivers"]),

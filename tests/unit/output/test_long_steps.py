@@ -13,10 +13,10 @@ from tasks.output.progress import (
 )
 
 
-def wait_for_info_lines(events: list[ProgressEvent], count: int) -> list[str]:
+def wait_for_reminders(events: list[ProgressEvent], count: int) -> list[str]:
     limit = time.monotonic() + 60
     while (
-        len(lines := [str(format_progress_event(event)) for event in events if event.kind == "info"]) < count
+        len(lines := [str(format_progress_event(event)) for event in events if event.kind == "progress"]) < count
         and time.monotonic() < limit
     ):
         time.sleep(0.01)
@@ -29,13 +29,13 @@ def test_a_slow_step_is_reported_repeatedly_until_it_ends() -> None:
         emit("start", "short", host="b", step="b/short")
         emit("done", "short", host="b", step="b/short")
         emit("start", "wait until the member is ready", host="a", step="a/gate")
-        reminders = wait_for_info_lines(events, 2)
+        reminders = wait_for_reminders(events, 2)
         assert all(
             line.startswith("   a: wait until the member is ready: still running after ") for line in reminders
         ), reminders
         emit("failed", "wait until the member is ready", host="a", step="a/gate")
         emit("start", "left behind by an error", host="a")
         emit("phase", "the way back")
-        count = len(wait_for_info_lines(events, 0))
+        count = len(wait_for_reminders(events, 0))
         time.sleep(1.2)
-        assert len(wait_for_info_lines(events, 0)) == count
+        assert len(wait_for_reminders(events, 0)) == count

@@ -162,7 +162,7 @@ def test_a_step_for_the_whole_cluster_is_done_only_after_its_work(
 
     with subscribe_to_progress(lambda event: kinds.append(event.kind)):
         run_phases([ClusterPhase("verify", "verify", (Step("", "verify", "verify"),), work, reports_steps)], context)
-    assert kinds == ["phase", *expected]
+    assert kinds == ["phase", *expected, "phase-done"]
 
 
 def test_replanned_stages_replace_the_forecast(hosts: LocalHosts, context: RunContext) -> None:

@@ -25,7 +25,7 @@ def make_report(**changes: object) -> RestoreReport:
         applied=True,
         restored=RestoredTimeline.from_timeline(timeline),
         members=[MemberModel.from_status(status) for status in state.statuses.values()],
-        phases=[PhaseTiming(phase="stop and hold all members", seconds=3.3)],
+        phases=[PhaseTiming(phase="stop all members", seconds=3.3)],
         seconds_until_writable=20.5,
         seconds_until_verified=29.0,
         undo=UNDO,
@@ -53,7 +53,7 @@ def test_the_markdown_has_the_members_the_phases_and_who_has_asked_why() -> None
     report = make_report()
     markdown = format_markdown([*report.render(), *report.render_details()])
     assert "| etcd-01 |" in markdown
-    assert "| stop and hold all members | 3.3 |" in markdown
+    assert "| stop all members | 3.3 |" in markdown
     assert "requested by J. Doe: a bad write" in markdown
     assert f"\n{UNDO}\n```" in markdown
 

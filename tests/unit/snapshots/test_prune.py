@@ -20,8 +20,8 @@ from tasks.snapshots.catalog.prune import (
     MAX_CAPTURE_DURATION,
     RetentionReview,
     apply_prune_step,
-    check_snapshots_exist,
     plan_prune,
+    resolve_snapshot_names,
     review_retention,
 )
 from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
@@ -264,7 +264,7 @@ def test_the_newest_the_last_verified_and_pinned_snapshots_cannot_be_removed_by_
         with pytest.raises(Refused, match=reason):
             review_store(store, named=[manifest.id])
     with pytest.raises(InputError, match="no store that answered has a snapshot '2026'"):
-        check_snapshots_exist([read_store_catalog(store)], ["2026"])
+        resolve_snapshot_names([read_store_catalog(store)], ["2026"])
 
 
 def test_without_a_trusted_key_nothing_is_removed_and_a_note_says_why(store: DirectoryStore) -> None:
