@@ -119,7 +119,7 @@ def option(help: str | Message, default: Any = ..., **attributes: Any) -> Any:
 
 #: Ways to specify a snapshot.
 SNAPSHOT_SELECTOR_HELP = (
-    "`latest`, an id or its first characters, 'before 2026-11-24T14:30', or the state 'at 2026-11-24 14:32:10' or 'at "
+    "`latest`, an id, its end or its start, 'before 2026-11-24T14:30', or the state 'at 2026-11-24 14:32:10' or 'at "
     "revision 123456' (times are UTC)"
 )
 

@@ -106,7 +106,7 @@ def report_bootstrap(
         previous_data=_list_previous_data(comparison) if comparison else [],
         loss=LossModel.from_result(comparison) if comparison else None,
         cluster_argument=cluster.cli_argument,
-        first_steps=tuple(_first_steps(cluster)) if is_new else (),
+        first_steps=tuple(list_first_steps(cluster)) if is_new else (),
     )
 
 
@@ -114,8 +114,8 @@ def _list_previous_data(comparison: DataComparison) -> list[str]:
     return list(dict.fromkeys(copy.snapshot for copy in comparison.compared if copy.host and copy.snapshot))
 
 
-def _first_steps(cluster: Cluster) -> Iterator[CommandLine]:
-    """What to do with a new cluster."""
+def list_first_steps(cluster: Cluster) -> Iterator[CommandLine]:
+    """Yield what to do with a new cluster."""
     yield CommandLine(Command("client-certificate", "my-app", cluster=cluster), "to connect an application")
     purpose = "to take the first backup"
     if not cluster.snapshots.stores:

@@ -212,7 +212,8 @@ class RestoreReport(PlannedReport):
             yield from self._render_failed_api_servers()
 
     def render_details(self) -> Iterator[Block]:
-        """Yield who has requested the restore, and why."""
+        """Yield how long each phase took, who has requested the restore, and why."""
+        yield render_timings(self.phases)
         if self.restored:
             requester = self.restored.requested_by or "an unnamed user"
             yield Text(f"requested by {requester}: {self.restored.reason or 'no reason given'}")
@@ -228,7 +229,6 @@ class RestoreReport(PlannedReport):
             headline += f"; but Kubernetes does not work on {', '.join(self.api_servers_failed)}"
         yield Headline(headline, "warning" if self.exit_code else "ok")
         yield render_members(self.members)
-        yield render_timings(self.phases)
         yield from render_api_endpoint(self.api_endpoint)
         if self.data_time:
             yield Text(f"the restored data is as of {self.data_time}")

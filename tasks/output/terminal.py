@@ -192,7 +192,7 @@ def _print_table(console: Console, table: Table) -> None:
 
 def _drop_columns(table: Table, width: int) -> Table:
     """Leave out the empty columns; then, from the right and until the table fits, those that are no narrow columns."""
-    columns = [column for column, cells in enumerate(zip(table.headings, *table.text_rows, strict=True)) if any(cells)]
+    columns = [column for column, cells in enumerate(zip(*table.text_rows, strict=True)) if any(cells)]
     required_headings = table.narrow_columns or table.headings
     optional_columns = [column for column in columns if table.headings[column] not in required_headings]
     while optional_columns and not _can_fit(_select_columns(table, columns), width):

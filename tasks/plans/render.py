@@ -21,11 +21,11 @@ def render_plan(plan: Plan, place: str = "host") -> Iterator[Block]:
     Args:
         place: What the steps are applied to: ``host`` or ``store``.
     """
-    yield from render_plan_summary(plan, place)
+    yield from render_plan_opening(plan, place)
     yield from render_plan_steps(plan, place)
 
 
-def render_plan_summary(plan: Plan, place: str = "host") -> Iterator[Block]:
+def render_plan_opening(plan: Plan, place: str = "host") -> Iterator[Block]:
     """Yield the headline and the notes: what a run shows before its phases. For ``place``, see :func:`render_plan`."""
     if plan.empty:
         yield Headline(f"{plan.cluster}: nothing to do.")
@@ -99,8 +99,8 @@ def _list_steps(title: str, lines: list[str | Message]) -> Notes:
 
 
 def announce_plan(plan: Plan) -> None:
-    """Show a plan that is about to be applied: its summary to everyone, and its steps in logs."""
-    emit_blocks("info", render_plan_summary(plan))
+    """Show a plan that is about to be applied: its opening to everyone, and its steps in logs."""
+    emit_blocks("info", render_plan_opening(plan))
     emit_blocks("detail", render_plan_steps(plan))
 
 

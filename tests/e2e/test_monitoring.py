@@ -63,7 +63,7 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
         "prepare the monitoring host",
         "configure the monitoring",
         "start or reload the monitoring",
-        "verify",
+        "verify that Prometheus scrapes the members",
         "verify Grafana",
         "test the receivers",
     ]

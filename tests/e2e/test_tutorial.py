@@ -148,7 +148,7 @@ def test_the_tutorial_builds_backs_up_and_restores_a_cluster(newcomer: TutorialR
     for host in hosts:
         host.exec("systemctl stop etcd; rm -r /var/lib/etcd/*")
     output = reader.run_chapter("5")
-    assert "etcd is inactive" in output
+    assert "diagnosis: no-data" in output
     assert "exit code 1" in output
     assert "clients could write" in output
     assert etcdctl(hosts[2], "get greeting --print-value-only").strip() == "hello"

@@ -11,6 +11,7 @@ from deployments.cli.discover import parse_discovered_etcd
 from deployments.cli.etcdctl_variables import read_endpoint_urls, render_certificate_section, render_login_section
 from deployments.cli.ssh_config import SshConfigEntry
 from tasks.errors import InputError
+from tests.support.cli.outputs import invoke
 from tests.support.config.cluster_files import parse_cluster_text
 
 KUBEADM = """ETCD_ADVERTISE_CLIENT_URLS=https://10.0.0.21:2379
@@ -155,3 +156,10 @@ def test_without_a_ca_the_trust_store_of_the_machine_is_used(monkeypatch: pytest
 )
 def test_the_password_becomes_a_reference(variables: dict[str, str], reference: str) -> None:
     assert render_login_section(variables) == [f"client_login: {{user: root, password: {reference}}}"]
+
+
+def test_an_invalid_name_is_refused_before_any_question_and_names_no_file() -> None:
+    result = invoke(["init", "Prod_B", "10.0.0.11"])
+    assert result.exit_code == 2
+    assert "'Prod_B' can't be the name of a cluster" in result.output
+    assert "Prod_B.yaml" not in result.output

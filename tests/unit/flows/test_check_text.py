@@ -71,6 +71,7 @@ def test_causes_come_first_and_then_one_numbered_line_for_each_step() -> None:
         "  Or: If it is lost: etcd-flows locks prod-a",
     ]
     report = CheckReport.from_findings("prod-a", (), advice)
-    assert str(report).splitlines()[:6] == ["prod-a: etcd-02 stopped.", "  - etcd-02: no space | 1. left", *steps]
+    lines = str(report).splitlines()
+    assert (lines[:3], lines[-4:]) == (["prod-a: etcd-02 stopped.", "", "  - etcd-02: no space | 1. left"], steps)
     refusal = format_plain(render_error(advice.to_error()))
     assert refusal.splitlines()[2:] == ["  what to do:", *(f"  {step}" for step in steps)]

@@ -61,7 +61,7 @@ def test_a_new_host_is_installed_configured_started_verified_and_tested_in_this_
             ["grafana-password", *(f"{service}-config" for service in services)],
         ),
         ("start-programs", "start or reload the monitoring", [f"{service}-run" for service in services]),
-        ("verify-targets", "verify", ["targets"]),
+        ("verify-targets", "verify that Prometheus scrapes the members", ["targets"]),
         ("verify-grafana", "verify Grafana", ["grafana"]),
         ("test-receivers", "test the receivers", ["receivers"]),
     ]

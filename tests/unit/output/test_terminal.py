@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
-import pty
 import re
 import shlex
-import struct
 import subprocess
 import sys
-import termios
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import redirect_stderr, redirect_stdout, suppress
+from collections.abc import Iterable
 from pathlib import Path
 
 import click
@@ -26,38 +20,13 @@ from deployments.cli.output import print_blocks, show_progress
 from tasks.output.blocks import Block, CommandLine, Headline, Table, Text, Verbatim
 from tasks.output.progress import ProgressMeter, emit
 from tests.support.cli.outputs import invoke
+from tests.support.cli.terminal import open_pty, read_until_closed, run_on_terminal
 
 RESTORE = [
     *("etcd-flows", "disaster-restore", "/srv/my clusters/it's; prod-a.yaml", "--snapshot", "at 2026-12-17 14:32:07"),
     *("--without", "etcd-01,etcd-02", "--reason", "$HOME (all of it) is gone, really.", "--confirm", "prod-a"),
 ]
 SNAPSHOT_ID = "20261217T143207Z-4f2a9c1e"
-
-
-def open_pty(width: int) -> tuple[int, int]:
-    screen, program = pty.openpty()
-    fcntl.ioctl(program, termios.TIOCSWINSZ, struct.pack("4H", 24, width, 0, 0))
-    return screen, program
-
-
-def read_until_closed(screen: int) -> str:
-    output = b""
-    with suppress(OSError), os.fdopen(screen, "rb", buffering=0) as stream:
-        while chunk := stream.read(4096):
-            output += chunk
-    return output.decode().replace("\r\n", "\n")
-
-
-def run_on_terminal(action: Callable[[], object], width: int = 80, **environ: str) -> str:
-    """Return all that an action writes to a terminal, with its control sequences."""
-    screen, program = open_pty(width)
-    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
-        for name, value in {"TERM": "xterm", "NO_COLOR": "", "COLUMNS": str(width), **environ}.items():
-            patch.setenv(name, value)
-        output = pool.submit(read_until_closed, screen)
-        with os.fdopen(program, "w", encoding="utf-8") as stream, redirect_stdout(stream), redirect_stderr(stream):
-            action()
-        return output.result()
 
 
 def show(blocks: Iterable[Block], width: int = 80) -> str:
@@ -96,14 +65,29 @@ def test_settings_and_addresses_are_unchanged() -> None:
     assert show([Verbatim(settings), Text("[fd00::1] [bold] :smile:")]) == f"{settings}\n[fd00::1] [bold] :smile:\n"
 
 
-@pytest.mark.parametrize(("width", "parts"), [(35, 0), (55, 2), (80, 1), (200, 1)])
-def test_a_table_fits_and_cuts_neither_ids_nor_commands(width: int, parts: int) -> None:
-    result = "its unit is masked: see `systemctl cat etcd` there"
-    output = show([Table.of(("snapshot", "host", "result"), [(SNAPSHOT_ID, "[fd00::1]", result)])], width)
-    rows = split_into_rows(output, width)
-    for word in (SNAPSHOT_ID, "[fd00::1]", "`systemctl cat etcd`", "masked:", "there"):
-        assert any(word in row for row in rows), output
-    assert sum("─" in row for row in rows) == parts, "it is split if necessary; at worst, each row is a paragraph"
+@pytest.mark.parametrize(
+    ("width", "headings"),
+    [
+        (200, "snapshot size time result"),
+        (90, "snapshot size time result"),
+        (80, "snapshot size result"),
+        (60, "snapshot result"),
+        (40, f"snapshot {SNAPSHOT_ID}"),  # each row is a paragraph
+    ],
+)
+def test_a_table_drops_optional_columns_from_the_right_and_wraps_no_value(width: int, headings: str) -> None:
+    time, result = "2026-12-17 14:32:07 UTC", "its unit is masked: see `systemctl cat etcd` there"
+    table = Table.of(
+        ("snapshot", "size", "time", "result"),
+        [(SNAPSHOT_ID, "20.0 KiB", time, result)],
+        narrow_columns=("snapshot", "result"),
+    )
+    rows = split_into_rows(show([table], width), width)
+    assert rows[0].split() == headings.split()
+    assert sum("─" in row for row in rows) <= 1, "it is never split"
+    for value in (SNAPSHOT_ID, "`systemctl cat etcd`", "there"):
+        assert any(value in row for row in rows), rows
+    assert all(time in row for row in rows if "14:32:07" in row)
 
 
 @pytest.mark.parametrize(
@@ -184,9 +168,9 @@ def test_a_terminal_gets_a_bar_per_host_that_disappears_at_the_end(clock: list[f
 def test_a_pipe_gets_one_progress_line_in_five_seconds(clock: list[float], capsys: pytest.CaptureFixture[str]) -> None:
     copy_slowly(clock, 12, ["etcd-01", "etcd-02"])
     assert capsys.readouterr().err.splitlines() == [
-        "   etcd-01: copying snapshot: 5.0 MiB of 12.0 MiB, 1.0 MiB/s, 7.0 s left",
-        "   halfway",
-        "   etcd-01: copying snapshot: 10.0 MiB of 12.0 MiB, 1.0 MiB/s, 2.0 s left",
+        "    etcd-01: copying snapshot: 5.0 MiB of 12.0 MiB, 1.0 MiB/s, 7.0 s left",
+        "    halfway",
+        "    etcd-01: copying snapshot: 10.0 MiB of 12.0 MiB, 1.0 MiB/s, 2.0 s left",
     ]
 
 

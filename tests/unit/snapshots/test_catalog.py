@@ -12,6 +12,7 @@ from tasks.errors import InputError, Refused
 from tasks.snapshots.capture.member import SnapshotCapture, build_source_facts
 from tasks.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
 from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
+from tasks.snapshots.catalog.prune import resolve_snapshot_names
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.sidecars import (
     VerifiedContents,
@@ -282,6 +283,23 @@ def test_a_time_that_could_be_misread_is_refused(text: str) -> None:
 )
 def test_times_in_iso_format_are_parsed_as_utc(text: str) -> None:
     assert parse_utc_time(text) == NOW
+
+
+def test_the_end_of_an_id_finds_the_snapshot_unless_another_id_has_it_too(store: DirectoryStore) -> None:
+    older = add_stored_snapshot(store, NOW - HOUR, 0x4F2A9C1E)
+    add_stored_snapshot(store, NOW, 1)
+    catalogs = [read_store_catalog(store)]
+    assert find_snapshot(catalogs, "4f2a9c1e").id == older.id
+    assert resolve_snapshot_names(catalogs, ["4f2a9c1e"]) == [older.id]
+    with pytest.raises(InputError, match="no snapshot's id"):
+        find_snapshot(catalogs, "9c1e")
+
+    add_stored_snapshot(store, NOW, 0x4F2A9C1E)
+    catalogs = [read_store_catalog(store)]
+    with pytest.raises(InputError, match="matches 2 snapshots"):
+        find_snapshot(catalogs, "4f2a9c1e")
+    with pytest.raises(InputError, match="matches 2 snapshots"):
+        resolve_snapshot_names(catalogs, ["4f2a9c1e"])
 
 
 def test_a_unique_prefix_of_an_id_finds_the_snapshot(store: DirectoryStore) -> None:
