@@ -357,7 +357,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     assert "[backups degraded](" in site.request("GET", page)["data"]
     run_drill_with_named_tasks(site)
     (snapshot,) = assert_all_snapshots_are_listed(site)
-    assert snapshot in backup["message"]
+    assert f"snapshot {snapshot[-8:]} stored" in backup["message"]
     assert site.trigger("check-cluster", "alpha")["code"] == 0
     line, details = (line for line in site.request("GET", page)["data"].splitlines() if line.startswith("| alpha"))
     assert "| 3." in details, "the version of etcd"

@@ -85,7 +85,8 @@ class RestoreListReport(Report):
             )
             for restore in self.restores
         ]
-        yield Table.of(("restored (UTC)", "from", "revision", "by", "reason"), rows)
+        headings = ("restored (UTC)", "from", "revision", "by", "reason")
+        yield Table.of(headings, rows, narrow_columns=("restored (UTC)", "from", "reason"))
 
 
 @click.command("list", cls=CommandWithProgress)

@@ -111,7 +111,7 @@ def test_list_shows_each_snapshot_once_with_all_stores_and_hides_nothing(cli: Sn
     lines = {line.split()[0]: line for line in result.stdout.splitlines() if line.strip()}
     assert "local, offsite" in lines[new.id[-8:]]
     assert re.search(r"local: opened, 1 h( \d+ min)? ago; offsite: stored", lines[new.id[-8:]])
-    assert " 1010 " in lines[new.id[-8:]]
+    assert lines[new.id[-8:]].endswith(" 1010")
     assert "2 d 2 h" in lines["4f2a9c1e"]
     assert lines["4f2a9c1e"].endswith("pinned")
     for manifest, store in ((forged, "offsite"), (broken, "local")):
