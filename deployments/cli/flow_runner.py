@@ -47,7 +47,7 @@ def run_flow_command(
         # Problems in the file are reported before any import that takes time.
         cluster = load_cluster(cluster_name).cluster
         cluster_argument = cluster.cli_argument
-        with show_progress(verbose=verbose, quiet=as_json):
+        with show_progress(verbose=verbose, quiet=as_json) as progress:
             api = _find_responding_api(verbose)
             flow = _import_flow(module_name)
             options = flow.options_class.from_parameters(parameters)
@@ -68,7 +68,7 @@ def run_flow_command(
         )
         _print_stderr(Message("interrupted: ", next_step))
         return 1
-    return print_report(report, as_json=as_json, verbose=verbose)
+    return print_report(report, as_json=as_json, verbose=verbose, shown_notes=progress.shown_notes)
 
 
 def _import_flow(module_name: str) -> DirectFlow[Any, Report]:

@@ -9,6 +9,7 @@ from tasks.host_names import format_host_names
 from tasks.messages import Message
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Block, Headline, Notes, Text, Verbatim
+from tasks.output.progress import emit_blocks
 from tasks.output.units import plural
 from tasks.plans.diagram import format_mermaid
 from tasks.plans.model import Phase, Plan, Stage
@@ -20,13 +21,28 @@ def render_plan(plan: Plan, place: str = "host") -> Iterator[Block]:
     Args:
         place: What the steps are applied to: ``host`` or ``store``.
     """
+    yield from render_plan_opening(plan, place)
+    yield from render_plan_steps(plan, place)
+
+
+def render_plan_opening(plan: Plan, place: str = "host") -> Iterator[Block]:
+    """Yield the headline and the notes: what a run shows before its phases. For ``place``, see :func:`render_plan`."""
     if plan.empty:
         yield Headline(f"{plan.cluster}: nothing to do.")
         yield Notes(plan.notes, label="note")
         return
-    yield from render_plan_cost(plan)
-    yield Headline(f"{plan.flow} {plan.cluster}: {_format_step_count(plan, place)} (plan {plan.digest[:12]})")
-    yield Notes(plan.all_notes, label="note")
+    if plan.summary:
+        yield from render_plan_cost(plan)
+    else:
+        yield _render_step_count(plan, place)
+    yield Notes(plan.notes, label="note")
+
+
+def render_plan_steps(plan: Plan, place: str = "host") -> Iterator[Block]:
+    """Yield the stages with their phases and steps. For ``place``, see :func:`render_plan`."""
+    if plan.summary:
+        yield Notes(plan.summary.details, label="note")
+        yield _render_step_count(plan, place)
     first_number = 1
     for stage in plan.stages:
         yield from _render_stage(stage, first_number, place)
@@ -40,9 +56,11 @@ def render_plan_cost(plan: Plan) -> Iterator[Block]:
         yield plan.summary.lines
 
 
-def _format_step_count(plan: Plan, place: str) -> str:
+def _render_step_count(plan: Plan, place: str) -> Headline:
     steps = plural(len(plan.steps), "step")
-    return f"{steps} on {plural(len(plan.hosts), place)}" if plan.hosts else steps
+    if plan.hosts:
+        steps += f" on {plural(len(plan.hosts), place)}"
+    return Headline(f"{plan.flow} {plan.cluster}: {steps} (plan {plan.digest[:12]})")
 
 
 def _render_stage(stage: Stage, first_number: int, place: str) -> Iterator[Block]:
@@ -93,6 +111,12 @@ def _list_steps(title: str, lines: list[str | Message]) -> Notes:
     if title:
         return Notes(lines, title)
     return Notes([Message("  ", line) for line in lines])
+
+
+def announce_plan(plan: Plan) -> None:
+    """Show a plan that is about to be applied: its opening to everyone, and its steps in logs."""
+    emit_blocks("info", render_plan_opening(plan))
+    emit_blocks("detail", render_plan_steps(plan))
 
 
 def publish_plan(plan: Plan, place: str = "host") -> None:
