@@ -20,7 +20,7 @@ from tasks.etcd.members import (
     cluster_with_running_settings,
     count_voters,
 )
-from tasks.etcd.tasks import get_cluster_view, get_member_status
+from tasks.etcd.tasks import get_cluster_view, get_cluster_view_if_leader_known, get_member_status
 from tasks.hosts.facts import HostFacts
 from tasks.messages import Command, Message
 from tasks.output.artifacts import publish_blocks
@@ -99,8 +99,11 @@ class MemberReports(NamedTuple):
 
 
 def get_member_reports(cluster: Cluster, facts: Mapping[str, HostFacts]) -> MemberReports:
-    """Ask the running members about the cluster."""
-    views, errors = run_on_hosts(hosts_with_running_member(cluster, facts), get_cluster_view.submit)
+    """Ask the running members about the cluster. They may elect a leader meanwhile, unless too many are stopped."""
+    stopped_count = sum(not host_facts.service.running for host_facts in facts.values())
+    can_elect_leader = len(cluster.hosts) - stopped_count >= cluster.quorum
+    get_view = get_cluster_view.submit if can_elect_leader else get_cluster_view_if_leader_known.submit
+    views, errors = run_on_hosts(hosts_with_running_member(cluster, facts), get_view)
     return MemberReports(attribute_corrupt_alarms(cluster_with_running_settings(cluster, facts), views), errors)
 
 

@@ -16,14 +16,14 @@ from tasks.etcd.endpoints import (
     read_endpoint_cert_expiries,
     scrape_endpoint_metrics,
 )
-from tasks.etcd.errors import FutureRevision, HistoryCompacted
+from tasks.etcd.errors import FutureRevision, HistoryCompacted, QuorumMissing
 from tasks.etcd.health import MemberMetrics, scrape_host_metrics
 from tasks.etcd.members import (
     ClusterView,
     HashKV,
     MemberStatus,
 )
-from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds import describe_log_location, get_host_kind
 from tasks.run import task
 from tasks.ssh.errors import is_transient_host_error
 
@@ -49,6 +49,20 @@ def get_member_status(member: MemberAddress) -> MemberStatus:
 def get_cluster_view(member: MemberAddress) -> ClusterView:
     """Read what a member reports about the whole cluster; changes nothing."""
     with _connect_with_outage_tracking(member) as connection:
+        return connection.view()
+
+
+@task("get-cluster-view", "view {host.name}", is_transient_host_error)
+def get_cluster_view_if_leader_known(host: Host) -> ClusterView:
+    """Like :func:`get_cluster_view`, but does not wait for an election.
+
+    Raises:
+        QuorumMissing: The member knows no leader.
+    """
+    with connect_member(host) as connection:
+        if not connection.status().has_leader:
+            remedy = f"{describe_log_location(host)} show the reason"
+            raise QuorumMissing(f"the member at {host.client_url} has no leader", host=host.name, remedy=remedy)
         return connection.view()
 
 

@@ -196,6 +196,8 @@ class MemberSnapshotCapture(SnapshotCapture):
             return None
 
     def _list_members(self) -> tuple[ManifestMember, ...]:
+        if self._via == "host" and not self._status_before.has_leader:  # etcdctl would only time out
+            return self._list_configured_members("there was no quorum")
         try:
             return to_manifest_members(self._connection.list_members())
         except BehindProxy:
@@ -204,6 +206,9 @@ class MemberSnapshotCapture(SnapshotCapture):
             return ()
         except EtcdFlowsError as error:
             reason = error.message if self._status_before.has_leader else "there was no quorum"
+            return self._list_configured_members(reason)
+
+    def _list_configured_members(self, reason: str | Message) -> tuple[ManifestMember, ...]:
         self._notes.append(f"the member list is that of the cluster file, since {reason!s}")
         return manifest_members_from_config(self._cluster, self._status_before)
 
