@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import inspect
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import CancelledError, ThreadPoolExecutor
@@ -162,6 +163,7 @@ class Run:
     Attributes:
         id: Identifies the run in locks, manifests and records.
         started: When it started.
+        started_monotonic: The same in seconds of the monotonic clock.
         changed: The subjects that it has started to change; the overview page is updated when it ends.
         unpublished_store_change: Set when it has added, removed or marked a snapshot, until that is published.
         shown_warnings: Those that :func:`warn_once` has shown.
@@ -182,6 +184,7 @@ class Run:
     def __init__(self) -> None:
         self.id = str(uuid.uuid4())
         self.started = datetime.now(UTC)
+        self.started_monotonic = time.monotonic()
         self.changed: set[LineSubject] = set()
         self.unpublished_store_change = threading.Event()
         self.shown_warnings: set[str] = set()

@@ -161,7 +161,7 @@ class RestoreReport(PlannedReport):
     phases: list[PhaseTiming] = Field(default_factory=list)
     """Those of this run that have succeeded."""
     seconds_until_writable: Seconds | None = None
-    """Since the members were stopped."""
+    """Since the members were stopped; if the cluster was down before, since the start of this run."""
     seconds_until_verified: Seconds | None = None
     seconds_without_api: Seconds | None = None
     """With kubeadm: from the start of the outage until all API servers were verified; null unless they were."""
@@ -183,6 +183,7 @@ class RestoreReport(PlannedReport):
     apply_command: RenderOnly[str | Message] = ""
     data_time: RenderOnly[str] = ""
     has_api_servers: RenderOnly[bool] = False
+    was_down: RenderOnly[bool] = False
 
     @property
     def exit_code(self) -> int:
@@ -247,16 +248,15 @@ class RestoreReport(PlannedReport):
     def _render_outage(self) -> Iterator[Block]:
         if self.seconds_until_writable is None:
             return
+        start = "the start of this run" if self.was_down else "the members were stopped"
         if self.has_api_servers:
             api_outage = "it is unknown for how long the Kubernetes API is or was unavailable"
             if self.seconds_without_api is not None:
                 api_outage = f"the Kubernetes API was unavailable for up to {self.seconds_without_api:.1f} s"
                 api_outage += " during this restore"
-            yield Text(
-                f"{api_outage}; etcd accepted writes {self.seconds_until_writable:.1f} s after its members were stopped"
-            )
+            yield Text(f"{api_outage}; etcd accepted writes {self.seconds_until_writable:.1f} s after {start}")
             return
-        outage = f"clients could write {self.seconds_until_writable:.1f} s after the members were stopped"
+        outage = f"clients could write {self.seconds_until_writable:.1f} s after {start}"
         if self.seconds_until_verified is not None:
             outage += f"; verified after {self.seconds_until_verified:.1f} s"
         yield Text(outage)
@@ -344,9 +344,10 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         restored=RestoredTimeline.from_timeline(restore.data.timeline),
         members=_read_members(restore.cluster.with_only_hosts(restored_hosts)),
         phases=PhaseTiming.from_outcome(outcome),
-        seconds_until_writable=outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE),
-        seconds_until_verified=outcome.seconds_between(Milestone.STOPPED, Milestone.VERIFIED),
-        seconds_without_api=_measure_api_outage(outcome),
+        seconds_until_writable=restore.measure_outage(outcome, Milestone.WRITABLE),
+        seconds_until_verified=restore.measure_outage(outcome, Milestone.VERIFIED),
+        seconds_without_api=_measure_api_outage(restore, outcome),
+        was_down=restore.was_down,
         safety_snapshot=previous_data.snapshot if previous_data else outcome.safety_snapshot,
         loss=None if restore.request.clone else LossModel.from_result(comparison),
         undo=_build_undo_command(restore, comparison),
@@ -360,12 +361,12 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
     )
 
 
-def _measure_api_outage(outcome: Outcome) -> float | None:
+def _measure_api_outage(restore: Restore, outcome: Outcome) -> float | None:
     """Seconds from the hooks, which stop the API servers before the members, until all of them worked again."""
     if outcome.unverified_api_servers:
         return None
     start = Milestone.CLIENTS_STOPPED if outcome.has_started(Milestone.CLIENTS_STOPPED) else Milestone.STOPPED
-    return outcome.seconds_between(start, Milestone.API_CHECKED)
+    return restore.measure_outage(outcome, Milestone.API_CHECKED, since=start)
 
 
 @task("read-members")

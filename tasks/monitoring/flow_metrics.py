@@ -92,7 +92,7 @@ _DEFINITIONS: tuple[tuple[MetricGroup, str, str], ...] = (
     ("restore", "restore_success", "1 if the last disaster-restore ended with a verified cluster, else 0."),
     ("restore", "restore_ended_timestamp_seconds", "When the last disaster-restore ended."),
     ("restore", "restore_writable_seconds", "Time without writes in the last restore."),
-    ("restore", "restore_proven_seconds", "Time from the first stop to the verified cluster in the last restore."),
+    ("restore", "restore_proven_seconds", "Time from the outage to the verified cluster in the last restore."),
     ("file", "rto_target_seconds", "Maximum duration of a restore (drill.rto in the cluster file)."),
     ("file", "backup_age_limit_seconds", "Maximum age of the newest backup in a store."),
     ("file", "drill_age_limit_seconds", "Maximum age of the last successful drill."),
@@ -292,8 +292,8 @@ def restore_result_metrics(
     """The result of a disaster-restore.
 
     Args:
-        writable: Seconds from the first stop until clients could write; None if this run did not get that far.
-        verified: Seconds from the first stop until the cluster was verified; None if this run did not get that far.
+        writable: Seconds without service until clients could write; None if this run did not get that far.
+        verified: Seconds from the same start until the cluster was verified; None if this run did not get that far.
     """
     values: dict[str, float | None] = {
         "restore_success": int(succeeded),

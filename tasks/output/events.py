@@ -80,7 +80,8 @@ EVENT_DESCRIPTIONS: Mapping[EventName, tuple[str, str]] = {
     "restore.started": ("a run starts or resumes a restore, before it stops any member", _RESTORE),
     "restore.completed": (
         "the restored cluster was verified",
-        f"{_RESTORE}, seconds (from the stop until clients could write; null if the restore took several runs)",
+        f"{_RESTORE}, seconds (until clients could write: from the stop, or from the start of the run if the cluster "
+        "was down)",
     ),
     "restore.failed": (
         "a restore failed after it had started",

@@ -358,6 +358,11 @@ class Outcome:
         """Whether a phase with this milestone has run, successfully or not."""
         return any(record.phase.milestone == milestone for record in self.records)
 
+    def find_success(self, milestone: str) -> float | None:
+        """When the first phase with this milestone has succeeded, on the monotonic clock; None if none has."""
+        successes = (record for record in self.records if record.succeeded)
+        return next((record.ended for record in successes if record.phase.milestone == milestone), None)
+
     def seconds_between(self, first: str, last: str) -> float | None:
         """Seconds from the start of the phase with one milestone to the first success of a phase with another one.
 
@@ -365,10 +370,10 @@ class Outcome:
             None if one of the two was not in this run.
         """
         starts = [record.started for record in self.records if record.phase.milestone == first]
-        ends = [record.ended for record in self.records if record.phase.milestone == last and record.succeeded]
-        if not starts or not ends:
+        end = self.find_success(last)
+        if not starts or end is None:
             return None
-        return ends[0] - starts[0]
+        return end - starts[0]
 
 
 class NoLock(ClusterLock):

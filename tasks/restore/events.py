@@ -23,15 +23,15 @@ def publish_start_and_failure(restore: Restore, context: RunContext) -> Iterator
     except EtcdFlowsError as error:
         failure = {"why": error.summary, "state": error.state, "next": error.remedy}
         publish_event("restore.failed", restore.cluster.name, {**_event_payload(restore), **failure})
-        _publish_outage_metrics(context, succeeded=False)
+        _publish_outage_metrics(restore, context, succeeded=False)
         raise
 
 
 def publish_completion(restore: Restore, context: RunContext) -> None:
     """Send ``restore.completed``, and publish how long the outage took."""
-    seconds = context.outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE)
+    seconds = restore.measure_outage(context.outcome, Milestone.WRITABLE)
     publish_event("restore.completed", restore.cluster.name, {**_event_payload(restore), "seconds": seconds})
-    _publish_outage_metrics(context, succeeded=True)
+    _publish_outage_metrics(restore, context, succeeded=True)
 
 
 def _event_payload(restore: Restore) -> dict[str, str]:
@@ -44,13 +44,13 @@ def _event_payload(restore: Restore) -> dict[str, str]:
     }
 
 
-def _publish_outage_metrics(context: RunContext, *, succeeded: bool) -> None:
+def _publish_outage_metrics(restore: Restore, context: RunContext, *, succeeded: bool) -> None:
     """Publish metrics, if members were stopped. The stores are not read, since that could take long."""
     outcome = context.outcome
     if not outcome.has_started(Milestone.STOPPED):
         return
-    until_writable = outcome.seconds_between(Milestone.STOPPED, Milestone.WRITABLE)
-    until_verified = outcome.seconds_between(Milestone.STOPPED, Milestone.VERIFIED)
+    until_writable = restore.measure_outage(outcome, Milestone.WRITABLE)
+    until_verified = restore.measure_outage(outcome, Milestone.VERIFIED)
     update = restore_result_metrics(
         datetime.now(UTC), succeeded=succeeded, writable=until_writable, verified=until_verified
     )

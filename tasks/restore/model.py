@@ -18,7 +18,9 @@ from tasks.install.data_dirs import build_state_file
 from tasks.messages import Command, Message, Options
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
+from tasks.plans.model import Outcome
 from tasks.restore.source import RestoreSource
+from tasks.run import current_run
 from tasks.shared_steps.first_timeline import (
     ClusterIdentity,
     FirstTimeline,
@@ -200,6 +202,22 @@ class Restore:
     def cluster(self) -> Cluster:
         """The cluster with the hosts that respond, which are those that get the data."""
         return self.state.cluster.with_only_hosts(self.state.facts)
+
+    @property
+    def was_down(self) -> bool:
+        """Whether the cluster served no client before the restore."""
+        return self.state.quorum is None and not self.request.creates_cluster
+
+    def measure_outage(self, outcome: Outcome, until: Milestone, since: Milestone = Milestone.STOPPED) -> float | None:
+        """Seconds between two milestones; from the start of the run if the cluster was down by then.
+
+        Returns:
+            None if one of the two was not in this run.
+        """
+        if not self.was_down:
+            return outcome.seconds_between(since, until)
+        end = outcome.find_success(until)
+        return None if end is None else end - current_run().started_monotonic
 
     @cached_property
     def rule_steps(self) -> Sequence[rules.TimelineStep]:

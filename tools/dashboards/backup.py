@@ -211,7 +211,7 @@ def _drills() -> Sequence[Panel]:
 
 def _restores() -> Sequence[Panel]:
     no_restore_text = "no disaster-restore was run"
-    since_stop = "From the first stop until {}, in the last restore."
+    since_stop = "Until {} in the last restore: from the first stop, or from its start if the cluster was down."
     return (
         _outcome("Last restore", "Whether it ended with a verified cluster.", "restore_success", no_restore_text),
         _age_panel("Last restore ended", "How long ago.", "restore_ended_timestamp_seconds", no_restore_text),
