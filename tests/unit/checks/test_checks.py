@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -17,9 +18,10 @@ from tasks.checks.certificates import first_expiry_finding
 from tasks.checks.data import check_data, has_uncompared_data
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.member_health import member_health_findings
+from tasks.cluster.member_status import get_member_reports
 from tasks.cluster.state import build_cluster_state
 from tasks.errors import AccessDenied, Refused, StoreError
-from tasks.etcd.errors import auth_remedy
+from tasks.etcd.errors import QuorumMissing, auth_remedy
 from tasks.etcd.etcdctl import EtcdctlConnection
 from tasks.etcd.members import ClusterView, MemberStatus
 from tasks.output.units import format_time
@@ -124,6 +126,30 @@ def test_a_member_of_another_cluster_is_not_compared(tmp_path: Path) -> None:
     state = build_cluster_state(cluster, {host.name: make_member_facts(host) for host in cluster.hosts}, views=views)
     findings, _ = check_data(HealthInspection(Evidence(state)), deep=False)
     assert [finding.level for finding in findings] == ["ok"]
+
+
+@pytest.mark.parametrize(
+    ("running", "leader", "asks_for_members"),
+    [
+        pytest.param((True, False, False), 0, False, id="too few run for an election"),
+        pytest.param((True, False, False), 1, True, id="it has a leader nevertheless"),
+        pytest.param((True, True, False), 0, True, id="a majority runs"),
+        pytest.param((True, False), 0, True, id="an unreachable host may run"),
+    ],
+)
+def test_a_member_without_a_leader_is_waited_for_only_if_one_can_be_elected(
+    tmp_path: Path, running: tuple[bool, ...], leader: int, *, asks_for_members: bool
+) -> None:
+    cluster, requests = make_local_cluster(tmp_path), tmp_path / "requests"
+    status = {"header": {"member_id": 1, "cluster_id": 1}, "leader": leader, "version": "3.7.4"}
+    answer = json.dumps([{"Endpoint": "", "Status": status}])
+    script = f"""echo "$*" >>{requests}; case "$*" in *status*) echo '{answer}' ;; *) exit 1 ;; esac"""
+    install_program(cluster.hosts[0], "etcdctl", script)
+    hosts = zip(cluster.hosts, running, strict=False)
+    facts = {host.name: make_member_facts(host, running=runs) for host, runs in hosts}
+    views, errors = get_member_reports(cluster, facts)
+    assert (views, type(errors["etcd-01"])) == ({}, QuorumMissing)
+    assert ("member list" in requests.read_text()) == asks_for_members
 
 
 def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:

@@ -10,6 +10,10 @@ from flows.reports.common import MemberModel, PhaseTiming, PlanModel
 from flows.reports.restore import RestoredTimeline, RestoreReport
 from tasks.output.markdown import format_markdown
 from tasks.output.plain import format_plain
+from tasks.plans.model import Outcome, PhaseRecord
+from tasks.restore.model import Milestone
+from tasks.run import Run
+from tests.support.members.member_facts import Condition
 from tests.support.plans.examples import plan_example_restore
 from tests.support.restore.restores import SNAPSHOT, make_restore, make_state
 
@@ -40,6 +44,22 @@ def test_the_text_starts_with_the_restored_data_and_ends_with_the_command_that_u
     assert "clients could write 20.5 s after the members were stopped; verified after 29.0 s" in text
     assert text.endswith(UNDO)
     assert report.exit_code == 0
+
+
+@pytest.mark.parametrize(
+    ("others", "expected"),
+    [("runs", "17.0 s after the members were stopped"), ("emptied", "150.0 s after the start of this run")],
+)
+def test_the_outage_starts_with_the_run_if_the_cluster_was_down(others: Condition, expected: str) -> None:
+    restore, plan = make_restore(make_state("runs", others, others)), plan_example_restore()
+    phases = {phase.milestone: phase for phase in plan.phases}
+    stop = PhaseRecord(phases[Milestone.STOPPED], 1133.0, 1134.0, succeeded=True)
+    start = PhaseRecord(phases[Milestone.WRITABLE], 1140.0, 1150.0, succeeded=True)
+    with Run() as run:
+        run.started_monotonic = 1000.0
+        seconds = restore.measure_outage(Outcome(plan, [stop, start]), Milestone.WRITABLE)
+    report = make_report(seconds_until_writable=seconds, was_down=restore.was_down)
+    assert f"clients could write {expected}" in format_plain(report.render())
 
 
 @pytest.mark.parametrize(("seconds", "words"), [(36.0, "API was unavailable for up to 36.0 s"), (None, "is unknown")])
