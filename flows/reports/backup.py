@@ -36,7 +36,7 @@ class BackupPlanModel(PlanModel):
     """The phases of a backup, the members that it reads from, and the stores that it writes to."""
 
     method: CaptureMethod
-    """`stream`: over gRPC. `host`: saved on the member's host, and copied over SSH."""
+    """`stream`: over gRPC, unless the link turns out to be slow. `host`: saved on the host, and copied over SSH."""
     why: str | Message
     """Why that method is used."""
     sources: list[SourceMemberModel]

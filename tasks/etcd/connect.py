@@ -7,6 +7,7 @@ A member has one of two addresses, and :func:`connect_member` takes either:
 
 Small requests use the address in the cluster file. For snapshots and keys, :func:`find_reachable_members` prefers the
 client ports of hosts, too. If only SSH works, a snapshot is taken with etcdctl, and keys go through a tunnel.
+A large snapshot is also taken with etcdctl if the link is slow, since only the host can compress it.
 
 gRPC is imported only when it is used, since that takes long.
 """
@@ -31,6 +32,7 @@ from tasks.etcd.ranking import RankedMember, rank_cluster, rank_members_to_read
 from tasks.messages import Command, Message
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.pki.client import get_operator_client_files
+from tasks.ssh.link_speed import is_worth_compressing
 from tasks.ssh.shell import ScriptGuard, Shell
 from tasks.ssh.tunnel import open_ssh_tunnel
 
@@ -171,6 +173,24 @@ def select_reachable_members(
     if not direct.choices or _rank_choices(over_ssh) > _rank_choices(direct):
         return over_ssh
     return direct
+
+
+def find_host_behind_slow_link(cluster: Cluster, status: MemberStatus) -> Host | None:
+    """Return the host of a member, if its snapshot gets here sooner when it is compressed there; otherwise None.
+
+    Args:
+        status: As the member has reported it at its client port.
+
+    Raises:
+        EtcdFlowsError: The host, or the member on it, does not respond.
+    """
+    host = next((host for host in cluster.hosts if host.name == status.name), None)
+    if host is None or not is_worth_compressing(host, status.db_bytes):
+        return None
+    host = shell_for_running_member(Shell(host)).host
+    status_on_host = _query_address(host).status
+    is_same_member = (status_on_host.cluster_id, status_on_host.member_id) == (status.cluster_id, status.member_id)
+    return host if is_same_member else None
 
 
 def _query_member(address: MemberAddress) -> MemberResponse:

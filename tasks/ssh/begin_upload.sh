@@ -1,8 +1,8 @@
 # shellcheck shell=sh
 # Prepares the upload of the file $f in the directory $d through the temporary file $p; needs the function sum_of.
-# Prints "done" if the file is complete. Otherwise prints the size of the temporary file, then those of the programs in
-# $codecs that the host has. Deletes temporary files of other content.
-: "${d?}" "${f?}" "${p?}" "${size?}" "${sum?}" "${codecs?}"
+# Prints "done" if the file is complete. Otherwise prints the size of the temporary file.
+# Deletes temporary files of other content.
+: "${d?}" "${f?}" "${p?}" "${size?}" "${sum?}"
 
 [ -d "$d" ] || (umask 022; mkdir -p -- "$d")
 if [ -f "$f" ] && [ "$(stat -c %s -- "$f")" -eq "$size" ]; then
@@ -16,4 +16,3 @@ if [ "$((size - received))" -gt "$free" ]; then
   exit 73
 fi
 echo "$received"
-for name in $codecs; do if command -v "$name" >/dev/null; then echo "$name"; fi; done

@@ -1,6 +1,6 @@
-"""Compresses files on their way to a host, where that is faster.
+"""Compresses files on their way to or from a host, where that is faster.
 
-Each range of a file is compressed separately, so that a transfer can be resumed at any offset; the host verifies the
+Each range of a file is compressed separately, so that a transfer can be resumed at any offset; the receiver checks the
 SHA-256 of the decompressed data. Measured with Kubernetes objects: zstd level 1 compresses to 5% at 1.3 GB/s per CPU
 and decompresses three times as fast; gzip compresses to 6% at 300 MB/s and decompresses at 270 MB/s. SSH needs more CPU
 time than gzip on both sides, and a network of 1 Gbit/s transfers 110 MB/s.
@@ -8,9 +8,11 @@ time than gzip on both sides, and a network of 1 Gbit/s transfers 110 MB/s.
 
 from __future__ import annotations
 
+import gzip
 import sys
 import zlib
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from io import BufferedReader, BytesIO
 from typing import Literal, Protocol
 
@@ -27,6 +29,8 @@ TransferCodec = Literal["zstd", "gzip"]
 TRANSFER_CODECS: tuple[TransferCodec, ...] = ("zstd", "gzip")
 #: Command that decompresses standard input on a host.
 DECOMPRESS_COMMANDS = {"zstd": "zstd -dcq", "gzip": "gzip -dc"}
+#: Command that compresses standard input on a host; its member needs the processor more.
+COMPRESS_COMMANDS = {"zstd": "nice zstd -1 -cq", "gzip": "nice gzip -1 -c"}
 #: Data is compressed only if the result is at most this fraction of its size.
 _MAX_COMPRESSION_RATIO = {"zstd": 0.9, "gzip": 0.5}
 _SAMPLE_COUNT = 8  # spread evenly over the file
@@ -67,6 +71,16 @@ def compress_for_transfer(source: BinaryReadable, codec: TransferCodec) -> Itera
         if compressed := compressor.compress(chunk):
             yield compressed
     yield compressor.flush()
+
+
+def decompress_received(compressed: bytes, codec: TransferCodec, limit: int) -> Iterator[bytes]:
+    """Yield the content in chunks, up to ``limit`` bytes; it ends early where the data is cut off or invalid."""
+    source = BytesIO(compressed)
+    file = zstd.ZstdFile(source) if codec == "zstd" else gzip.GzipFile(fileobj=source)
+    with file, suppress(EOFError, zstd.ZstdError, zlib.error, gzip.BadGzipFile):
+        while chunk := file.read1(min(limit, _CHUNK_BYTES)):
+            limit -= len(chunk)
+            yield chunk
 
 
 def _create_compressor(codec: TransferCodec) -> _Compressor:

@@ -31,6 +31,7 @@ class PooledConnection:
     lock: threading.RLock = field(default_factory=threading.RLock)
     link: VerifiedConnection | None = None
     bytes_transferred: int = 0
+    is_slow: bool | None = None  # see tasks.ssh.link_speed; None until it is measured
     sudo_password: bytes | None = field(default=None, repr=False)
 
     def ensure_connected(self, host: Host) -> VerifiedConnection:

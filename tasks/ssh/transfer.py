@@ -3,7 +3,7 @@
 Each range is a separate command, small enough that a new connection is opened before one has moved 512 MiB, where SSH
 exchanges new keys and paramiko has lost transports (:mod:`tasks.ssh.connection`). Data is written at its offset in the
 file, so a command that is still running after its connection broke does no harm: it writes the same bytes to the same
-place. Hosts need only coreutils; a host that can decompress gets compressed data where that is faster.
+place. Hosts need only coreutils; with zstd or gzip on the host, data is compressed where that is faster.
 """
 
 from __future__ import annotations
@@ -11,9 +11,8 @@ from __future__ import annotations
 import hashlib
 import shlex
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import dataclass
 from io import BufferedReader
@@ -24,18 +23,22 @@ from tasks.errors import CommandTimeout, HostError, InputError, TransientHostErr
 from tasks.output.progress import MeteredFile, ProgressMeter
 from tasks.run import announce_retry
 from tasks.ssh.compression import (
+    COMPRESS_COMMANDS,
     DECOMPRESS_COMMANDS,
     TRANSFER_CODECS,
     TransferCodec,
     choose_transfer_codec,
     compress_for_transfer,
+    decompress_received,
 )
+from tasks.ssh.link_speed import is_worth_compressing
 from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import ScriptOutput, Shell
 from tasks.untrusted_input import translate_parse_errors
 
 PUSH_RANGE_BYTES = 120 << 20  # bytes; three ranges on one connection stay below 512 MiB
 PULL_RANGE_BYTES = 16 << 20  # bytes; two ranges are kept in memory
+COMPRESSED_RANGE_BYTES = 128 << 20  # bytes before compression; at most PULL_RANGE_BYTES are sent
 PULL_CHUNK_BYTES = 1 << 20  # bytes
 
 _DD_BLOCK_BYTES = 128 << 10
@@ -74,59 +77,111 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
 def pull_file(shell: Shell, remote: str, *, growing: bool = False) -> Iterator[bytes]:
     """Read a file from a host. It must not change meanwhile: its SHA-256 is compared at the end.
 
-    A link of another user gives no access to what that user can't read.
+    If the connection is slow, the host compresses it. A link of another user gives no access to what that user can't
+    read.
 
     Args:
         growing: The file may change, and nothing is compared: for a log that a process writes to.
 
     Yields:
-        Its content, 1 MiB at a time; no data is repeated when the connection breaks.
+        Its content, up to 1 MiB at a time; no data is repeated when the connection breaks.
 
     Raises:
         CommandFailed: The file does not exist or can't be read.
         HostError: The received data differs from the file.
         TransientHostError: The connection keeps breaking.
     """
-    retry_policy, path, digest = TransferRetryPolicy(), shlex.quote(remote), hashlib.sha256()
-    with translate_parse_errors(shell.host.name):
-        total = int(retry_policy.run(lambda: shell.run(f"stat -L -c %s -- {path}", what=f"checking {remote}")).text)
+    download, digest = _Download(shell, remote), hashlib.sha256()
     context = copy_context()  # has the run's log, for warnings about retries
-
-    def read_range(offset: int) -> bytes:
-        return context.run(_read_range, shell, remote, offset, total, retry_policy)
-
-    with ThreadPoolExecutor(1, thread_name_prefix="pull") as executor:
-        offsets = range(0, total, PULL_RANGE_BYTES)
-        pending_reads = deque(executor.submit(read_range, offset) for offset in offsets[:1])
-        for offset in offsets:
-            data = pending_reads.popleft().result()
-            if (next_offset := offset + PULL_RANGE_BYTES) < total:
-                pending_reads.append(executor.submit(read_range, next_offset))
-            digest.update(data)
-            for start in range(0, len(data), PULL_CHUNK_BYTES):
-                yield data[start : start + PULL_CHUNK_BYTES]
-    if growing:
-        return
-    checksum_output = retry_policy.run(
-        lambda: shell.run(
-            f"{_CHECKSUM_FUNCTIONS}read_file {path} | sum", timeout=timeout_for_bytes(total), what=f"checking {remote}"
-        )
-    )
-    if checksum_output.text.partition(" ")[0] != digest.hexdigest():
+    with ThreadPoolExecutor(1, thread_name_prefix="pull") as pool:  # the host works while the caller does
+        next_range: Future[Iterator[bytes]] | None = pool.submit(context.run, download.read_next_range)
+        checksum: Future[str] | None = None
+        while next_range:
+            pieces, next_range = next_range.result(), None
+            if not download.is_complete:
+                next_range = pool.submit(context.run, download.read_next_range)
+            elif not growing:
+                checksum = pool.submit(context.run, download.read_checksum)
+            for piece in pieces:
+                digest.update(piece)
+                yield piece
+    if checksum and checksum.result() != digest.hexdigest():
         raise _checksum_error(shell, remote, "its SHA-256 there differs")
 
 
-def _read_range(shell: Shell, remote: str, offset: int, total: int, retry_policy: TransferRetryPolicy) -> bytes:
-    count = min(PULL_RANGE_BYTES, total - offset)
-    script = f"read_file {shlex.quote(remote)} skip={offset} count={count}"
-    # A range that took too long is repeated: the rest of a large file may be read faster.
-    data = retry_policy.run(
-        lambda: shell.run(script, timeout=timeout_for_bytes(count), what=f"reading {remote}"), retry_timeouts=True
-    ).stdout
-    retry_policy.record_progress()
-    if len(data) != count:
-        raise _checksum_error(shell, remote, f"it became shorter than {total} bytes while it was read")
-    return data
+def read_file_start(shell: Shell, remote: str, count: int) -> bytes:
+    """Read up to ``count`` bytes from the start of a file on a host; errors are those of :func:`pull_file`."""
+    script = f"read_file {shlex.quote(remote)} count={count}"
+    return TransferRetryPolicy().run(lambda: shell.run(script, what=f"reading {remote}")).stdout
+
+
+class _Download:
+    """The transfer of one file from a host."""
+
+    def __init__(self, shell: Shell, remote: str) -> None:
+        self.shell = shell
+        self.remote = remote
+        self.retry_policy = TransferRetryPolicy()
+        self.offset = 0
+        script = f"stat -L -c %s -- {shlex.quote(remote)}\n"
+        script += shell_assignments(codecs=" ".join(TRANSFER_CODECS)) + _LIST_CODECS_SCRIPT
+        output = self.retry_policy.run(lambda: shell.run(script, what=f"checking {remote}"))
+        size_text, *available_codecs = output.text.split("\n")
+        with translate_parse_errors(shell.host.name):
+            self.total = int(size_text)
+        self.codec: TransferCodec | None = None
+        if self.retry_policy.run(lambda: is_worth_compressing(shell.host, self.total)):
+            self.codec = next((name for name in TRANSFER_CODECS if name in available_codecs), None)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all ranges have been read."""
+        return self.offset >= self.total
+
+    def read_next_range(self) -> Iterator[bytes]:
+        """Get the next range from the host; returns its pieces."""
+        if self.codec:
+            if pieces := self._read_compressed_range(self.codec):
+                return pieces
+            self.codec = None  # if the file is the cause, the plain read reports it
+        count = min(PULL_RANGE_BYTES, self.total - self.offset)
+        data = self._read(count)
+        if len(data) != count:
+            reason = f"it became shorter than {self.total} bytes while it was read"
+            raise _checksum_error(self.shell, self.remote, reason)
+        self.offset += count
+        return (data[start : start + PULL_CHUNK_BYTES] for start in range(0, count, PULL_CHUNK_BYTES))
+
+    def _read_compressed_range(self, codec: TransferCodec) -> Iterator[bytes] | None:
+        """None if the host has failed to read or to compress the data.
+
+        The range is large, since each costs round trips. If it compresses badly, it ends where the output is cut off.
+        """
+        count = min(COMPRESSED_RANGE_BYTES, self.total - self.offset)
+        compressed = self._read(count, f" | {COMPRESS_COMMANDS[codec]} | head -c {PULL_RANGE_BYTES}")
+        received_bytes = sum(map(len, decompress_received(compressed, codec, count)))
+        is_cut_off = received_bytes > 0 and len(compressed) == PULL_RANGE_BYTES
+        if received_bytes < count and not is_cut_off:
+            return None
+        self.offset += received_bytes
+        return decompress_received(compressed, codec, received_bytes)  # again: all pieces would take too much memory
+
+    def _read(self, count: int, pipeline: str = "") -> bytes:
+        script = f"read_file {shlex.quote(self.remote)} skip={self.offset} count={count}{pipeline}"
+        # A range that took too long is repeated: the rest of a large file may be read faster.
+        output = self.retry_policy.run(
+            lambda: self.shell.run(script, timeout=timeout_for_bytes(count), what=f"reading {self.remote}"),
+            retry_timeouts=True,
+        )
+        self.retry_policy.record_progress()
+        return output.stdout
+
+    def read_checksum(self) -> str:
+        """Let the host compute the file's SHA-256, in hex."""
+        script = f"{_CHECKSUM_FUNCTIONS}read_file {shlex.quote(self.remote)} | sum"
+        timeout, what = timeout_for_bytes(self.total), f"checking {self.remote}"
+        output = self.retry_policy.run(lambda: self.shell.run(script, timeout=timeout, what=what))
+        return output.text.partition(" ")[0]
 
 
 @dataclass(frozen=True)
@@ -156,7 +211,8 @@ sum() { if command -v openssl >/dev/null; then openssl dgst -sha256 -r; else sha
 sum_of() { got=$(sum <"$1"); echo "${got%% *}"; }
 """
 
-_BEGIN_UPLOAD_SCRIPT = load_script(__file__, "begin_upload.sh")
+_LIST_CODECS_SCRIPT = 'for name in $codecs; do if command -v "$name" >/dev/null; then echo "$name"; fi; done\n'
+_BEGIN_UPLOAD_SCRIPT = load_script(__file__, "begin_upload.sh") + _LIST_CODECS_SCRIPT
 
 _WRITE_RANGE_SCRIPT = r"""
 {unpack}dd of="$p" bs={block} seek={offset} oflag=seek_bytes conv=notrunc iflag=fullblock status=none
@@ -196,6 +252,8 @@ class _Upload:
                     offset = self._send_range(offset)
             except TransientHostError as error:
                 self.retry_policy.wait_or_raise(error)
+            else:
+                return
 
     def _read_resume_offset(self) -> int:
         """Return the number of bytes that the host already has, and choose the codec for the rest."""

@@ -15,7 +15,7 @@ from typing import Literal
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
-from tasks.etcd.connect import MemberAddress, connect_member
+from tasks.etcd.connect import MemberAddress, connect_member, find_host_behind_slow_link
 from tasks.etcd.connection import MemberConnection
 from tasks.etcd.errors import BehindProxy
 from tasks.etcd.members import (
@@ -26,6 +26,7 @@ from tasks.etcd.members import (
     may_hash_all_data,
 )
 from tasks.messages import Command, Message
+from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
 
@@ -231,11 +232,36 @@ def get_capture_method(address: MemberAddress) -> CaptureMethod:
 def open_snapshot_capture(cluster: Cluster, address: MemberAddress) -> Iterator[SnapshotCapture]:
     """Start reading a snapshot from a member; what that leaves on its host is removed when the block ends.
 
+    Behind a slow link, a large snapshot is copied over SSH even if the address is a client port.
+
     Raises:
         EtcdFlowsError: The member does not respond, or can't start a snapshot.
     """
-    with connect_member(address, _REQUEST_TIMEOUT_SECONDS) as connection:
-        yield MemberSnapshotCapture(connection, cluster, address.name, get_capture_method(address))
+    with contextlib.ExitStack() as connections:
+        connection = connections.enter_context(connect_member(address, _REQUEST_TIMEOUT_SECONDS))
+        capture = None
+        if cluster.hosts and get_capture_method(address) == "stream":
+            capture = _try_capture_on_host(cluster, connection.status(), connections)
+        yield capture or MemberSnapshotCapture(connection, cluster, address.name, get_capture_method(address))
+
+
+def _try_capture_on_host(
+    cluster: Cluster, status: MemberStatus, connections: contextlib.ExitStack
+) -> SnapshotCapture | None:
+    """Save the snapshot on the member's host, if that saves time; None if it does not, or if the host can't."""
+    try:
+        host = find_host_behind_slow_link(cluster, status)
+        if host is None:
+            return None
+        emit("info", "the connection is slow: the snapshot is compressed there, and copied over SSH", host=host.name)
+        with contextlib.ExitStack() as attempt:  # a partial file must not stay while the stream is read
+            connection = attempt.enter_context(connect_member(host, _REQUEST_TIMEOUT_SECONDS))
+            capture = MemberSnapshotCapture(connection, cluster, host.name, "host")
+            connections.enter_context(attempt.pop_all())
+    except EtcdFlowsError as error:
+        emit("info", Message("the snapshot is streamed without compression: ", error.message), host=status.name)
+        return None
+    return capture
 
 
 def read_source_hash(address: MemberAddress, revision: int) -> HashKV | None:

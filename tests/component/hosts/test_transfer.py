@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import CommandFailed, HostError, HostUnreachable, InputError, TransientHostError
-from tasks.ssh import pool, transfer
+from tasks.ssh import link_speed, pool, transfer
 from tasks.ssh.compression import TransferCodec, compress_for_transfer
 from tasks.ssh.shell import Shell, open_shell
 from tasks.ssh.transfer import pull_file, push_file
@@ -204,6 +204,73 @@ def test_a_file_that_changes_while_it_is_pulled_is_an_error(shell: Shell, source
     os.truncate(source, MIB + 9)
     with pytest.raises(HostError, match="shorter"):
         list(pieces)
+
+
+@pytest.fixture
+def slow_shell(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> Shell:
+    """A shell whose connection has been measured as slow."""
+    monkeypatch.setattr(link_speed, "MIN_BYTES_TO_MEASURE", 0)
+    with pool.reserve_connection(sshd.host()) as connection:
+        connection.is_slow = True
+    return Shell(sshd.host())
+
+
+def pull_and_count(shell: Shell, source: Path) -> int:
+    """Assert that a file is pulled unchanged; returns the bytes that the connection has transferred."""
+    assert b"".join(pull_file(shell, str(source))) == source.read_bytes()
+    with pool.reserve_connection(shell.host) as connection:
+        return connection.bytes_transferred
+
+
+@pytest.mark.parametrize("codec", ["zstd", "gzip"])
+def test_a_slow_link_carries_compressed_data_also_where_only_a_part_compresses(
+    slow_shell: Shell, source: Path, content: bytes, monkeypatch: pytest.MonkeyPatch, codec: str
+) -> None:
+    monkeypatch.setattr(transfer, "TRANSFER_CODECS", (codec,))
+    monkeypatch.setattr(transfer, "COMPRESSED_RANGE_BYTES", 8 * MIB)
+    source.write_bytes(bytes(10 * MIB) + content + bytes(10 * MIB))
+    assert pull_and_count(slow_shell, source) < SIZE + 2 * MIB
+
+
+@pytest.mark.parametrize("command", ["false", "echo invalid", "head -c 99999 | gzip", "cat /dev/zero"])
+def test_a_file_is_pulled_uncompressed_if_the_host_fails_to_compress_it(
+    slow_shell: Shell, source: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr(transfer, "TRANSFER_CODECS", ("gzip",))
+    monkeypatch.setattr(transfer, "COMPRESS_COMMANDS", {"gzip": command})
+    source.write_bytes(bytes(SIZE))
+    assert pull_and_count(slow_shell, source) > SIZE
+
+
+def test_compressed_data_that_differs_from_the_file_is_an_error(
+    slow_shell: Shell, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfer, "TRANSFER_CODECS", ("gzip",))
+    monkeypatch.setattr(transfer, "COMPRESS_COMMANDS", {"gzip": f"head -c {2 * SIZE} /dev/zero | gzip"})
+    with pytest.raises(HostError, match="its SHA-256 there differs"):
+        list(pull_file(slow_shell, str(source)))
+
+
+def test_a_fast_link_carries_uncompressed_data(sshd: Sshd, source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(link_speed, "MIN_BYTES_TO_MEASURE", 0)
+    monkeypatch.setattr(link_speed, "SLOW_BYTES_PER_SECOND", 1)
+    source.write_bytes(bytes(SIZE))
+    assert pull_and_count(Shell(sshd.host()), source) > SIZE + MIB, "the file, and one sample"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_slow"),
+    [((0.05, 0.4, 0.25), True), ((0.05, 0.4, 0.06), False), ((0.5, 0.51), False)],
+    ids=["50 Mbit/s", "one delay", "slow sudo"],
+)
+def test_a_link_is_slow_only_if_each_sample_takes_long(
+    sshd: Sshd, monkeypatch: pytest.MonkeyPatch, seconds: tuple[float, ...], *, is_slow: bool
+) -> None:
+    durations, size = iter(seconds), link_speed.MIN_BYTES_TO_MEASURE
+    monkeypatch.setattr(link_speed, "_time_download", lambda *_: next(durations))
+    assert not link_speed.is_worth_compressing(sshd.host(), size), "no connection is opened for it"
+    Shell(sshd.host()).run("true")
+    assert [link_speed.is_worth_compressing(sshd.host(), size) for _ in range(2)] == [is_slow, is_slow]
 
 
 def cut_when(sshd: Sshd, *moments: Callable[[], bool]) -> threading.Thread:

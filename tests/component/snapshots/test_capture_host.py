@@ -2,18 +2,23 @@
 
 import hashlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tasks.errors import SnapshotError
+from tasks.etcd import etcdctl
 from tasks.etcd.connect import connect_member
 from tasks.etcd.etcdctl import STALE_CAPTURE_SECONDS
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tasks.snapshots.capture.member import open_snapshot_capture
+from tasks.ssh import link_speed
+from tasks.ssh.pool import close_all_connections, reserve_connection
 from tests.support.etcd.members import Member
 from tests.support.snapshots.etcd_tools import snapshot_revision
+from tests.support.ssh.sshd import Sshd
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
@@ -50,6 +55,37 @@ def test_a_snapshot_is_saved_on_the_host_read_and_removed(version: str, make_mem
     (listed_member,) = facts.members
     assert (listed_member.name, listed_member.id, listed_member.learner) == ("m1", status.member_id, False)
     assert (facts.notes, facts.keys) == ((), 3)
+
+
+@pytest.fixture
+def sshd(tmp_path: Path) -> Iterator[Sshd]:
+    server = Sshd(tmp_path / "sshd").start()
+    server.write_known_hosts()
+    yield server
+    close_all_connections()
+    server.stop()
+
+
+@pytest.mark.parametrize(
+    ("is_slow", "reserved_bytes", "via"),
+    [(True, 0, "host"), (True, 1 << 60, "stream"), (False, 0, "stream")],
+    ids=["slow link", "slow link and full disk", "fast link"],
+)
+def test_a_slow_link_is_spared_the_stream_if_the_host_can_save_the_snapshot(
+    make_members: Make, sshd: Sshd, monkeypatch: pytest.MonkeyPatch, reserved_bytes: int, via: str, *, is_slow: bool
+) -> None:
+    (member,) = make_members()
+    member.start()
+    host = replace(member.host, connection="ssh", ssh=sshd.host().ssh)
+    monkeypatch.setattr(link_speed, "MIN_BYTES_TO_MEASURE", 0)
+    monkeypatch.setattr(etcdctl, "CAPTURE_DISK_RESERVE_BYTES", reserved_bytes)
+    with reserve_connection(host) as connection:
+        connection.is_slow = is_slow
+    with open_snapshot_capture(replace(member.cluster, hosts=(host,)), member.endpoint) as capture:
+        content, facts = b"".join(capture), capture.facts()
+    assert hashlib.sha256(content[:-32]).digest() == content[-32:]
+    assert facts.via == via
+    assert list(records(member).glob("capture-*")) == []
 
 
 def test_only_old_leftovers_of_other_runs_are_removed(make_members: Make) -> None:
