@@ -6,7 +6,7 @@ that is damaged. The result is stored as a snapshot, and restored as usual.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -46,7 +46,7 @@ from tasks.snapshots.verify.temporary_member import (
     local_scratch_directory,
     serve_snapshot_temporarily,
 )
-from tasks.ssh.shell import Shell, open_shell
+from tasks.ssh.shell import Shell
 from tasks.timelines.record import Timeline
 
 if TYPE_CHECKING:
@@ -86,12 +86,14 @@ class DataDirReader:
     Args:
         scratch: Private directory for the copies.
         reason: For the manifests of stored snapshots.
+        earlier_copies: Those that this run still has; a directory that has not changed since is not copied again.
     """
 
     cluster: Cluster
     facts: Mapping[str, HostFacts]
     scratch: Path
     reason: str
+    earlier_copies: Sequence[DataDirCopy] = ()
 
     def copy_and_inspect(
         self, host: Host, directory: str | Path, timeline: Timeline | None = None, *, is_local: bool = False
@@ -105,24 +107,15 @@ class DataDirReader:
             InputError: The directory can't be read, or has neither a database nor a log.
             SnapshotError: It is damaged, or there is not enough disk space here.
         """
-        listing, copy = self.copy(host, directory, is_local=is_local)
+        listing = _list_files(host, directory, is_local=is_local)
+        if earlier_copy := next((copy for copy in self.earlier_copies if copy.data == listing), None):
+            return replace(earlier_copy, timeline=timeline)
+        listing, copy = self._copy_files(host, listing, data_dir_copy.copy_replayable_files)
         return replace(self._read_copy(host, listing, copy), timeline=timeline)
 
-    def copy(self, host: Host, directory: str | Path, *, is_local: bool = False) -> tuple[DataDirListing, Path]:
-        """The first half of :meth:`copy_and_inspect`; returns the list of files, and the copy."""
-        path = Path(directory)
-        is_database_only = path.name == "db"
-        path = path.parent if is_database_only else path
-        with open_shell(host) as shell:
-            if is_local:
-                listing = data_dir_copy.list_local_data_dir(path)
-            else:
-                listing = data_dir_copy.list_remote_data_dir(shell, str(path))
-            if is_database_only and listing.database_path:
-                listing = replace(
-                    listing, files=tuple(file for file in listing.files if file.path == listing.database_path)
-                )
-            return self._copy_files(host, listing, None if is_local else shell)
+    def copy(self, host: Host, directory: str) -> tuple[DataDirListing, Path]:
+        """Copy all files of a host's data directory, however damaged; returns the list of files, and the copy."""
+        return self._copy_files(host, _list_files(host, directory, is_local=False), data_dir_copy.copy_data_dir)
 
     def store_as_snapshot(
         self, copy: DataDirCopy, kind: SnapshotKind = "safety", *, superseded_by: int = 0, is_given_up: bool = False
@@ -183,12 +176,15 @@ class DataDirReader:
         needed = parse_version(data_version) if minor_version_of(data_version) else (0, 0, 0)
         return next((release for release in releases if parse_version(release.version) >= needed), releases[0])
 
-    def _copy_files(self, host: Host, listing: DataDirListing, shell: Shell | None) -> tuple[DataDirListing, Path]:
+    def _copy_files(
+        self, host: Host, listing: DataDirListing, copy_files: Callable[[DataDirListing, Path, Shell | None], Path]
+    ) -> tuple[DataDirListing, Path]:
+        shell = Shell(host) if listing.host else None
         emit("start", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
         target = self.scratch / f"copy-{host.name}-{Path(listing.directory).parent.name}"  # the parent of `member`
         check_local_disk_space(self.scratch, 2 * listing.bytes + MEMBER_DISK_OVERHEAD_BYTES)
         try:
-            return listing, data_dir_copy.copy_data_dir(listing, target, shell)
+            return listing, copy_files(listing, target, shell)
         except (HostError, SnapshotError):
             # If etcd does not keep failing, it may be loading its data, or have recovered: leave it running.
             if shell is None or not data_dir_copy.is_etcd_crash_looping(shell):
@@ -196,14 +192,15 @@ class DataDirReader:
         emit("info", "etcd does not stay up, but keeps writing to its data: stopping it for the copy", host=host.name)
         with data_dir_copy.stop_etcd_temporarily(shell):
             listing = replace(data_dir_copy.list_remote_data_dir(shell, listing.directory), where=listing.where)
-            return listing, data_dir_copy.copy_data_dir(listing, target, shell)
+            return listing, copy_files(listing, target, shell)
 
     def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Replay the log of a copy; if etcd can use none of it, read only the database."""
         database = copy / "member" / listing.database_path if listing.database_path else copy / "db"
         received = copy / "member" / listing.received_database_path if listing.received_database_path else None
         bases = _list_bases(database, received)
-        read_log = cache(partial(read_member_log, [copy / "member" / file.path for file in listing.files]))
+        paths = [copy / "member" / file.path for file in listing.files]
+        read_log = cache(partial(read_member_log, [path for path in paths if path.suffix != ".wal" or path.exists()]))
         data_version = (bases[0].cluster_version if bases else "") or read_log(0).cluster_version
         binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
         reason: str | Message = "it has no write-ahead log"
@@ -267,6 +264,20 @@ class DataDirReader:
         with open_cluster_stores(self.cluster) as stores:
             yield UploadTarget.from_cluster(self.cluster, stores, progress)
             progress.done()
+
+
+def _list_files(host: Host, directory: str | Path, *, is_local: bool) -> DataDirListing:
+    """List a data directory; only its database, if the path names that."""
+    path = Path(directory)
+    is_database_only = path.name == "db"
+    path = path.parent if is_database_only else path
+    if is_local:
+        listing = data_dir_copy.list_local_data_dir(path)
+    else:
+        listing = data_dir_copy.list_remote_data_dir(Shell(host), str(path))
+    if is_database_only and listing.database_path:
+        return replace(listing, files=tuple(file for file in listing.files if file.path == listing.database_path))
+    return listing
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.config.cluster import Cluster
 from tasks.errors import (
     ChangesUnreadable,
@@ -88,6 +89,7 @@ class FetchedSource:
         comparison: With the other copies, if these were read to choose the source; otherwise None.
         planned_origin: For a plan, which stores nothing: ``HOST:PATH`` of the member or directory that has the data.
         planned_database: For a plan: the copy of that directory's database.
+        read_dirs: The data directories that were copied to this machine on the way.
     """
 
     source: RestoreSource
@@ -99,6 +101,7 @@ class FetchedSource:
     comparison: DataComparison | None = None
     planned_origin: str = ""
     planned_database: Path | None = None
+    read_dirs: tuple[DataDirCopy, ...] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True)

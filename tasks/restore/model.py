@@ -9,6 +9,7 @@ from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
 
+from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.cluster.disk_space import required_bytes_to_restore
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -187,6 +188,7 @@ class Restore:
         needs_safety_snapshot: Whether members serve data that the restore replaces.
         source_notes: Notes for the plan about the source and its contents.
         source_comparison: Of the source with the other copies, before the restore.
+        read_dirs: The data directories that were copied to the worker for that.
     """
 
     state: ClusterState
@@ -197,6 +199,7 @@ class Restore:
     needs_safety_snapshot: bool = False
     source_notes: tuple[str | Message, ...] = ()
     source_comparison: DataComparison = field(default_factory=DataComparison)
+    read_dirs: tuple[DataDirCopy, ...] = field(default=(), repr=False)
 
     @cached_property
     def cluster(self) -> Cluster:

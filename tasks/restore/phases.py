@@ -173,7 +173,7 @@ def store_last_writes(restore: Restore) -> Phase:
     """Store what the previous members have, or may have, that is in no snapshot yet."""
     data = restore.data
     source = RestoredState(data.source.name, data.source.revision, None if data.compacted else restore.file)
-    replacement = Replacement(data.timeline_number, source, restore.comparison)
+    replacement = Replacement(data.timeline_number, source, restore.comparison, read_dirs=restore.read_dirs)
     return plan_previous_data_storage(restore.state, list_data_dirs_to_store(restore), replacement)
 
 

@@ -150,6 +150,7 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
         needs_safety_snapshot=not request.creates_cluster and _needs_safety_snapshot(state, request),
         source_notes=(*fetched.notes, *contents_notes, *restored_quota_notes(cluster, data)),
         source_comparison=comparison,
+        read_dirs=fetched.read_dirs,
     )
 
 

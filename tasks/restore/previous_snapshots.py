@@ -58,12 +58,14 @@ class Replacement:
         timeline_number: Of the timeline that it has created.
         comparison: Of its data with the other copies, as far as they were compared before it.
         was_interrupted: Whether another run has made that comparison, so that its result is unknown.
+        read_dirs: The directories that were copied to this machine before it.
     """
 
     timeline_number: int
     source: RestoredState
     comparison: DataComparison
     was_interrupted: bool = False
+    read_dirs: tuple[DataDirCopy, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -175,7 +177,7 @@ def store_previous_data_dirs(
         restore_scratch_dir(cluster) as scratch,
         open_source_comparer(state, replacement.source, stored, scratch) as comparer,
     ):
-        reader = DataDirReader(cluster, state.facts, scratch, "the data from before a restore")
+        reader = DataDirReader(cluster, state.facts, scratch, "the data from before a restore", replacement.read_dirs)
         read_dirs, unread = _read_data_dirs(state, reader, selected)
         compared = list[ComparedCopy]()
         if replacement.was_interrupted:

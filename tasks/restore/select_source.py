@@ -222,7 +222,8 @@ def _add_comparison(fetched: FetchedSource, survey: DataSurvey, inventory: Inven
         revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
         notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
     comparison = compare_only_head(survey.state, inventory, head, survey.matching_names, survey.unreadable_dirs)
-    return replace(fetched, source=source, notes=notes, comparison=comparison)
+    read_dirs = tuple(filter(None, survey.read_dirs.values()))
+    return replace(fetched, source=source, notes=notes, comparison=comparison, read_dirs=read_dirs)
 
 
 def _fetch_named_data_dir(
@@ -236,7 +237,8 @@ def _fetch_named_data_dir(
                 return _fetch_from_member(state, members.statuses[name], choice, accept, scratch, plan_only=plan_only)
     reader = DataDirReader(state.cluster, state.facts, scratch, "for a restore of this data")
     read_dir = copy_named_data_dir(state, choice.data_dir, reader)
-    return _fetch_from_copy(state, read_dir, reader, choice, accept, plan_only=plan_only)
+    fetched = _fetch_from_copy(state, read_dir, reader, choice, accept, plan_only=plan_only)
+    return replace(fetched, read_dirs=(read_dir,))
 
 
 def _fetch_from_member(

@@ -25,9 +25,11 @@ from tasks.next_steps import run_step
 from tasks.polling import poll_for
 from tasks.snapshots.capture.importing import read_file_pieces
 from tasks.snapshots.capture.member import SnapshotCapture, build_source_facts, manifest_members_from_config
+from tasks.snapshots.database.bolt_file import META_PAGES_BYTES, BoltFile, parse_meta_pages
 from tasks.snapshots.database.contents import DatabaseContents
+from tasks.snapshots.replay.member_log import select_log_files
 from tasks.ssh.shell import Shell
-from tasks.ssh.transfer import pull_file
+from tasks.ssh.transfer import pull_file, read_file_start
 from tasks.untrusted_input import UInt64, build_validated, translate_parse_errors
 
 #: An etcd that can't use its data exits within this time, unless the database is large.
@@ -150,15 +152,60 @@ def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) ->
         SnapshotError: The data changed meanwhile: etcd is still running on it.
     """
     for file in listing.files:
-        target_path = target / "member" / file.path
-        target_path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        source = f"{listing.directory}/{file.path}"
-        if shell is None:
-            shutil.copyfile(source, target_path)
-            continue
+        _copy_file(listing, file.path, target, shell)
+    _check_unchanged(listing, shell)
+    target.chmod(0o700)
+    return target
+
+
+def copy_replayable_files(listing: DataDirListing, target: Path, shell: Shell | None) -> Path:
+    """Like :func:`copy_data_dir`, but leaves out what is of no use to a replay of the log.
+
+    That is the rest of a database whose start is destroyed, the files of the log that continue no database, and the
+    raft snapshots, of which only the names count.
+    """
+    applied_indexes = []
+    for path in filter(None, (listing.database_path, listing.received_database_path)):
+        database = _copy_database(listing, path, target, shell)
+        with contextlib.suppress(SnapshotDamaged), BoltFile(database) as file:
+            applied_indexes.append(int.from_bytes(dict(file.items(b"meta")).get(b"consistent_index", b""), "big"))
+    paths = [Path(file.path) for file in listing.files]
+    for log_path in select_log_files(paths, min(applied_indexes, default=None)):
+        _copy_file(listing, str(log_path), target, shell)
+    _check_unchanged(listing, shell)
+    target.mkdir(exist_ok=True)
+    target.chmod(0o700)
+    return target
+
+
+def _copy_database(listing: DataDirListing, path: str, target: Path, shell: Shell | None) -> Path:
+    """If the start of a host's file shows that it is no database, the copy has only that start."""
+    if shell:
+        start = read_file_start(shell, f"{listing.directory}/{path}", META_PAGES_BYTES)
+        if not parse_meta_pages(start):
+            target_path = _prepare_target_path(target, path)
+            target_path.write_bytes(start)
+            return target_path
+    return _copy_file(listing, path, target, shell)
+
+
+def _copy_file(listing: DataDirListing, path: str, target: Path, shell: Shell | None) -> Path:
+    source, target_path = f"{listing.directory}/{path}", _prepare_target_path(target, path)
+    if shell is None:
+        shutil.copyfile(source, target_path)
+    else:
         with target_path.open("wb") as output:
-            for piece in pull_file(shell, source):
-                output.write(piece)
+            output.writelines(pull_file(shell, source))
+    return target_path
+
+
+def _prepare_target_path(target: Path, path: str) -> Path:
+    target_path = target / "member" / path
+    target_path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    return target_path
+
+
+def _check_unchanged(listing: DataDirListing, shell: Shell | None) -> None:
     current_listing = (
         list_local_data_dir(Path(listing.directory))
         if shell is None
@@ -172,8 +219,6 @@ def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) ->
             if shell
             else "stop that etcd, then run again",
         )
-    target.chmod(0o700)
-    return target
 
 
 def is_etcd_crash_looping(shell: Shell) -> bool:

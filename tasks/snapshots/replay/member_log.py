@@ -104,15 +104,10 @@ def read_member_log(paths: Iterable[Path], since: int = 0) -> MemberLog:
     Raises:
         SnapshotError: A file can't be opened.
     """
-    reader, files = _LogReader(), list[_LogFile]()
-    for path in sorted(paths):
-        name = _FILE_NAME.fullmatch(path.name)
-        if name and path.suffix == ".wal":
-            files.append(_LogFile(int(name[1], 16), int(name[2], 16), path))
-        elif name:
-            reader.note_snapshot(term=int(name[1], 16), index=int(name[2], 16))
-    while len(files) > 1 and files[1].first_index <= since:
-        del files[0]
+    reader, (all_files, snapshots) = _LogReader(), _parse_file_names(paths)
+    for snapshot in snapshots:
+        reader.note_snapshot(snapshot.term, snapshot.last_index)
+    files = _drop_files_before(all_files, since)
     for file, next_file in pairwise(files):
         if next_file.number != file.number + 1:
             reader.log.damage.append(f"the write-ahead log lacks the file after {file.path.name}")
@@ -121,6 +116,23 @@ def read_member_log(paths: Iterable[Path], since: int = 0) -> MemberLog:
             meter.update(count, len(files))
             reader.read_file(file.path, is_last=file is files[-1])
     return reader.finish()
+
+
+def select_log_files(paths: Iterable[Path], applied_index: int | None) -> list[Path]:
+    """Return the files of a log that a replay may need, according to the names alone. Pure.
+
+    Args:
+        paths: All files of the data directory.
+        applied_index: Of the oldest database that it may be replayed onto; None if there is none.
+    """
+    files, snapshots = _parse_file_names(paths)
+    has_first_entry = any(file.first_index <= 1 for file in files)
+    follows_restore = any(snapshot.term == _BOOTSTRAP_TERM for snapshot in snapshots)
+    if has_first_entry and not follows_restore:  # it can be replayed onto nothing, if the database is damaged
+        return [file.path for file in files]
+    if applied_index is None:
+        return []
+    return [file.path for file in _drop_files_before(files, applied_index)]
 
 
 def read_requests(log: MemberLog, indexes: Iterable[int]) -> Iterator[tuple[int, bytes]]:
@@ -166,6 +178,29 @@ class _LogFile(NamedTuple):
     number: int
     first_index: int
     path: Path
+
+
+class _RaftSnapshot(NamedTuple):
+    term: int
+    last_index: int
+
+
+def _parse_file_names(paths: Iterable[Path]) -> tuple[list[_LogFile], list[_RaftSnapshot]]:
+    files, snapshots = list[_LogFile](), list[_RaftSnapshot]()
+    for path in sorted(paths):
+        name = _FILE_NAME.fullmatch(path.name)
+        if name and path.suffix == ".wal":
+            files.append(_LogFile(int(name[1], 16), int(name[2], 16), path))
+        elif name:
+            snapshots.append(_RaftSnapshot(int(name[1], 16), int(name[2], 16)))
+    return files, snapshots
+
+
+def _drop_files_before(files: list[_LogFile], index: int) -> list[_LogFile]:
+    """Leave out the files that have only entries before this index."""
+    while len(files) > 1 and files[1].first_index <= index:
+        files = files[1:]
+    return files
 
 
 class _LogReader:

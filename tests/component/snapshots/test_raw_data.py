@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 import subprocess
@@ -17,6 +18,7 @@ from tasks.errors import SnapshotDamaged
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
 from tasks.snapshots.capture.importing import check_database_file
+from tasks.snapshots.database.bolt_file import META_PAGES_BYTES
 from tasks.snapshots.database.contents import SECTOR_BYTES, read_database_contents
 from tasks.snapshots.replay import records
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
@@ -40,6 +42,7 @@ from tests.support.snapshots.salvage_trials import (
     overwrite_log,
     write_input,
 )
+from tests.support.ssh.sshd import local_host
 
 pytestmark = pytest.mark.component
 
@@ -79,6 +82,42 @@ def test_a_member_that_etcd_does_not_start_on_loses_no_write(
     assert copy.status.cluster_id
     storage_versions = {read_database_contents(path).storage_version for path in (copy.database, truth.database)}
     assert len(storage_versions) == 1
+
+
+def list_copied_sizes(reader: DataDirReader) -> dict[str, int]:
+    return {path.name: path.stat().st_size for path in reader.scratch.rglob("*") if path.is_file()}
+
+
+def test_a_database_without_meta_pages_is_rebuilt_from_the_complete_log_on_its_host(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path
+) -> None:
+    data_dir = write_damaged_directory(truth, "both meta pages zeroed", tmp_path)
+    copy = reader.copy_and_inspect(local_host(), data_dir)
+    assert (copy.has_whole_log, copy.keys, copy.hashkv) == (True, len(truth.keys), truth.hash)
+
+
+def test_of_a_destroyed_database_with_a_purged_log_only_the_start_is_copied(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path
+) -> None:
+    data_dir = write_damaged_directory(truth, "both meta pages zeroed", tmp_path)
+    (log_file,) = list_log_files(data_dir)
+    log_file.rename(log_file.with_name(f"{1:016x}-{100:016x}.wal"))
+    with pytest.raises(SnapshotDamaged, match="is not an etcd database"):
+        reader.copy_and_inspect(local_host(), data_dir)
+    assert list_copied_sizes(reader) == {"db": META_PAGES_BYTES}
+    assert (data_dir / MEMBER_DB_PATH).stat().st_size > META_PAGES_BYTES
+
+
+def test_a_directory_is_copied_again_only_if_it_has_changed(
+    truth: RealDatabase, reader: DataDirReader, tmp_path: Path
+) -> None:
+    data_dir = write_input(truth, "directory", truth.database.read_bytes(), tmp_path)
+    first_copy = read_directory(reader, data_dir)
+    (tmp_path / "later").mkdir()
+    later_reader = replace(reader, scratch=tmp_path / "later", earlier_copies=[first_copy])
+    assert read_directory(later_reader, data_dir) == first_copy
+    os.utime(data_dir / MEMBER_DB_PATH, (0, 0))
+    assert read_directory(later_reader, data_dir).database.is_relative_to(tmp_path / "later")
 
 
 def test_a_log_with_a_damaged_end_gives_the_writes_before_it_and_is_not_called_whole(

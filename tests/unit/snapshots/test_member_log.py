@@ -9,7 +9,7 @@ import pytest
 from tasks.snapshots.database.protobuf import encode_protobuf_message
 from tasks.snapshots.replay import records
 from tasks.snapshots.replay.checksum import update_checksum
-from tasks.snapshots.replay.member_log import MemberLog, read_member_log, read_requests
+from tasks.snapshots.replay.member_log import MemberLog, read_member_log, read_requests, select_log_files
 from tasks.snapshots.replay.selection import select_all_entries
 
 Record = tuple[int, bytes]
@@ -91,3 +91,22 @@ def test_an_entry_is_committed_by_the_only_voter_or_by_being_in_the_database(
 
 def test_the_log_of_a_restored_cluster_is_not_replayed_onto_nothing(tmp_path: Path) -> None:
     assert select_all_entries(read_log(tmp_path, [snapshot(1, 2)]), applied_index=0) is None
+
+
+@pytest.mark.parametrize(
+    ("first_indexes", "snapshot_term", "applied_index", "expected"),
+    [
+        pytest.param([0, 50, 90], 2, 95, [0, 50, 90], id="a complete log may replace the database"),
+        pytest.param([0, 50, 90], 2, None, [0, 50, 90], id="a complete log needs no database"),
+        pytest.param([0, 50, 90], 1, 95, [90], id="the log after a restore replaces no database"),
+        pytest.param([0, 50, 90], 1, None, [], id="the log after a restore needs a database"),
+        pytest.param([20, 50, 90], 2, 89, [50, 90], id="a purged log continues the database"),
+        pytest.param([20, 50, 90], 2, None, [], id="a purged log needs a database"),
+    ],
+)
+def test_only_files_that_a_replay_can_use_are_selected(
+    first_indexes: list[int], snapshot_term: int, applied_index: int | None, expected: list[int]
+) -> None:
+    files = {index: Path(f"wal/{number:016x}-{index:016x}.wal") for number, index in enumerate(first_indexes)}
+    paths = [Path("snap/db"), Path(f"snap/{snapshot_term:016x}-{3:016x}.snap"), *files.values()]
+    assert select_log_files(paths, applied_index) == [files[index] for index in expected]
