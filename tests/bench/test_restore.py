@@ -1,6 +1,6 @@
 """A restore of 1 GB onto three members: ours, the usual runbook by hand, and the fastest one, in turns.
 
-All start with the snapshot's file on the operator's machine, and an old cluster with a gigabyte of data. That cluster
+All start with the snapshot in a file or a store on the operator's machine, and an old cluster with as much data. That
 either still serves, or is down because most members have lost their data. Ours is the whole command line with
 everything that it does: lock, hashes, record, verification. The others end with the first linearizable read on each
 member, and verify nothing. For all of them, the same client measures for how long it can't write.
@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -31,7 +32,7 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import run_outside_lab, wait_until
 from tests.support.bench.figures import Figure, Runs, publish_figure
-from tests.support.bench.manual_restore import LOSE_DATA, REMOVE_OLD_DATA, ManualRestore
+from tests.support.bench.manual_restore import REMOVE_OLD_DATA, ManualRestore, lose_majority
 from tests.support.bench.measure import (
     MEASURING,
     MIB,
@@ -112,8 +113,7 @@ class RestoreBenchmark:
     def measure(self, name: str, work: Callable[[], dict[str, float]]) -> None:
         """Run a restore, and record its duration in total and by step; then remove the replaced data."""
         if self.is_down:
-            for host in self.hosts[: len(self.hosts) // 2 + 1]:
-                host.exec(LOSE_DATA)
+            lose_majority(self.hosts)
         step_seconds: dict[str, float] = {}
         with WriteProbe(self.product, self.hosts) as probe:
             timing = Meter(self.hosts).measure(lambda: step_seconds.update(work()))
@@ -128,18 +128,18 @@ class RestoreBenchmark:
         if MEASURING:
             os.sync()
 
-    def measure_ours(self, name: str, file: Path, *words: str) -> None:
+    def measure_ours(self, name: str, *words: str) -> None:
         """Measure ``disaster-restore`` with these further arguments."""
         log = self.directory / f"log-{time.monotonic_ns()}"
         self.logs.setdefault(name, []).append(log)
         program = (sys.executable, "-m", "tests.support.bench.timed_run", str(log))
-        options = ("--file", str(file), "--confirm", "prod-a", "--again", "--accept", "other-cluster", *words)
+        options = ("--confirm", "prod-a", "--again", "--accept", "other-cluster", *words)
 
         def restore() -> dict[str, float]:
             report = self.product.run_ok("disaster-restore", *options, program=program).json
             assert report["restored"]
             return {
-                "from the stop until clients can write": report["seconds_until_writable"],
+                "until clients can write": report["seconds_until_writable"],
                 "until it is verified": report["seconds_until_verified"],
             }
 
@@ -153,6 +153,8 @@ class RestoreBenchmark:
 ETCD_FLOWS, SAFE = "`disaster-restore`", "with backups of the old and the restored data"
 MANUAL = "scp and etcdutl, host by host; members are stopped first"
 PARALLEL = "scp and etcdutl, on all hosts in parallel; members are stopped last"
+STORED = "`disaster-restore`, which first stores the data of the surviving member"
+STORED_PARALLEL = "zstd, then scp and etcdutl on all hosts in parallel"
 RESTART = "only restart one member"
 
 
@@ -175,12 +177,30 @@ def test_restore_time_is_compared_with_the_manual_runbook(
         for benchmark in benchmarks:
             benchmark.measure(MANUAL, manual_restore.run_in_sequence)
             benchmark.measure(PARALLEL, manual_restore.run_in_parallel)
-            benchmark.measure_ours(ETCD_FLOWS, file, "--accept", "no-safety-snapshot")
+            benchmark.measure_ours(ETCD_FLOWS, "--file", str(file), "--accept", "no-safety-snapshot")
         serving.measure(RESTART, manual_restore.restart_one_member)
     product.write_cluster_file(hosts, snapshots=product.snapshot_settings)
     for benchmark in benchmarks:
-        benchmark.measure_ours(SAFE, file)
+        benchmark.measure_ours(SAFE, "--file", str(file))
         _publish(benchmark, kind, file.stat().st_size)
+    if MEASURING:
+        _compare_restores_from_store(down, manual_restore, kind)
+
+
+def _compare_restores_from_store(benchmark: RestoreBenchmark, manual_restore: ManualRestore, kind: str) -> None:
+    """Both start from the backup that the last restore has taken."""
+    stored_file = max(benchmark.product.store_dir.glob("*/data/*/snapshot.db*"))
+    if stored_file.suffix != ".zst":  # then the comparison is the one with a file
+        return
+    snapshot = ("--snapshot", stored_file.parent.name)
+    for _ in range(RUNS):
+        benchmark.measure(STORED_PARALLEL, partial(manual_restore.run_from_store, stored_file))
+        benchmark.measure_ours(STORED, *snapshot)
+    title = f"Restore of {kind} data: time without service, if the old cluster is down, from a store"
+    setup = f"A snapshot of {manual_restore.file.stat().st_size / 1e9:.2f} GB in a directory store, onto 3 members"
+    product_runs, by_hand = ({name: benchmark.outages[name]} for name in (STORED, STORED_PARALLEL))
+    publish_figure(Figure(title, setup, product_runs, {}, by_hand))
+    print("  where the time of ours goes", *format_step_timings(benchmark.logs[STORED]), sep="\n")
 
 
 def _publish(benchmark: RestoreBenchmark, kind: str, size: int) -> None:

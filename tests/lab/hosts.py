@@ -186,7 +186,7 @@ class LabHost(Machine):
         self._lab_link("set", host_side, "up", "arp", "off")
         self._lab_link("set", switch_side, "master", f"br{NICS.index(nic)}", "up")
         argv = ["ip", "netns", "exec", self.lab_context.namespace, sys.executable]
-        argv += [str(_RELAY), port, host_side, str(ms), str(loss)]
+        argv += [str(_RELAY), port, host_side, str(ms), str(loss), "inf"]
         child = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True)
         helper = Process.from_pid(child.pid)
         assert child.stdout is not None

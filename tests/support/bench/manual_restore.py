@@ -5,15 +5,18 @@ It reuses the members' settings, verifies nothing, and keeps the old data direct
 
 from __future__ import annotations
 
+import json
 import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
+from tests.lab.system import wait_until
 
 SNAPSHOT = "/var/lib/by-hand.db"  # on the filesystem of the data
 
@@ -60,6 +63,26 @@ READ = "until etcdctl --command-timeout=1s get x >/dev/null 2>&1; do sleep 0.02;
 Hosts = list[LabHost]
 
 
+def lose_majority(hosts: Hosts) -> None:
+    """Delete the data of the first members, a majority, and wait until the others have noticed that."""
+    majority = len(hosts) // 2 + 1
+    for host in hosts[:majority]:
+        host.exec(LOSE_DATA)
+    for host in hosts[majority:]:
+        wait_until("the member has no leader", partial(_has_no_leader, host), 60)
+
+
+def _has_no_leader(host: LabHost) -> bool:
+    (status,) = json.loads(host.exec("etcdctl endpoint status -w json"))
+    return not status["Status"].get("leader")
+
+
+def build_ssh_options(lab: Lab) -> list[str]:
+    """Return the options with which ssh and scp log in to the lab's hosts."""
+    options = ("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "BatchMode=yes", "LogLevel=ERROR")
+    return ["-i", str(lab.client_key), *(word for option in options for word in ("-o", option))]
+
+
 @dataclass(frozen=True)
 class ManualRestore:
     """An operator who restores the snapshot ``file`` by hand."""
@@ -98,6 +121,12 @@ class ManualRestore:
             "first read": self._time_step(self._script(READ), all_hosts),
         }
 
+    def run_from_store(self, stored_file: Path) -> dict[str, float]:
+        """Decompress a stored snapshot into ``file``, then :meth:`run_in_parallel`; returns seconds by step."""
+        started_at = time.monotonic()
+        _run("zstd", "-dqf", str(stored_file), "-o", str(self.file))
+        return {"decompress": time.monotonic() - started_at} | self.run_in_parallel()
+
     def restart_one_member(self) -> dict[str, float]:
         """Kill one member, and start it until it serves: a lower bound for any restore. It has no steps."""
         self._ssh(self.hosts[-1], f"systemctl kill -s KILL etcd; systemctl restart etcd; {READ}")
@@ -113,15 +142,11 @@ class ManualRestore:
     def _script(self, script: str) -> Callable[[LabHost], None]:
         return lambda host: self._ssh(host, script)
 
-    def _options(self) -> list[str]:
-        options = ("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "BatchMode=yes", "LogLevel=ERROR")
-        return ["-i", str(self.lab.client_key), *(word for option in options for word in ("-o", option))]
-
     def _ssh(self, host: LabHost, script: str) -> None:
-        _run("ssh", *self._options(), f"root@{host.address}", script)
+        _run("ssh", *build_ssh_options(self.lab), f"root@{host.address}", script)
 
     def _copy(self, host: LabHost) -> None:
-        _run("scp", "-q", *self._options(), str(self.file), f"root@{host.address}:{SNAPSHOT}")
+        _run("scp", "-q", *build_ssh_options(self.lab), str(self.file), f"root@{host.address}:{SNAPSHOT}")
 
 
 def _run(*argv: str) -> None:
