@@ -176,21 +176,12 @@ def select_reachable_members(
 
 
 def find_host_behind_slow_link(cluster: Cluster, status: MemberStatus) -> Host | None:
-    """Return the host of a member, if its snapshot gets here sooner when it is compressed there; otherwise None.
-
-    Args:
-        status: As the member has reported it at its client port.
-
-    Raises:
-        EtcdFlowsError: The host, or the member on it, does not respond.
-    """
+    """Return the host of a member, if its snapshot gets here sooner when it is compressed there; otherwise None."""
     host = next((host for host in cluster.hosts if host.name == status.name), None)
-    if host is None or not is_worth_compressing(host, status.db_bytes):
-        return None
-    host = shell_for_running_member(Shell(host)).host
-    status_on_host = _query_address(host).status
-    is_same_member = (status_on_host.cluster_id, status_on_host.member_id) == (status.cluster_id, status.member_id)
-    return host if is_same_member else None
+    with suppress(EtcdFlowsError):  # the member responds without SSH
+        if host and is_worth_compressing(host, status.db_bytes):
+            return host
+    return None
 
 
 def _query_member(address: MemberAddress) -> MemberResponse:

@@ -16,7 +16,7 @@ from typing import Literal
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
 from tasks.etcd.connect import MemberAddress, connect_member, find_host_behind_slow_link
-from tasks.etcd.connection import MemberConnection
+from tasks.etcd.connection import MemberConnection, MemberSnapshot
 from tasks.etcd.errors import BehindProxy
 from tasks.etcd.members import (
     HashKV,
@@ -147,11 +147,21 @@ def capture_interrupted_error(member_name: str, received: int, expected: int, ca
 class MemberSnapshotCapture(SnapshotCapture):
     """A snapshot of a member; it can be read until the connection is closed.
 
+    Args:
+        host_connection: To the same member on its host. If it can, it provides the snapshot's bytes instead.
+
     Raises:
         EtcdFlowsError: The member does not respond, or can't start a snapshot.
     """
 
-    def __init__(self, connection: MemberConnection, cluster: Cluster, name: str, via: CaptureMethod) -> None:
+    def __init__(
+        self,
+        connection: MemberConnection,
+        cluster: Cluster,
+        name: str,
+        via: CaptureMethod,
+        host_connection: MemberConnection | None = None,
+    ) -> None:
         self._connection, self._cluster, self._name = connection, cluster, name
         self._via: CaptureMethod = via
         self._notes: list[str] = []
@@ -162,8 +172,26 @@ class MemberSnapshotCapture(SnapshotCapture):
         if self._is_proxy:
             self._status_before = self._sample_statuses()[0]
         self._hashkv = self._get_hash()
-        self._snapshot = connection.start_snapshot(self._status_before.db_bytes)
+        saved_snapshot = self._try_to_save_on_host(host_connection) if host_connection else None
+        if saved_snapshot:
+            self._via = "host"
+        self._snapshot = saved_snapshot or connection.start_snapshot(self._status_before.db_bytes)
         super().__init__(self._read_pieces(), self._snapshot.expected_bytes, self._facts)
+
+    def _try_to_save_on_host(self, host_connection: MemberConnection) -> MemberSnapshot | None:
+        before = self._status_before
+        emit("info", "the connection is slow: the snapshot is saved there, and compressed for SSH", host=self._name)
+        reason: str | Message = "another member runs on the host"
+        try:
+            snapshot = host_connection.start_snapshot(before.db_bytes)
+            after = snapshot.read_start_status()
+            if (after.cluster_id, after.member_id) == (before.cluster_id, before.member_id):
+                return snapshot
+        except EtcdFlowsError as error:
+            reason = error.message
+        host_connection.close()  # removes the file
+        emit("info", Message("the snapshot is streamed instead: ", reason), host=self._name)
+        return None
 
     def _read_pieces(self) -> Iterator[bytes]:
         received_bytes = 0
@@ -237,31 +265,13 @@ def open_snapshot_capture(cluster: Cluster, address: MemberAddress) -> Iterator[
     Raises:
         EtcdFlowsError: The member does not respond, or can't start a snapshot.
     """
-    with contextlib.ExitStack() as connections:
-        connection = connections.enter_context(connect_member(address, _REQUEST_TIMEOUT_SECONDS))
-        capture = None
-        if cluster.hosts and get_capture_method(address) == "stream":
-            capture = _try_capture_on_host(cluster, connection.status(), connections)
-        yield capture or MemberSnapshotCapture(connection, cluster, address.name, get_capture_method(address))
-
-
-def _try_capture_on_host(
-    cluster: Cluster, status: MemberStatus, connections: contextlib.ExitStack
-) -> SnapshotCapture | None:
-    """Save the snapshot on the member's host, if that saves time; None if it does not, or if the host can't."""
-    try:
-        host = find_host_behind_slow_link(cluster, status)
-        if host is None:
-            return None
-        emit("info", "the connection is slow: the snapshot is compressed there, and copied over SSH", host=host.name)
-        with contextlib.ExitStack() as attempt:  # a partial file must not stay while the stream is read
-            connection = attempt.enter_context(connect_member(host, _REQUEST_TIMEOUT_SECONDS))
-            capture = MemberSnapshotCapture(connection, cluster, host.name, "host")
-            connections.enter_context(attempt.pop_all())
-    except EtcdFlowsError as error:
-        emit("info", Message("the snapshot is streamed without compression: ", error.message), host=status.name)
-        return None
-    return capture
+    via = get_capture_method(address)
+    with contextlib.ExitStack() as stack:
+        connection = stack.enter_context(connect_member(address, _REQUEST_TIMEOUT_SECONDS))
+        host_connection = None
+        if via == "stream" and cluster.hosts and (host := find_host_behind_slow_link(cluster, connection.status())):
+            host_connection = stack.enter_context(connect_member(host, _REQUEST_TIMEOUT_SECONDS))
+        yield MemberSnapshotCapture(connection, cluster, address.name, via, host_connection)
 
 
 def read_source_hash(address: MemberAddress, revision: int) -> HashKV | None:
