@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 
 from tasks.cluster.data_dir_reader import DataDirCopy
-from tasks.cluster.member_status import hosts_with_running_member
+from tasks.cluster.member_status import get_member_statuses, hosts_with_running_member
 from tasks.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
 from tasks.errors import EtcdFlowsError
@@ -84,11 +84,14 @@ def read_running_members(
         state: None if the cluster file has only endpoints.
         views: What the members have reported about their cluster, by name.
     """
-    members: Iterable[Host | MemberEndpoint] = map(cluster.member, views)
+    members: Sequence[Host | MemberEndpoint]
     if state:
         members = hosts_with_running_member(cluster, state.facts)
+        statuses = get_member_statuses(cluster, state.facts)
+    else:
+        members = [cluster.member(name) for name in views]
+        statuses, _ = run_on_hosts(members, get_member_status.submit)
     addresses = {member.name: member for member in members}
-    statuses, _ = run_on_hosts(addresses.values(), get_member_status.submit)
     return RunningMembers(addresses, statuses, describe_members(state, statuses, views, time.time()))
 
 

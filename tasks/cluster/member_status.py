@@ -12,6 +12,7 @@ from tasks.cluster.quorum import (
 )
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, HealthCheckFailed
+from tasks.etcd.connection import REQUEST_TIMEOUT_SECONDS
 from tasks.etcd.health import list_members_via_peer_port
 from tasks.etcd.members import (
     ClusterView,
@@ -30,15 +31,34 @@ from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.parallel import run_on_hosts
 from tasks.pki.renewal import host_cert_expiries
+from tasks.run import Pending
 
 #: Columns that fit into Prefect's artifact view.
 MEMBER_SUMMARY_COLUMNS = ("member", "role", "version", "db size", "certificates until")
+#: For a member that is not expected to answer. It is asked nevertheless: it may be the only voter, and ready by now.
+_UNREADY_TIMEOUT_SECONDS = 1.0
 
 
 def get_member_statuses(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, MemberStatus]:
     """Status of the running members that respond."""
-    statuses, _ = run_on_hosts(hosts_with_running_member(cluster, facts), get_member_status.submit)
-    return statuses
+
+    def submit(host: Host) -> Pending[MemberStatus]:
+        return get_member_status.submit(host, _choose_status_timeout(cluster, facts, host))
+
+    return run_on_hosts(hosts_with_running_member(cluster, facts), submit).results
+
+
+def _can_elect_leader(cluster: Cluster, facts: Mapping[str, HostFacts]) -> bool:
+    """Whether a majority of the members may be running; those on hosts without facts may."""
+    stopped_count = sum(not host_facts.service.running for host_facts in facts.values())
+    return len(cluster.hosts) - stopped_count >= cluster.quorum
+
+
+def _choose_status_timeout(cluster: Cluster, facts: Mapping[str, HostFacts], host: Host) -> float:
+    """A member that was started without a quorum answers no client until it has one (rule 8)."""
+    if facts[host.name].service.active == "activating" and not _can_elect_leader(cluster, facts):
+        return _UNREADY_TIMEOUT_SECONDS
+    return REQUEST_TIMEOUT_SECONDS
 
 
 def hosts_with_running_member(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Host]:
@@ -99,10 +119,13 @@ class MemberReports(NamedTuple):
 
 def get_member_reports(cluster: Cluster, facts: Mapping[str, HostFacts]) -> MemberReports:
     """Ask the running members about the cluster. They may elect a leader meanwhile, unless too many are stopped."""
-    stopped_count = sum(not host_facts.service.running for host_facts in facts.values())
-    can_elect_leader = len(cluster.hosts) - stopped_count >= cluster.quorum
-    get_view = get_cluster_view.submit if can_elect_leader else get_cluster_view_if_leader_known.submit
-    views, errors = run_on_hosts(hosts_with_running_member(cluster, facts), get_view)
+
+    def submit(host: Host) -> Pending[ClusterView]:
+        if _can_elect_leader(cluster, facts):
+            return get_cluster_view.submit(host)
+        return get_cluster_view_if_leader_known.submit(host, _choose_status_timeout(cluster, facts, host))
+
+    views, errors = run_on_hosts(hosts_with_running_member(cluster, facts), submit)
     return MemberReports(attribute_corrupt_alarms(cluster_with_running_settings(cluster, facts), views), errors)
 
 

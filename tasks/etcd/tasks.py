@@ -11,7 +11,7 @@ from tasks.contact import get_contact
 from tasks.errors import HostError, HostUnreachable
 from tasks.etcd.client_port import scrape_client_port_metrics
 from tasks.etcd.connect import MemberAddress, connect_member
-from tasks.etcd.connection import MemberConnection
+from tasks.etcd.connection import REQUEST_TIMEOUT_SECONDS, MemberConnection
 from tasks.etcd.endpoints import (
     read_endpoint_cert_expiries,
     scrape_endpoint_metrics,
@@ -29,19 +29,21 @@ from tasks.ssh.errors import is_transient_host_error
 
 
 @contextmanager
-def _connect_with_outage_tracking(member: MemberAddress) -> Iterator[MemberConnection]:
+def _connect_with_outage_tracking(
+    member: MemberAddress, timeout: float = REQUEST_TIMEOUT_SECONDS
+) -> Iterator[MemberConnection]:
     """Record whether a client port responds, which decides how long tasks are retried; SSH does that for hosts."""
     with ExitStack() as stack:
         if isinstance(member, MemberEndpoint):
             contact = get_contact(member.client_url, member.name)
             stack.enter_context(contact.watch(lambda error: isinstance(error, HostUnreachable)))
-        yield stack.enter_context(connect_member(member))
+        yield stack.enter_context(connect_member(member, timeout))
 
 
 @task("get-status", "status {member.name}", is_transient_host_error)
-def get_member_status(member: MemberAddress) -> MemberStatus:
-    """Read a member's status; changes nothing."""
-    with _connect_with_outage_tracking(member) as connection:
+def get_member_status(member: MemberAddress, timeout: float = REQUEST_TIMEOUT_SECONDS) -> MemberStatus:
+    """Read a member's status, with a timeout in seconds; changes nothing."""
+    with _connect_with_outage_tracking(member, timeout) as connection:
         return connection.status()
 
 
@@ -53,16 +55,21 @@ def get_cluster_view(member: MemberAddress) -> ClusterView:
 
 
 @task("get-cluster-view", "view {host.name}", is_transient_host_error)
-def get_cluster_view_if_leader_known(host: Host) -> ClusterView:
+def get_cluster_view_if_leader_known(host: Host, status_timeout: float) -> ClusterView:
     """Like :func:`get_cluster_view`, but does not wait for an election.
+
+    Args:
+        status_timeout: Seconds for the member to say whether it knows a leader.
 
     Raises:
         QuorumMissing: The member knows no leader.
     """
+    with connect_member(host, status_timeout) as connection:
+        status = connection.status()
+    if not status.has_leader:
+        remedy = f"{describe_log_location(host)} show the reason"
+        raise QuorumMissing(f"the member at {host.client_url} has no leader", host=host.name, remedy=remedy)
     with connect_member(host) as connection:
-        if not connection.status().has_leader:
-            remedy = f"{describe_log_location(host)} show the reason"
-            raise QuorumMissing(f"the member at {host.client_url} has no leader", host=host.name, remedy=remedy)
         return connection.view()
 
 

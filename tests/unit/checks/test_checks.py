@@ -18,7 +18,7 @@ from tasks.checks.certificates import first_expiry_finding
 from tasks.checks.data import check_data, has_uncompared_data
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.member_health import member_health_findings
-from tasks.cluster.member_status import get_member_reports
+from tasks.cluster.member_status import get_member_reports, get_member_statuses
 from tasks.cluster.state import build_cluster_state
 from tasks.errors import AccessDenied, Refused, StoreError
 from tasks.etcd.errors import QuorumMissing, auth_remedy
@@ -150,6 +150,27 @@ def test_a_member_without_a_leader_is_waited_for_only_if_one_can_be_elected(
     views, errors = get_member_reports(cluster, facts)
     assert (views, type(errors["etcd-01"])) == ({}, QuorumMissing)
     assert ("member list" in requests.read_text()) == asks_for_members
+
+
+@pytest.mark.parametrize(
+    ("active", "is_peer_running", "timeout"),
+    [("activating", False, "1s"), ("activating", True, "5s"), ("active", False, "5s")],
+)
+def test_a_member_that_can_not_become_ready_is_asked_only_briefly(
+    tmp_path: Path, active: str, timeout: str, *, is_peer_running: bool
+) -> None:
+    cluster, requests = make_local_cluster(tmp_path), tmp_path / "requests"
+    first, second, third = cluster.hosts
+    install_program(first, "etcdctl", f'echo "$*" >>{requests}; exit 1')
+    first_facts = make_member_facts(first)
+    facts = {
+        first.name: replace(first_facts, service=replace(first_facts.service, active=active)),
+        second.name: make_member_facts(second, running=is_peer_running),
+        third.name: make_member_facts(third, running=False),
+    }
+    assert not get_member_reports(cluster, facts).views
+    assert not get_member_statuses(cluster, facts)
+    assert requests.read_text().count(f"--dial-timeout={timeout}") == 2
 
 
 def test_a_status_that_authentication_refuses_is_no_lost_quorum() -> None:
