@@ -12,6 +12,7 @@ import math
 import os
 import shlex
 import socket
+import struct
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,6 +40,8 @@ TCP_USER_TIMEOUT_MS = 30_000
 JUMP_HOST_PREFIX = "the jump host "  # prefix of its address in messages; the errors are about the host behind it
 #: Seconds between attempts to open a session; sshd frees a session shortly after its channel has closed.
 SESSION_RETRY_DELAYS = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
+#: ``tcpi_min_rtt`` of ``struct tcp_info`` in linux/tcp.h, in microseconds.
+_TCP_MIN_ROUND_TRIP = struct.Struct("=148xI")
 
 
 @dataclass(frozen=True)
@@ -145,6 +148,15 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
     def is_alive(self) -> bool:
         """Whether the connection and its jump hosts are up, as far as is known."""
         return bool(self.transport and self.transport.is_active() and (not self.gateway or self.gateway.is_alive))
+
+    def read_min_round_trip(self) -> float | None:
+        """Seconds of the shortest round trip so far, as the kernel has measured it; None behind a jump host."""
+        if not isinstance(self.transport.sock, socket.socket):
+            return None
+        with contextlib.suppress(OSError, struct.error):  # closed meanwhile, or a kernel that does not report it
+            report = self.transport.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_MIN_ROUND_TRIP.size)
+            return int(_TCP_MIN_ROUND_TRIP.unpack(report)[0]) / 1e6
+        return None
 
     def open(self) -> None:
         """Connect, verify the host's key, log in.

@@ -10,6 +10,8 @@ from tasks.ssh.shell import Shell
 MIN_BYTES_TO_MEASURE = 32 << 20
 #: 100 Mbit/s. Even gzip is faster than that, and even on data that it can't compress.
 SLOW_BYTES_PER_SECOND = 12_500_000
+#: A host that is closer is in the local network, and is not measured: a busy machine would make its link seem slow.
+LOCAL_ROUND_TRIP_SECONDS = 0.002
 _SAMPLE_BYTES = 1 << 20
 #: The first sample may be delayed by the slow start of TCP, and any by a busy machine.
 _SAMPLE_COUNT = 2
@@ -27,7 +29,9 @@ def is_worth_compressing(host: Host, size: int) -> bool:
         return False
     with reserve_connection(host) as connection:
         if connection.is_slow is None and connection.link is not None:
-            connection.is_slow = _is_slow(Shell(host))
+            round_trip = connection.link.read_min_round_trip()
+            is_local = round_trip is not None and round_trip < LOCAL_ROUND_TRIP_SECONDS
+            connection.is_slow = not is_local and _is_slow(Shell(host))
         return bool(connection.is_slow)
 
 

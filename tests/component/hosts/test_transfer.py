@@ -251,11 +251,15 @@ def test_compressed_data_that_differs_from_the_file_is_an_error(
         list(pull_file(slow_shell, str(source)))
 
 
-def test_a_fast_link_carries_uncompressed_data(sshd: Sshd, source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("local_seconds", "samples"), [(1.0, 0), (0.0, 1)], ids=["local", "far away"])
+def test_a_fast_link_carries_uncompressed_data_and_is_measured_unless_it_is_local(
+    sshd: Sshd, source: Path, monkeypatch: pytest.MonkeyPatch, local_seconds: float, samples: int
+) -> None:
+    monkeypatch.setattr(link_speed, "LOCAL_ROUND_TRIP_SECONDS", local_seconds)
     monkeypatch.setattr(link_speed, "MIN_BYTES_TO_MEASURE", 0)
     monkeypatch.setattr(link_speed, "SLOW_BYTES_PER_SECOND", 1)
     source.write_bytes(bytes(SIZE))
-    assert pull_and_count(Shell(sshd.host()), source) > SIZE + MIB, "the file, and one sample"
+    assert pull_and_count(Shell(sshd.host()), source) // MIB == SIZE // MIB + samples
 
 
 @pytest.mark.parametrize(
@@ -267,6 +271,7 @@ def test_a_link_is_slow_only_if_each_sample_takes_long(
     sshd: Sshd, monkeypatch: pytest.MonkeyPatch, seconds: tuple[float, ...], *, is_slow: bool
 ) -> None:
     durations, size = iter(seconds), link_speed.MIN_BYTES_TO_MEASURE
+    monkeypatch.setattr(link_speed, "LOCAL_ROUND_TRIP_SECONDS", 0.0)
     monkeypatch.setattr(link_speed, "_time_download", lambda *_: next(durations))
     assert not link_speed.is_worth_compressing(sshd.host(), size), "no connection is opened for it"
     Shell(sshd.host()).run("true")
