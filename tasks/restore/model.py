@@ -9,6 +9,7 @@ from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
 
+from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.cluster.disk_space import required_bytes_to_restore
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -18,7 +19,9 @@ from tasks.install.data_dirs import build_state_file
 from tasks.messages import Command, Message, Options
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
+from tasks.plans.model import Outcome
 from tasks.restore.source import RestoreSource
+from tasks.run import current_run
 from tasks.shared_steps.first_timeline import (
     ClusterIdentity,
     FirstTimeline,
@@ -187,6 +190,7 @@ class Restore:
         source_comparison: Of the source with the other copies, before the restore.
         current_keys: How many keys the cluster has now; None if they could not be counted.
         planned_at: Unix time.
+        read_dirs: The data directories that were copied to the worker for that.
     """
 
     state: ClusterState
@@ -199,11 +203,28 @@ class Restore:
     source_comparison: DataComparison = field(default_factory=DataComparison)
     current_keys: int | None = None
     planned_at: float = 0.0
+    read_dirs: tuple[DataDirCopy, ...] = field(default=(), repr=False)
 
     @cached_property
     def cluster(self) -> Cluster:
         """The cluster with the hosts that respond, which are those that get the data."""
         return self.state.cluster.with_only_hosts(self.state.facts)
+
+    @property
+    def was_down(self) -> bool:
+        """Whether the cluster served no client before the restore."""
+        return self.state.quorum is None and not self.request.creates_cluster
+
+    def measure_outage(self, outcome: Outcome, until: Milestone, since: Milestone = Milestone.STOPPED) -> float | None:
+        """Seconds between two milestones; from the start of the run if the cluster was down by then.
+
+        Returns:
+            None if one of the two was not in this run.
+        """
+        if not self.was_down:
+            return outcome.seconds_between(since, until)
+        end = outcome.find_success(until)
+        return None if end is None else end - current_run().started_monotonic
 
     @cached_property
     def rule_steps(self) -> Sequence[rules.TimelineStep]:

@@ -156,6 +156,7 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
         source_comparison=comparison,
         current_keys=_count_current_keys(state),
         planned_at=time.time(),
+        read_dirs=fetched.read_dirs,
     )
 
 

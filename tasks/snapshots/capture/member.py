@@ -15,8 +15,8 @@ from typing import Literal
 
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, EtcdFlowsError, SnapshotError
-from tasks.etcd.connect import MemberAddress, connect_member
-from tasks.etcd.connection import MemberConnection
+from tasks.etcd.connect import MemberAddress, connect_member, find_host_behind_slow_link
+from tasks.etcd.connection import MemberConnection, MemberSnapshot
 from tasks.etcd.errors import BehindProxy
 from tasks.etcd.members import (
     HashKV,
@@ -26,6 +26,7 @@ from tasks.etcd.members import (
     may_hash_all_data,
 )
 from tasks.messages import Command, Message
+from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
 
@@ -146,11 +147,21 @@ def capture_interrupted_error(member_name: str, received: int, expected: int, ca
 class MemberSnapshotCapture(SnapshotCapture):
     """A snapshot of a member; it can be read until the connection is closed.
 
+    Args:
+        host_connection: To the same member on its host. If it can, it provides the snapshot's bytes instead.
+
     Raises:
         EtcdFlowsError: The member does not respond, or can't start a snapshot.
     """
 
-    def __init__(self, connection: MemberConnection, cluster: Cluster, name: str, via: CaptureMethod) -> None:
+    def __init__(
+        self,
+        connection: MemberConnection,
+        cluster: Cluster,
+        name: str,
+        via: CaptureMethod,
+        host_connection: MemberConnection | None = None,
+    ) -> None:
         self._connection, self._cluster, self._name = connection, cluster, name
         self._via: CaptureMethod = via
         self._notes: list[str] = []
@@ -161,8 +172,26 @@ class MemberSnapshotCapture(SnapshotCapture):
         if self._is_proxy:
             self._status_before = self._sample_statuses()[0]
         self._hashkv = self._get_hash()
-        self._snapshot = connection.start_snapshot(self._status_before.db_bytes)
+        saved_snapshot = self._try_to_save_on_host(host_connection) if host_connection else None
+        if saved_snapshot:
+            self._via = "host"
+        self._snapshot = saved_snapshot or connection.start_snapshot(self._status_before.db_bytes)
         super().__init__(self._read_pieces(), self._snapshot.expected_bytes, self._facts)
+
+    def _try_to_save_on_host(self, host_connection: MemberConnection) -> MemberSnapshot | None:
+        before = self._status_before
+        emit("info", "the connection is slow: the snapshot is saved there, and compressed for SSH", host=self._name)
+        reason: str | Message = "another member runs on the host"
+        try:
+            snapshot = host_connection.start_snapshot(before.db_bytes)
+            after = snapshot.read_start_status()
+            if (after.cluster_id, after.member_id) == (before.cluster_id, before.member_id):
+                return snapshot
+        except EtcdFlowsError as error:
+            reason = error.message
+        host_connection.close()  # removes the file
+        emit("info", Message("the snapshot is streamed instead: ", reason), host=self._name)
+        return None
 
     def _read_pieces(self) -> Iterator[bytes]:
         received_bytes = 0
@@ -196,6 +225,8 @@ class MemberSnapshotCapture(SnapshotCapture):
             return None
 
     def _list_members(self) -> tuple[ManifestMember, ...]:
+        if self._via == "host" and not self._status_before.has_leader:  # etcdctl would only time out
+            return self._list_configured_members("there was no quorum")
         try:
             return to_manifest_members(self._connection.list_members())
         except BehindProxy:
@@ -204,6 +235,9 @@ class MemberSnapshotCapture(SnapshotCapture):
             return ()
         except EtcdFlowsError as error:
             reason = error.message if self._status_before.has_leader else "there was no quorum"
+            return self._list_configured_members(reason)
+
+    def _list_configured_members(self, reason: str | Message) -> tuple[ManifestMember, ...]:
         self._notes.append(f"the member list is that of the cluster file, since {reason!s}")
         return manifest_members_from_config(self._cluster, self._status_before)
 
@@ -226,11 +260,18 @@ def get_capture_method(address: MemberAddress) -> CaptureMethod:
 def open_snapshot_capture(cluster: Cluster, address: MemberAddress) -> Iterator[SnapshotCapture]:
     """Start reading a snapshot from a member; what that leaves on its host is removed when the block ends.
 
+    Behind a slow link, a large snapshot is copied over SSH even if the address is a client port.
+
     Raises:
         EtcdFlowsError: The member does not respond, or can't start a snapshot.
     """
-    with connect_member(address, _REQUEST_TIMEOUT_SECONDS) as connection:
-        yield MemberSnapshotCapture(connection, cluster, address.name, get_capture_method(address))
+    via = get_capture_method(address)
+    with contextlib.ExitStack() as stack:
+        connection = stack.enter_context(connect_member(address, _REQUEST_TIMEOUT_SECONDS))
+        host_connection = None
+        if via == "stream" and cluster.hosts and (host := find_host_behind_slow_link(cluster, connection.status())):
+            host_connection = stack.enter_context(connect_member(host, _REQUEST_TIMEOUT_SECONDS))
+        yield MemberSnapshotCapture(connection, cluster, address.name, via, host_connection)
 
 
 def read_source_hash(address: MemberAddress, revision: int) -> HashKV | None:

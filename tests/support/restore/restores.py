@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 from tasks.cluster.state import ClusterState
@@ -11,6 +12,7 @@ from tasks.config.snapshots import StoreSettings
 from tasks.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
 from tasks.restore.source import RestoreSource
 from tasks.timelines import rules
+from tasks.timelines.loss import ComparedCopy, DataComparison
 from tasks.timelines.record import TimelineSource, new_timeline
 from tests.support.config import etcd_specs
 from tests.support.members.member_facts import CURRENT_TIMELINE, Condition, make_cluster_state
@@ -60,3 +62,16 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
     request = RestoreRequest(choice, lost_hosts=state.lost_hosts, creates_cluster=creates_cluster)
     data = replace(data, creates_cluster=creates_cluster)
     return Restore(state, request, data, Path("snapshot.db"), needs_safety_snapshot=state.quorum is not None)
+
+
+def make_rollback(state: ClusterState) -> Restore:
+    """Return the restore of a snapshot that is three minutes old; the members have accepted 150 writes since."""
+    restore = make_restore(state)
+    taken_at = datetime(2026, 12, 24, 14, 30, tzinfo=UTC).timestamp()
+    data = replace(restore.data, source=replace(restore.data.source, taken_at=taken_at), keys=65)
+    copies = [
+        ComparedCopy(f"{name}:{facts.data_dir.path}", name, 1, 250, 100, "history")
+        for name, facts in state.facts.items()
+    ]
+    comparison = DataComparison(tuple(copies), timeline=1, has_later_writes=True)
+    return replace(restore, data=data, source_comparison=comparison, current_keys=210, planned_at=taken_at + 200)

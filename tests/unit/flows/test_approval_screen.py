@@ -13,33 +13,16 @@ from flows.runtime.prefect.suspend import format_approval_dialog, format_approva
 from tasks.output.plain import format_plain
 from tasks.plans.model import Plan
 from tasks.plans.render import render_plan
-from tasks.restore.model import Restore
 from tasks.restore.summary import summarize_restore
-from tasks.timelines.loss import ComparedCopy, DataComparison
 from tests.support.members.member_facts import Condition
-from tests.support.restore.restores import make_restore, make_state
+from tests.support.restore.restores import make_restore, make_rollback, make_state
 
 SCREENS = Path(__file__).parents[2] / "screens"
-TAKEN_AT = datetime(2026, 12, 24, 14, 30, tzinfo=UTC).timestamp()
-
-
-def make_dated_restore(*conditions: Condition) -> Restore:
-    """The restore of a snapshot that is three minutes old."""
-    restore = make_restore(make_state(*conditions))
-    data = replace(restore.data, source=replace(restore.data.source, taken_at=TAKEN_AT), keys=65)
-    return replace(restore, data=data, planned_at=TAKEN_AT + 200)
 
 
 def plan_rollback() -> Plan:
-    """A healthy cluster loses 150 writes."""
-    restore = make_dated_restore("runs", "runs", "runs")
-    copies = [
-        ComparedCopy(f"{name}:{facts.data_dir.path}", name, 1, 250, 100, "history")
-        for name, facts in restore.state.facts.items()
-    ]
-    comparison = DataComparison(tuple(copies), timeline=1, has_later_writes=True)
     note = "not restored: keys with a lease: 2 keys below /locks/ (TTL 30 s); clients have to create them again"
-    return plan_restore(replace(restore, source_comparison=comparison, current_keys=210, source_notes=(note,)))
+    return plan_restore(replace(make_rollback(make_state("runs", "runs", "runs")), source_notes=(note,)))
 
 
 def test_the_dialog_is_that_in_its_file() -> None:
@@ -69,6 +52,6 @@ def test_the_plan_starts_with_the_lines_of_the_notification() -> None:
 def test_a_cluster_is_called_healthy_or_down_only_if_that_is_known(
     conditions: tuple[Condition, ...], state: str, outage: str
 ) -> None:
-    lines = dict(summarize_restore(make_dated_restore(*conditions)).lines.lines)
+    lines = dict(summarize_restore(make_restore(make_state(*conditions))).lines.lines)
     assert lines["now"] == state
     assert outage in str(lines["outage"])

@@ -17,12 +17,13 @@ from typing import NamedTuple
 import pytest
 
 from deployments.cli.output import print_report, show_progress
+from flows.disaster_restore import plan_restore
 from flows.reports.backup import BackupReport
 from flows.reports.bootstrap import BootstrapReport, list_first_steps
 from flows.reports.checks import CheckReport
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
 from flows.reports.monitoring import MonitoringReport
-from flows.reports.restore import RestoredTimeline, RestoreReport
+from flows.reports.restore import LossModel, RestoredTimeline, RestoreReport
 from flows.snapshot_backup import plan_backup
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence, NewestBackup
@@ -39,14 +40,16 @@ from tasks.output.progress import report_phase
 from tasks.output.report import Report
 from tasks.plans.model import Plan
 from tasks.plans.render import announce_plan
+from tasks.restore.summary import describe_restored_data
 from tasks.snapshots.capture.pipeline import TransferStats
 from tasks.snapshots.capture.upload import CompletedBackup
 from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.timelines.loss import DataComparison
 from tests.support.cli.terminal import draw_screen, run_on_terminal
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.monitoring.plans import make_monitored_cluster
 from tests.support.plans import examples
-from tests.support.restore.restores import make_restore, make_state
+from tests.support.restore.restores import make_rollback, make_state
 from tests.support.snapshots.samples import make_reachable_members
 from tests.support.snapshots.store_builder import make_manifest
 
@@ -110,8 +113,9 @@ def make_backup_run() -> FinishedRun:
 
 
 def make_restore_run() -> FinishedRun:
-    plan = examples.plan_example_restore()
-    timeline = make_restore(make_state("runs", "runs", "runs")).data.timeline
+    restore = make_rollback(make_state("runs", "runs", "runs", hooks=True))
+    plan, timeline = plan_restore(restore), restore.data.timeline
+    stored_copies = [replace(copy, snapshot="20261225T000000Z-0a0a0a0a") for copy in restore.source_comparison.compared]
     report = RestoreReport(
         cluster_argument="prod-a",
         plan=PlanModel.from_plan(plan),
@@ -121,6 +125,8 @@ def make_restore_run() -> FinishedRun:
         phases=[PhaseTiming(phase=phase.name, seconds=1.0) for phase in plan.phases],
         seconds_until_writable=3.0,
         seconds_until_verified=5.0,
+        loss=LossModel.from_result(DataComparison(tuple(stored_copies))),
+        data_description=describe_restored_data(restore),
         undo=Command("disaster-restore", "--snapshot", "20261225T000000Z-0a0a0a0a", "--plan", cluster=CLUSTER),
     )
     return FinishedRun((INSPECTION,), plan, report)
