@@ -63,8 +63,10 @@ class TriggerReport(Report):
         """Yield the run's final state, or its id if it was only started."""
         if self.is_detached:
             yield Verbatim(self.run)
-        else:
-            yield Text(f"{self.state.lower()}: {self.message}" if self.message else self.state.lower())
+            return
+        # The whole report of a completed run was shown with its log.
+        message = self.message.partition("\n")[0] if self.is_completed else self.message
+        yield Text(f"{self.state.lower()}: {message}" if message else self.state.lower())
 
 
 def parse_flow_parameters(words: Sequence[str]) -> dict[str, Any]:
