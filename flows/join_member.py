@@ -119,7 +119,7 @@ def plan_join(join: MemberJoin, accept: Collection[str] = ()) -> Plan:
         phases.compare_all_members(join),
         phases.verify_member_serves(join),
         title=title,
-        on_failure=phases.stop_with_resume_command(join),
+        on_failure=phases.stop_with_resume_command(join, accept),
     )
     parts: list[Stage | Phase] = [stage, phases.verify_kubernetes(join)]
     return make_plan(join.flow, join.state.cluster.name, parts, list_join_notes(join), authority=join.authority)

@@ -44,7 +44,8 @@ def remove_member(cluster: Cluster, options: RemoveMember) -> RemovalReport:
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
     removal = inspect_for_removal(cluster, host)
-    check_has_newest_data(removal.state, options.accept)
+    if removal.entry:  # otherwise, an interrupted run has already changed the member list
+        check_has_newest_data(removal.state, options.accept)
     plan = plan_removal(removal)
     publish_plan(plan)
     check_needs(cluster, plan, removal.state.facts, plan_only=options.plan_only)

@@ -87,8 +87,9 @@ _HOSTS = (
     ),
     Diagnosis(
         "node-reset",
-        "A node of kubeadm has neither etcd's manifest nor data, and the others serve the newest data.",
-        "Remove its member with `etcdctl`; then `kubeadm reset` and `kubeadm join`.",
+        "A node of kubeadm has neither etcd's manifest nor data.",
+        "Remove its member with `etcdctl`; then `kubeadm reset` and `kubeadm join`. Unless the others serve the newest "
+        "data, first switch it off, and repair them, if necessary with `disaster-restore`.",
         kubeadm.advise_on_reset_nodes,
     ),
     Diagnosis(

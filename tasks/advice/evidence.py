@@ -226,6 +226,11 @@ class Evidence:
         newer_heads = [head for head in heads if head.revision > serving.revision and not head.has_corrupt_alarm]
         return tuple(sorted(newer_heads, key=lambda head: head.revision, reverse=True))
 
+    @property
+    def needs_choice_of_data(self) -> bool:
+        """Whether the members that serve may be the wrong cluster, so that none may join or leave it yet."""
+        return bool(self.newer_copies or faults.find_hosts_left_out(self.state))
+
     @cached_property
     def timelines(self) -> rules.ObservedTimelines:
         """The input of the rules for timelines: the data that members can serve, and the newest backup."""

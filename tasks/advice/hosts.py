@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tasks.advice.evidence import Evidence
-from tasks.advice.kubeadm import list_rejoin_steps
+from tasks.advice.kubeadm import is_control_plane, list_rejoin_steps
 from tasks.advice.model import Advice
 from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, remedy_steps, start_steps
 from tasks.cluster import faults
@@ -214,9 +214,11 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
     state, cluster, names = evidence.state, evidence.cluster, evidence.state.unreachable_hosts
     if not names or state.quorum is None or evidence.member_to_rebuild:
         return None
-    if not any(faults.was_listed(state, name) for name in names) and not cluster.host(names[0]).is_kubeadm_node:
+    if not any(faults.was_listed(state, name) for name in names):
         text = f"Put a new machine in the place of {names[0]}, and add it"
         addition = NextStep("new-machine", text, cluster.member_change_command("add-member", names[0]), names[:1])
+        if is_control_plane(state):
+            (addition,) = list_rejoin_steps(state, names[0])
         fencing = NextStep("fix", "Keep machines that were members before wiped or fenced", members=names)
         headline = (
             f"{join_names(names)} unreachable; the cluster was created or restored without them, and serves clients."
@@ -227,10 +229,10 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
     others = "" if evidence.alarms else "; the other members still serve clients"
     step = NextStep("bring-back", f"Bring {join_names(names)} back", members=names)
     advice = Advice(f"{join_names(names)} unreachable{others}.", (step,), names)
-    if cluster.host(names[0]).is_kubeadm_node:
+    if is_control_plane(state):
         first_step = list_rejoin_steps(state, names[0])[0]
-        text = Message(f"If {names[0]} is permanently lost: ", first_step.text)
-        return advice.with_alternatives(replace(first_step, text=text))
+        if_lost = Message(f"If {names[0]} is permanently lost: ", first_step.text)
+        return advice.with_alternatives(replace(first_step, text=if_lost))
     text = f"If {names[0]} is permanently lost, put a new machine in its place, and rebuild the member"
     command = cluster.member_change_command("replace-member", names[0])
     return advice.with_alternatives(NextStep("new-machine", text, command, names[:1]))

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
 from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, remove_member_step
-from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
-from tasks.kubernetes.api_server import API_SERVER_LOG
+from tasks.kubernetes.api_server import API_SERVER_LOG, find_api_servers
 from tasks.kubernetes.certificates import KUBELET_CONFIG
-from tasks.next_steps import NextStep
+from tasks.next_steps import NextStep, run_step
 
 _KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf"
 _PRINT_JOIN_COMMAND = (
@@ -27,24 +27,46 @@ _KUBELET_FILES = "/etc/kubernetes/kubelet.conf /var/lib/kubelet/pki/kubelet-clie
 _RESTART_TEXT = "Restart the control plane, one node at a time; it reads its certificates only when it starts"
 
 
+def is_control_plane(state: ClusterState) -> bool:
+    """Whether the hosts are control-plane nodes of kubeadm, and not those of its external etcd."""
+    return bool(find_api_servers(state.cluster, state.facts))
+
+
 def advise_on_reset_nodes(evidence: Evidence) -> Advice | None:
-    """Advise to join a node again that has neither etcd's manifest nor data, while the others serve the newest."""
+    """Advise to join a node again that has neither etcd's manifest nor data, once the others serve the newest."""
     state = evidence.state
-    if state.quorum is None or evidence.newer_copies or faults.find_hosts_left_out(state):
+    names = tuple(name for name in state.facts if _is_reset(state, name))
+    if not names or not is_control_plane(state):
         return None
-    names = [
-        name
-        for name, facts in state.facts.items()
-        if state.cluster.host(name).is_kubeadm_node and not facts.service.known and not facts.data_dir.has_wal
-    ]
-    if not names:
-        return None
+    if state.quorum is None or evidence.needs_choice_of_data:
+        return _advise_to_repair_others_first(evidence, names)
     # kubeadm joins no node while any member is down, so those that are listed come first.
     listed_names = [name for name in names if name in state.quorum.membership_by_host]
     name = (listed_names or names)[0]
     headline = f"{name} was reset or reinstalled; the other members still serve clients."
     details = ("its member is still listed, so kubeadm can't join it",) if listed_names else ()
     return Advice(headline, list_rejoin_steps(state, name), (name,), details=details)
+
+
+def _is_reset(state: ClusterState, name: str) -> bool:
+    """If the member list has another address, the cluster file may name the wrong machine, and the member may run."""
+    facts, entry = state.facts[name], state.quorum.membership_by_host.get(name) if state.quorum else None
+    if entry and state.cluster.host(name).peer_url not in entry.peer_urls:
+        return False
+    return not facts.service.known and not facts.data_dir.has_wal
+
+
+def _advise_to_repair_others_first(evidence: Evidence, names: tuple[str, ...]) -> Advice:
+    """No flow uses a node without etcd's manifest, or gives up a host that responds."""
+    state = evidence.state
+    headline = f"{join_names(names)} was reset or reinstalled, and no cluster with the newest data is there to join."
+    text = f"Switch {join_names(names)} off until the others serve that data"
+    advice = Advice(headline, (NextStep("stop", text, members=names),), names)
+    members_with_data = [name for name, facts in state.facts.items() if facts.data_dir.has_wal]
+    if state.quorum is None and len(members_with_data) + len(state.unreachable_hosts) >= state.cluster.quorum:
+        return advice
+    restore = replace(state, lost_hosts=(*names, *state.unreachable_hosts)).restore_command()
+    return advice.with_steps(run_step("Restore the newest data on the others", restore))
 
 
 def list_rejoin_steps(state: ClusterState, name: str) -> tuple[NextStep, ...]:
@@ -95,7 +117,9 @@ def list_renewal_steps(evidence: Evidence, member_names: Iterable[str]) -> tuple
             "When Kubernetes works again, `kubeadm init phase kubelet-finalize all` lets it renew itself in the future"
         )
         steps.append(NextStep("fix", text, members=(name,)))
-    return (*steps, bootstrap_step(evidence.cluster, _RESTART_TEXT)) if names else tuple(steps)
+    if names and is_control_plane(evidence.state):
+        steps.append(bootstrap_step(evidence.cluster, _RESTART_TEXT))
+    return tuple(steps)
 
 
 def advise_on_outdated_controllers(evidence: Evidence) -> Advice | None:

@@ -10,7 +10,6 @@ from tasks.advice.evidence import Evidence
 from tasks.advice.known_data import compare_with_heads, find_newest_backup, read_backups
 from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.renewal import read_next_rotation_stage
-from tasks.cluster import faults
 from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
 from tasks.cluster.member_probe import probe_members, try_handshakes
 from tasks.cluster.quorum import Quorum
@@ -46,7 +45,7 @@ def check_has_newest_data(state: ClusterState, accept: Collection[str]) -> None:
     if evidence.backup and evidence.backup.unreadable:
         reasons = join_reasons(evidence.backup.unreadable)
         emit("warning", Message("not checked whether a backup has newer data than the cluster: ", reasons))
-    if evidence.newer_copies or faults.find_hosts_left_out(state):
+    if evidence.needs_choice_of_data:
         raise diagnose(look_closer(evidence)).to_error()
 
 

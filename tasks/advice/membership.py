@@ -42,7 +42,7 @@ def advise_on_copied_members(evidence: Evidence) -> Advice | None:
         if state.facts[name].service.running:
             text = f"Stop etcd on {name}, which takes the connections of {original}"
             advice = advice.with_steps(NextStep("stop", text, members=(name,)))
-        if state.quorum and not evidence.newer_copies:
+        if state.quorum and not evidence.needs_choice_of_data:
             rebuild = run_step(f"Rebuild {name}; the copy stays on its host", join_command(state, name))
             advice = advice.with_steps(rebuild)
         if advice.steps:
@@ -121,12 +121,13 @@ def advise_on_newer_data(evidence: Evidence) -> Advice | None:
 
 
 def _keep_served_data_step(evidence: Evidence, *, has_left_out_hosts: bool) -> NextStep:
-    """A confirmation gives up snapshots, but not the data of a member: that has to be rebuilt."""
+    """A confirmation needs a store. It gives up snapshots, but not the data of a member: that has to be rebuilt."""
     holders = [copy.host for copy in evidence.newer_copies if copy.host and copy.is_in_use]
-    if not holders and not has_left_out_hosts:
+    has_store = evidence.backup is not None and not evidence.backup.stores_missing
+    name = evidence.member_to_rebuild or next(iter(holders), "")
+    if not name or (has_store and not holders and not has_left_out_hosts):
         text = "Only if the data that is served is right, confirm that"
         return run_step(text, build_confirmation_command(evidence.cluster))
-    name = evidence.member_to_rebuild or holders[0]
     command = join_command(evidence.state, name, "--accept", Override.CURRENT_DATA)
     return run_step(f"Only if the data that is served is right, let {name} copy it", command)
 

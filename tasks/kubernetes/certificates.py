@@ -17,6 +17,8 @@ from tasks.config.cluster import Cluster, Host
 from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import HostFacts
 from tasks.kubernetes.api_server import find_api_servers
+from tasks.messages import Message
+from tasks.output.progress import emit
 from tasks.parallel import ParallelResults, run_on_hosts
 from tasks.run import task
 from tasks.ssh.errors import is_transient_host_error
@@ -60,10 +62,11 @@ def read_kubernetes_certificates(cluster: Cluster, facts: Mapping[str, HostFacts
 def find_outdated_control_planes(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[str]:
     """Return the names of the hosts on which a program still uses a certificate from before a renewal.
 
-    Raises:
-        EtcdFlowsError: A host can't be asked.
+    A host whose certificates can't be read only gets a warning: that must not keep members from being started.
     """
-    nodes = read_kubernetes_certificates(cluster, facts).require_all("reading the certificates of Kubernetes")
+    nodes, errors = read_kubernetes_certificates(cluster, facts)
+    for name, error in errors.items():
+        emit("warning", Message("the certificates of Kubernetes were not checked: ", error.message), host=name)
     return [name for name, certificates in nodes.items() if certificates.outdated_programs]
 
 

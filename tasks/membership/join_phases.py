@@ -230,13 +230,14 @@ def check_quorum_without(host: Host, quorum: Quorum | None) -> None:
         )
 
 
-def stop_with_resume_command(join: MemberJoin) -> Recovery:
+def stop_with_resume_command(join: MemberJoin, accept: Collection[str] = ()) -> Recovery:
     """Return the recovery of all phases: nothing is rolled back, and the error names the command that resumes."""
+    options = [word for override in accept for word in ("--accept", override)]
 
     def stop(context: RunContext, failure: PhaseFailure) -> None:
         error = failure.error
         error.state = error.state or "the other members are running; the previous data is unchanged"
-        error.command = join.state.cluster.member_change_command(join.flow, join.host.name)
+        error.command = join.state.cluster.member_change_command(join.flow, join.host.name, *options)
         raise error
 
     return Recovery("the run stops; the same command resumes it", stop, changes_nothing=True)

@@ -269,7 +269,7 @@ def test_a_host_that_kubeadm_has_to_set_up_again_is_refused(static_pods: Externa
     host, path = static_pods.hosts[1], f"{kubeadm.MANIFESTS}/etcd.yaml"
     host.exec(f"mv {path} /root/; while kill $(pidof etcd); do sleep 1; done; find /var/lib/etcd -mindepth 1 -delete")
     (refusal,) = static_pods.product.run("replace-member", host.name, "--confirm", "prod-a").errors
-    assert f"there is no {path}" in refusal["message"], refusal
+    assert f"{host.name} was reset or reinstalled" in refusal["message"], refusal
     assert len(static_pods.etcdctl(static_pods.hosts[0], "member list").splitlines()) == 3
     host.exec(f"mv /root/etcd.yaml {path}")
 

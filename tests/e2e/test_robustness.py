@@ -30,7 +30,9 @@ def site(make_product: MakeProduct) -> Site:
         # The others are extended, too: each takes a minute. Members that are stopped are also cut off.
         pytest.param("kill 1 2 3; partition 2", marks=pytest.mark.extended),
         # Two members have to be added, and one is a learner already.
-        pytest.param("force-new-cluster 1; advised @catch-up", marks=pytest.mark.extended),
+        pytest.param("force-new-cluster 1; add 2 @catch-up", marks=pytest.mark.extended),
+        # Three clusters have the same ids.
+        pytest.param("restore-each-alone 1 2 3", marks=pytest.mark.extended),
         # The last copy of the newest writes would be on the host of a removed member.
         pytest.param("remove 1; empty 2 3", marks=pytest.mark.extended),
         # The same with a member that was rebuilt.

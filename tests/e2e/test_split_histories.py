@@ -72,7 +72,7 @@ def test_without_a_store_unpacked_data_is_kept_while_only_it_has_the_newest_writ
     lose_data(hosts[1])
     assert product.run("disaster-restore", *CONFIRM, program=(*KILLED_CLI, "done/etcd-01/unpack")).code < 0
     reset_to_images(hosts[1:])
-    run_printed_command(cluster, check(cluster, "member-without-data")["command"])
+    run_printed_command(cluster, list_alternatives(check(cluster, "newer-data-elsewhere"))[-1])
     product.bootstrap()
     product.write(content)
     run_printed_command(cluster, list_alternatives(check(cluster, "data-missing"))[0])
@@ -105,10 +105,10 @@ def test_the_only_host_that_was_not_reset_is_stored_before_it_is_rebuilt(cluster
     product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM)
     write_keys(hosts[2], "third", 5)
     reset_to_images(hosts[:2])
-    report = check(cluster, "member-without-data")
-    assert "outdated" not in report["headline"]
-    assert "--from-data-dir etcd-03:" in list_alternatives(report)[-1]
-    run_printed_command(cluster, report["command"])
+    restore_command, *_, rebuild_command = list_alternatives(check(cluster, "newer-data-elsewhere"))
+    assert "--from-data-dir etcd-03:" in restore_command
+    assert product.run("replace-member", hosts[2].name, *CONFIRM).code == 3
+    run_printed_command(cluster, rebuild_command)
     assert count_keys(hosts[2], "third") == 0
     run_printed_command(cluster, list_alternatives(check(cluster, "data-missing"))[0])
     assert count_keys(hosts[0], "third") == 5

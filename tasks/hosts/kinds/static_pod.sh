@@ -52,7 +52,7 @@ pod_start() {
   pod_back "${etcd_runs##*/}"
   for etcd_second in 1 2 3 4 5; do
     [ -z "$(etcd_process)" ] || return 0
-    etcd_waited_for=$(api_server_processes)
+    etcd_waited_for=$(api_servers_of_one_member)
     [ -n "$etcd_waited_for" ] || return 0
     [ "$etcd_second" = 5 ] || sleep 1
   done
@@ -174,8 +174,11 @@ restart_control_plane() {
 
 previous_control_plane_processes() { control_plane_processes | grep -xF "$etcd_previous" || :; }
 
-api_server_processes() {
-  for etcd_pid in $(control_plane_processes); do ! grep -qsx kube-apiserver "/proc/$etcd_pid/comm" || echo "$etcd_pid"; done
+# kubeadm gives an API server only the member of its own node. One that knows others, too, does not hang without it.
+api_servers_of_one_member() {
+  for etcd_pid in $(control_plane_processes); do
+    ! grep -qszx -- '--etcd-servers=[^,]*' "/proc/$etcd_pid/cmdline" || echo "$etcd_pid"
+  done
 }
 
 # Only in static pods, and by the whole name: Calico's kube-controllers often runs on these hosts, too.

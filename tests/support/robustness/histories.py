@@ -112,6 +112,7 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "restore": FlowKind(("disaster-restore",), 60, 2),
     "restore-backup": FlowKind(("disaster-restore", "--snapshot", "latest", "--again"), 60, 4),
     "replace": FlowKind(("replace-member",), 30, 2, host_counts=(1,)),
+    "add": FlowKind(("add-member", "--accept", "current-data"), 30, 1, host_counts=(1,)),
     "remove": FlowKind(("remove-member",), 12, 1, host_counts=(1,)),
     "bootstrap": FlowKind(("bootstrap-cluster",), 15, 1),
     "upgrade": FlowKind(("upgrade-cluster",), 50, 2),

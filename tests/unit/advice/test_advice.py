@@ -194,7 +194,8 @@ def test_a_member_that_was_restored_alone_is_not_taken_for_a_second_cluster(
 def test_an_offered_restore_gives_up_hosts_that_are_off_and_says_to_bring_them_back_first() -> None:
     advice = advise(make_cluster_state("alone", "stopped", "off"))
     assert (advice.steps[0].kind, advice.steps[0].members) == ("bring-back", ("etcd-03",))
-    assert [command.endswith("--dead etcd-03 --plan") for command in list_alternatives(advice)] == [True]
+    restore_command, _ = list_alternatives(advice)
+    assert restore_command.endswith("--dead etcd-03 --plan")
 
 
 @pytest.mark.parametrize(
@@ -208,7 +209,7 @@ def test_only_directories_whose_database_is_not_damaged_are_offered(
     sources = {name: f"{name}:{facts.data_dir.path}" for name, facts in state.facts.items()}
     first, second, third = ({"database_header": b"garbage" * (name in damaged_names)} for name in state.facts)
     advice = advise(replace(state, facts=with_data_dirs(state, first=first, second=second, third=third)))
-    assert list_alternatives(advice) == [
+    assert list_alternatives(advice)[:-1] == [
         state.restore_command("--from-data-dir", sources[name]) for name in offered_names
     ]
 

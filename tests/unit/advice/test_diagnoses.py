@@ -20,7 +20,7 @@ from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
 from tasks.etcd.members import MemberListEntry
 from tasks.findings import Finding
 from tasks.hosts.facts import EtcdIds
-from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH
+from tasks.hosts.static_pods import StaticPod
 from tasks.install.host_steps import DataDirChanged, moved_data_dir_errors
 from tasks.install.unmanaged import StartedByHand
 from tasks.kubernetes.api_server import ApiServerStatus
@@ -90,10 +90,14 @@ def observe_without_certificates(monkeypatch: pytest.MonkeyPatch) -> Evidence:
     return observe("stalled, stalled, stalled")
 
 
-def observe_reset_node(conditions: str) -> Evidence:
-    """The third host is a node of kubeadm."""
-    cluster = replace(CLUSTER, hosts=(*HOSTS[:2], replace(THIRD, service="static-pod", existing=KUBEADM_MANIFEST_PATH)))
-    return with_state(conditions, cluster=cluster)
+def on_control_plane(state: ClusterState) -> ClusterState:
+    """Return the state with an API server on the first host."""
+    pod = StaticPod("/etc/kubernetes/manifests/kube-apiserver.yaml", False, "kube-apiserver", {}, {}, "")
+    return replace(state, facts={**state.facts, "etcd-01": replace(state.facts["etcd-01"], static_pods=(pod,))})
+
+
+def observe_control_plane(conditions: str) -> Evidence:
+    return Evidence(on_control_plane(make_state(conditions)))
 
 
 def observe_certificates(expiries: dict[str, datetime], *outdated_programs: str) -> Evidence:
@@ -114,7 +118,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "no-response": observe("off, off, off"),
     "started-by-hand": block_third(StartedByHand("in tmux").with_steps([NextStep("stop", "Stop it")])),
     "data-dir-changed": block_third(DataDirChanged("it is elsewhere", remedy="set it again")),
-    "node-reset": observe_reset_node("runs, runs, new"),
+    "node-reset": observe_control_plane("runs, runs, new"),
     "host-blocked": observe("runs, runs, foreign"),
     "disk-not-mounted": observe("runs, runs, unmounted"),
     "disk-unwritable": observe("runs, runs, read-only"),
@@ -271,7 +275,7 @@ KEEP_SERVED = "--accept current-data --confirm prod-a"
 def test_no_member_joins_a_cluster_that_may_lack_newer_data_before_a_person_has_chosen(
     conditions: str, heads: tuple[DataCopy, ...], restored: str, keeping: str
 ) -> None:
-    advice = diagnose(observe(conditions, missing_data=MissingData(heads, SERVED) if heads else None))
+    advice = diagnose(observe(conditions, missing_data=MissingData(heads, SERVED) if heads else None, backup=BACKUP))
     first, *_, last = (str(step.command) for step in advice.alternatives)
     assert (advice.diagnosis, advice.step_kinds) == ("newer-data-elsewhere", {"choose"})
     assert (restored in first, last) == (True, f"etcd-flows {keeping}")
@@ -293,7 +297,7 @@ def test_members_with_equal_ids_that_each_lead_themselves_are_separate_clusters(
 
 @pytest.mark.parametrize(("is_listed", "kinds"), [(True, ["run", "join"]), (False, ["join"])])
 def test_a_reset_node_joins_after_its_member_was_removed(is_listed: bool, kinds: list[str]) -> None:
-    evidence = observe_reset_node("runs, runs, new")
+    evidence = observe_control_plane("runs, runs, new")
     if not is_listed:
         evidence = Evidence(replace(evidence.state, quorum=make_state("runs, runs, removed").quorum))
     assert [step.kind for step in diagnose(evidence).steps] == kinds
@@ -310,3 +314,21 @@ def test_a_reset_node_joins_after_its_member_was_removed(is_listed: bool, kinds:
 def test_the_kubelet_gets_its_own_renewal(files: list[str], commands: list[str]) -> None:
     advice = diagnose(observe_certificates(dict.fromkeys(files, LONG_AGO)))
     assert re.findall("certs renew all|kubeconfig kubelet", str(advice.text)) == commands
+
+
+@pytest.mark.parametrize(
+    ("conditions", "command"),
+    [
+        ("alone, stalled, new", "etcd-flows disaster-restore prod-a --dead etcd-03 --plan"),
+        ("stalled, new, new", "etcd-flows disaster-restore prod-a --dead etcd-02 --dead etcd-03 --plan"),
+        ("stalled, stopped, new", ""),
+    ],
+)
+def test_a_reset_node_does_not_join_before_the_others_serve_the_newest_data(conditions: str, command: str) -> None:
+    advice = diagnose(observe_control_plane(conditions))
+    assert (advice.diagnosis, advice.steps[0].kind, str(advice.command)) == ("node-reset", "stop", command)
+
+
+def test_the_member_of_a_lost_node_is_removed_and_not_replaced() -> None:
+    advice = diagnose(observe_control_plane("runs, runs, off"))
+    assert (advice.diagnosis, advice.flows) == ("host-unreachable", {"etcdctl"})
