@@ -70,7 +70,7 @@ def find_outdated_control_planes(cluster: Cluster, facts: Mapping[str, HostFacts
     return [name for name, certificates in nodes.items() if certificates.outdated_programs]
 
 
-@task("read-kubernetes-certificates", "read-kubernetes-certificates {host.name}", is_transient_host_error)
+@task("read-kubeadm-pki", "read-kubeadm-pki {host.name}", is_transient_host_error)
 def _read_node_certificates(host: Host) -> NodeCertificates:
     values = shell_assignments(directory=posixpath.normpath(f"{host.existing}/../.."))
     with open_shell(host) as shell:
