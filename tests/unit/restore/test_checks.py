@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tasks.advice.known_data import HeadComparison
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster, RestoreHooks
 from tasks.config.secrets import SecretRef
@@ -33,6 +34,13 @@ from tests.support.members.member_facts import (
 from tests.support.restore.restores import SNAPSHOT, make_cluster, make_restore, make_state
 
 NEWEST, NAMED = SnapshotChoice(), SnapshotChoice(SNAPSHOT)
+
+
+@pytest.fixture(autouse=True)
+def _ask_no_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These hosts exist only as facts."""
+    monkeypatch.setattr("tasks.advice.live.probe_members", lambda *_: {})
+    monkeypatch.setattr("tasks.advice.live.compare_with_heads", lambda *_: HeadComparison())
 
 
 def refused_with(message: str) -> AbstractContextManager[object]:
@@ -200,10 +208,7 @@ def make_state_with_alarm() -> ClusterState:
         (make_state_with_alarm(), "DATABASE FULL", "bootstrap-cluster"),
     ],
 )
-def test_a_repeated_restore_offers_both_ways_while_work_remains(
-    state: ClusterState, finding: str, repair: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tasks.advice.live.probe_members", lambda *_: {})  # these hosts exist only as facts
+def test_a_repeated_restore_offers_both_ways_while_work_remains(state: ClusterState, finding: str, repair: str) -> None:
     with pytest.raises(Refused, match=f"was last restored from {SNAPSHOT} .*{finding}") as refusal:
         repetition.find_completed_restore(state, NAMED, make_fetched_source(), AGAIN)
     assert "interrupted" not in str(refusal.value)
