@@ -90,7 +90,8 @@ def test_a_flow_does_not_join_the_server_of_serve_on_this_machine(server: Prefec
 def test_a_typo_in_a_restore_is_no_run(server: PrefectServer, tmp_path: Path, words: str, exit_code: int) -> None:
     (tmp_path / "typo.yaml").write_text(CLUSTER.format(name="typo", store="."))
     command = [sys.executable, "-m", "deployments.cli.main", "disaster-restore", "typo.yaml", *shlex.split(words)]
-    result = FORK_SERVER.run(command, tmp_path, {"PREFECT_API_URL": server.url, "PREFECT_HOME": str(tmp_path)}, 120)
+    environ = {"PREFECT_API_URL": server.url, "PREFECT_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
+    result = FORK_SERVER.run(command, tmp_path, environ, 120)
     assert result.returncode == exit_code, result.stderr
     query = {"flow_runs": {"name": {"like_": "restore typo"}}}
     assert httpx.post(f"{server.url}/flow_runs/filter", json=query, timeout=60).json() == []
