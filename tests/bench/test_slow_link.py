@@ -44,7 +44,7 @@ BACKUP, RESTORE = "`snapshot-backup`", "`disaster-restore`"
 SAVE = "`etcdctl snapshot save` and `zstd` over ssh"
 COPY = "only copy the survivor's database once, uncompressed"
 SAVE_SCRIPT = (
-    f"etcdctl snapshot save /var/lib/by-hand.db >/dev/null && {'zstd -q' if MEASURING else 'gzip'} -c "
+    f"etcdctl snapshot save /var/lib/by-hand.db >/dev/null 2>&1 && {'zstd -q' if MEASURING else 'gzip'} -c "
     "/var/lib/by-hand.db && rm /var/lib/by-hand.db"
 )
 COPY_SCRIPT = f'{SETTINGS}; cat "$ETCD_DATA_DIR/member/snap/db"'
@@ -148,4 +148,4 @@ def test_time_and_bytes_on_a_slow_link_are_compared_with_ssh(lab: Lab, make_prod
     publish_figure(Figure("Slow link: backup", benchmark.describe_setup(BACKUP), backups, {}, manual_backups))
     title = "Slow link: time without service, if one of three members has survived"
     setup = f"{benchmark.describe_setup(RESTORE)}. Its bytes include the backup after the restore"
-    publish_figure(Figure(title, setup, benchmark.describe_runs(RESTORE), benchmark.describe_runs(COPY)))
+    publish_figure(Figure(title, setup, benchmark.describe_runs(RESTORE), {}, benchmark.describe_runs(COPY)))
