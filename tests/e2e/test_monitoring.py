@@ -61,9 +61,9 @@ def test_monitoring_is_installed_and_every_receiver_gets_a_test_alert(
     assert [phase["name"] for phase in plan["phases"] if phase not in restarts] == [
         "verify that all members are healthy",
         "prepare the monitoring host",
-        "configure",
-        "start or reload",
-        "verify",
+        "configure the monitoring",
+        "start or reload the monitoring",
+        "verify that Prometheus scrapes the members",
         "verify Grafana",
         "test the receivers",
     ]
