@@ -19,6 +19,7 @@ __all__ = [
     "NEWEST_ETCD_VERSIONS",
     "compute_upgrade_path",
     "direct_upgrade_error",
+    "is_current_version",
     "minor_version_of",
     "parse_version",
     "rebuilds_voters_at_start",
@@ -129,6 +130,14 @@ def minor_version_of(version: str) -> str:
     """The minor version of a version: ``3.6``; empty if the text is not a version."""
     match = _VERSION.fullmatch(version)
     return f"{match[1]}.{match[2]}" if match else ""
+
+
+def is_current_version(version: str) -> bool:
+    """Whether a version is supported and has no known defect; it may need a patch release before an upgrade."""
+    if minor_version_of(version) not in NEWEST_ETCD_VERSIONS:
+        return False
+    restrictions = {note for _, note in _UPGRADE_RESTRICTIONS}
+    return set(version_features(version).known_bugs) <= restrictions
 
 
 def rebuilds_voters_at_start(version: str) -> bool:

@@ -146,6 +146,7 @@ def download_release_file(
     *,
     probe: bool = False,
     max_bytes: int = _MAX_TARBALL_BYTES,
+    retry: bool = True,
 ) -> None:
     """Copy a file from a source. An interrupted download starts over.
 
@@ -153,12 +154,14 @@ def download_release_file(
         location: URL or path.
         product_key: The product's key in the cluster file, for error messages.
         probe: Only check that the file can be read.
+        retry: Whether to try again after a temporary error.
 
     Raises:
         ReleaseFileMissing: The file does not exist.
         ReleaseError: The file can't be read or exceeds ``max_bytes``, or the download was interrupted too often.
     """
-    for attempt in range(1, _ATTEMPTS + 1):
+    attempts = _ATTEMPTS if retry else 1
+    for attempt in range(1, attempts + 1):
         output.seek(0)
         output.truncate()
         try:
@@ -175,15 +178,16 @@ def download_release_file(
                 if probe:
                     break
         except _TransientDownloadError as error:
-            if attempt == _ATTEMPTS:
+            if attempt == attempts:
+                repetitions = f" ({attempts} attempts)" if retry else ""
                 raise ReleaseError(
-                    f"{_redact_query(location)} can't be downloaded: {error} ({attempt} attempts)",
+                    f"{_redact_query(location)} can't be downloaded: {error}{repetitions}",
                     remedy="check this machine's network and proxy (HTTPS_PROXY, NO_PROXY), or set "
                     f"{RELEASES_VARIABLE} or {product_key}.release.source to a mirror or a directory",
                 ) from error
             # Jitter, so that workers that were interrupted together do not retry together.
             delay = _FIRST_WAIT * 2 ** (attempt - 1) * random.uniform(0.5, 1.5)  # noqa: S311
-            warn_about_retry(f"download {_redact_query(location)}", str(error), attempt + 1, _ATTEMPTS, delay)
+            warn_about_retry(f"download {_redact_query(location)}", str(error), attempt + 1, attempts, delay)
             time.sleep(delay)
         else:
             return

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -15,9 +16,14 @@ import httpx
 import pytest
 
 from deployments.cli.commands.demo import find_processes_under
-from tasks.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE
+from deployments.cli.commands.demo_release import choose_demo_release
+from tasks.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE, ReleaseSpec
+from tasks.errors import ReleaseError
+from tasks.releases.etcd_tools import fetch_etcd_release, worker_arch
+from tasks.releases.etcd_versions import ETCD_BINARIES
 from tests.lab.system import wait_until
 from tests.support.ci.wheel import install_from_readme
+from tests.support.skips import NOT_RUN
 
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -135,15 +141,38 @@ def _read_until(demo: subprocess.Popen[str], text: str) -> str:
 def test_the_demo_shows_all_steps_briefly_with_a_current_etcd(etcd_release_dir: Path) -> None:
     output = _run_demo(etcd_release_dir)
     assert f"  {DEFAULT_ETCD_VERSION}  " in output
-    assert "corrupt" not in output
     assert "--accept" not in output
 
 
 @pytest.mark.extended  # the test before, with another etcd
-def test_without_a_download_the_demo_says_once_why_its_etcd_is_old(tmp_path: Path) -> None:
+def test_without_a_download_the_demo_runs_with_the_etcd_of_debian(tmp_path: Path) -> None:
+    if not Path("/usr/share/keyrings/debian-archive-keyring.gpg").is_file() or shutil.which("etcd"):
+        pytest.skip(f"{NOT_RUN}this needs Debian without an installed etcd")
     output = _run_demo(tmp_path / "no-mirror")
     assert output.count("no-mirror does not exist") == 1
-    assert output.count("corrupt") == 1
+    assert "the etcd of Debian" in output
+    assert "--accept" not in output
+
+
+def test_without_a_download_an_installed_etcd_becomes_the_release(
+    etcd_binaries: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(RELEASES_VARIABLE, str(tmp_path / "no-mirror"))
+    monkeypatch.setenv("PATH", str(etcd_binaries(DEFAULT_ETCD_VERSION)))
+    version, source = choose_demo_release(tmp_path)
+    release = fetch_etcd_release(ReleaseSpec(version, str(tmp_path / source), None, tmp_path / "cache"), worker_arch())
+    assert release.version == DEFAULT_ETCD_VERSION
+
+
+def test_without_any_current_etcd_the_demo_asks_for_a_mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ETCD_BINARIES:
+        (tmp_path / name).write_text("#!/bin/sh\necho etcd Version: 3.5.16\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv(RELEASES_VARIABLE, str(tmp_path / "no-mirror"))
+    monkeypatch.setenv("PATH", str(tmp_path))  # without apt
+    with pytest.raises(ReleaseError, match="no current etcd") as raised:
+        choose_demo_release(tmp_path)
+    assert RELEASES_VARIABLE in str(raised.value.remedy)
 
 
 @pytest.mark.extended  # the first test, next to a server like that of test_serve.py

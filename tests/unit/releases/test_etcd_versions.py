@@ -6,6 +6,7 @@ from tasks.releases.etcd_versions import (
     NEWEST_ETCD_VERSIONS,
     compute_upgrade_path,
     direct_upgrade_error,
+    is_current_version,
     parse_version,
     version_features,
 )
@@ -92,6 +93,14 @@ def test_an_upgrade_to_a_version_that_may_not_start_is_refused(before: str) -> N
     with pytest.raises(Refused, match=r"etcd 3\.7\.3: .*may fail to start") as excinfo:
         compute_upgrade_path(before, "3.7.3")
     assert excinfo.value.remedy == 'set `version: "3.7.4"` below `etcd` in the cluster file'
+
+
+@pytest.mark.parametrize(
+    ("version", "is_current"),
+    [("3.4.23", False), ("3.5.1", False), ("3.5.16", False), ("3.5.30", True), ("3.6.4", False), ("3.7.4", True)],
+)
+def test_a_current_version_is_supported_and_has_no_known_defect(version: str, is_current: bool) -> None:
+    assert is_current_version(version) == is_current
 
 
 def test_known_bugs_name_their_source() -> None:
