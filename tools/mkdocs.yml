@@ -14,7 +14,7 @@ theme:
 
 markdown_extensions:
   - tables
-  - sane_lists  # the design rules keep their numbers
+  - sane_lists
   - toc: {permalink: true}
   - pymdownx.highlight
   - pymdownx.superfences:
@@ -83,6 +83,7 @@ nav:
       - Tested platforms: docs/platforms.md
       - Changelog: CHANGELOG.md
   - Explanation:
+      - Architecture: docs/architecture.md
       - Design rules: docs/design.md
       - Security: SECURITY.md
       - Comparison: docs/comparison.md

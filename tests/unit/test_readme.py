@@ -14,6 +14,7 @@ from tasks.config.release import RELEASES_VARIABLE
 from tasks.monitoring.programs import MONITORING_PROGRAMS, program_release
 from tasks.releases.etcd_tools import ETCD_PRODUCT
 from tasks.releases.sources import list_release_sources
+from tests.support.ci.wheel import list_project_files
 from tests.support.cli.docs_runner import parse_blocks
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 
@@ -69,6 +70,15 @@ def test_no_link_is_broken(page: str) -> None:
 def test_project_files_named_in_the_docs_exist(page: str) -> None:
     for name in re.findall(r"`((?:tasks|flows|deployments|tests|docs)/[\w./-]+\.\w+)`", PAGES[page]):
         assert (ROOT / name).exists(), f"{page}: {name}"
+
+
+def test_every_design_rule_that_is_cited_exists() -> None:
+    rule_numbers = re.findall(r"^### (\d+)\. ", PAGES["docs/design.md"], re.MULTILINE)
+    assert len(rule_numbers) == len(set(rule_numbers))
+    for name in list_project_files():
+        text = (ROOT / name).read_text(errors="replace")
+        for citation in re.findall(r"\b[Rr]ules? (\d+\b(?:(?:, | and )\d+\b)*)", text):
+            assert set(re.findall(r"\d+", citation)) <= set(rule_numbers), f"{name}: rule {citation}"
 
 
 def _anchors(text: str) -> set[str]:
