@@ -1,6 +1,7 @@
 # make demo       three members on this machine, no root       make demo-ui     the same in Prefect's UI
-# make test       the tests; real hosts too when root         make test-fast   without hosts
-# make test-all   those and costly variants of them: before a release
+# make test       unit tests; real etcd, S3 and Prefect; when root, the README on real hosts
+# make test-hosts all other tests on real hosts; needs root   make coverage    which lines the tests run
+# make test-all   both, and costly variants of their tests: before a release
 # make lint       style, types, imports, shell scripts        make bench       measurements
 # make audit      known vulnerabilities of the packages that constraints.txt pins; asks the network
 # make interruptions  every step of all flows killed, powered off and checked for unsynced data, and the services: two hours
@@ -15,6 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV ?= .venv
 N ?= 3
 WORKERS ?= 4
+MERMAID_VERSION := 11.17.2
 BIN := $(VENV)/bin
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --disable-pip-version-check -c constraints.txt
 PYTEST := $(BIN)/python -m pytest
@@ -26,7 +28,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo demo-ui test test-all test-fast interruptions robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
+.PHONY: help venv dev demo demo-ui test test-hosts test-all coverage dist interruptions robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -56,11 +58,17 @@ demo-ui: $(VENV)/.run
 # The parts of docs/ that are made from the code (a test compares); then the site, in build/site.
 docs: $(VENV)/.dev $(BIN)/zensical
 	$(BIN)/python -m tools.reference
+	@$(MAKE) -s build/mermaid.min.js
 	$(BIN)/python -m tools.site
 	@echo "to read it: $(BIN)/python -m http.server -b 127.0.0.1 -d build/site"
 
 $(BIN)/zensical: | $(BIN)/python
 	@$(PIP) zensical
+
+# The site has its own copy of the program that draws the diagrams, so that it needs no internet access. Needs npm.
+build/mermaid.min.js:
+	mkdir -p build
+	cd build && tar -xzf "$$(npm pack --silent mermaid@$(MERMAID_VERSION))" --strip-components=2 package/dist/mermaid.min.js
 
 # Grafana's dashboards, as they are shipped; a test compares.
 dashboards: $(VENV)/.dev
@@ -83,14 +91,35 @@ lint: $(VENV)/.dev
 	$(BIN)/lint-imports
 	$(BIN)/shellcheck $(SHELL_SCRIPTS)
 
-# `make test` leaves out the tests that are marked `extended`; each says why, mostly which cheaper test is like it.
-test: MARKED = -m 'not extended'
-test-all: MARKED = --hypothesis-profile=thorough
-test test-all: $(VENV)/.dev test-tools lab-tools releases s3-server azurite prometheus
-	$(PYTEST) $(PARALLEL) $(MARKED) --durations=15 tests/e2e tests/component tests/bench tests/unit
+# `make test` and `make test-hosts` have no test in common, and CI runs both. They leave out the tests that are marked
+# `extended`; each says why, mostly which cheaper test is like it.
+README_TESTS := tests/e2e/test_tutorial.py
+test: SELECTED = -m 'not extended' $(README_TESTS) tests/component tests/unit
+test-hosts: SELECTED = -m 'not extended' --ignore $(README_TESTS) tests/e2e tests/bench
+test-all: SELECTED = --hypothesis-profile=thorough tests/e2e tests/component tests/bench tests/unit
+test test-hosts test-all: $(VENV)/.dev test-tools lab-tools releases s3-server azurite prometheus
+	$(PYTEST) $(PARALLEL) --durations=15 $(SELECTED)
 
-test-fast: $(VENV)/.dev test-tools s3-server azurite prometheus
-	$(PYTEST) $(PARALLEL) -m 'not extended' --durations=5 tests/component tests/unit
+# Which lines and branches the tests run, also in the processes that they start; not those that are killed, or that
+# run the installed wheel. Some tests only: TESTS=tests/unit/plans.
+coverage: TESTS ?= tests/component tests/unit
+coverage: $(VENV)/.dev $(BIN)/coverage test-tools releases s3-server azurite prometheus
+	rm -rf build/coverage
+	$(BIN)/coverage run -m pytest $(PARALLEL) -m 'not extended' $(TESTS)
+	$(BIN)/coverage combine -q
+	$(BIN)/coverage html -d build/coverage/html
+	$(BIN)/coverage report --skip-covered --sort=-miss
+
+$(BIN)/coverage: | $(BIN)/python
+	@$(PIP) 'coverage>=7.10.3'
+
+# The files of a release. Users install the wheel with the versions in constraints.txt.
+dist: $(BIN)/python
+	@$(PIP) build
+	rm -rf dist
+	$(BIN)/python -m build
+	cp constraints.txt dist/
+	cd dist && sha256sum -- * >SHA256SUMS
 
 interruptions: $(VENV)/.dev lab-tools releases
 	$(PYTEST) -v tests/e2e/every_sync.py tests/e2e/every_interruption.py tests/e2e/every_restore.py \

@@ -4,6 +4,7 @@ site_description: Prefect flows that bootstrap, monitor, back up and restore etc
 docs_dir: site-source  # in build/, where site.py copies the pages and this file
 site_dir: site
 extra_css: [site.css]
+extra_javascript: [mermaid.min.js]  # draws the diagrams; without this copy, the theme loads it from a CDN
 
 theme:
   font: false  # no requests to Google
@@ -31,6 +32,7 @@ nav:
       - kubeadm, k3s, rke2: docs/existing-clusters.md
       - Backups: docs/backups.md
       - Stores: docs/stores.md
+      - S3 and another machine: docs/offsite.md
       - Restores in detail: docs/restore-details.md
       - Undo a mistake: docs/point-in-time.md
       - etcd won't start: docs/etcd-wont-start.md
@@ -81,6 +83,7 @@ nav:
       - Performance: docs/performance.md
       - Sizes and limits: docs/sizes.md
       - Tested platforms: docs/platforms.md
+      - Stable and experimental: docs/stability.md
       - Changelog: CHANGELOG.md
   - Explanation:
       - Architecture: docs/architecture.md

@@ -33,6 +33,7 @@ from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
 from tasks.output.units import format_duration
 from tasks.plans.diagram import format_mermaid
 from tests.support.plans.examples import EXAMPLE_PLANS
+from tools.stability import EXPERIMENTAL_COMMANDS, get_stability
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
@@ -46,6 +47,7 @@ def pages() -> dict[Path, str]:
     flows = {DOCS / "flows" / f"{declaration.flow.name}.md": _flow_page(declaration) for declaration in FLOWS}
     generated = {DOCS / "cluster-file.md": cluster_file_page(), DOCS / "events.md": _events_page()}
     generated[DOCS / "diagnoses.md"] = _diagnoses_page()
+    generated[DOCS / "stability.md"] = _stability_page()
     generated[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
     return {**generated, DOCS / "flows" / "README.md": _index(), **flows}
 
@@ -175,6 +177,13 @@ def _diagnoses_page() -> str:
     return "\n\n".join(parts) + "\n"
 
 
+def _stability_page() -> str:
+    introduction = (DOCS / "stability.md").read_text().partition(MARK)[0].rstrip()
+    names = sorted(main.commands, key=lambda name: (get_stability(name), name))
+    rows = [(f"`{name}`", get_stability(name), EXPERIMENTAL_COMMANDS.get(name, "")) for name in names]
+    return "\n\n".join([introduction, MARK, as_markdown_rows(("command", "label", "why"), rows)]) + "\n"
+
+
 def _describe_trigger(automation: AutomationSpec) -> str:
     if automation.trigger.within:
         return f"no event of the run for {format_duration(automation.trigger.within.total_seconds())}"
@@ -212,6 +221,8 @@ def _diagrams(declaration: type[FlowOptions]) -> Iterator[str]:
 def _usage(declaration: type[FlowOptions]) -> Iterator[str]:
     command = main.commands[declaration.flow.name]
     context = click.Context(command, info_name=f"etcd-flows {declaration.flow.name}")
+    if reason := EXPERIMENTAL_COMMANDS.get(declaration.flow.name):
+        yield f"**This flow is [experimental](../stability.md).** {reason}"
     yield "## Use"
     yield f"```console\n$ {context.command_path} {' '.join(command.collect_usage_pieces(context))}\n```"
     yield _join_lines(command.help or "")

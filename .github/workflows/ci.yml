@@ -19,9 +19,25 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0  # the version comes from the newest tag
           persist-credentials: false
       # Some tests get their programs from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
       # As root, since the tests boot their own hosts. With CI set, a test that can't run fails the job.
       - run: sudo env "PATH=$PATH" CI=true .ci/run
+
+  unit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]  # the oldest and the newest that we support
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: sudo env "PATH=$PATH" make PYTHON=python${{ matrix.python }} dev test-tools
+      - run: sudo env "PATH=$PATH" CI=true .venv/bin/python -m pytest -n auto -m 'not extended' tests/unit

@@ -21,7 +21,7 @@ from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters.external_cluster import LOSE_DATA, ExternalCluster, describe_files
 from tests.support.kubernetes.releases import require_release
 
-# In `make test`, test_existing.py has a stand-in for the kubelet.
+# In `make test-hosts`, test_existing.py has a stand-in for the kubelet.
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
 
 RESTORE = ("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")

@@ -16,7 +16,7 @@ from tests.support.existing_clusters.external_cluster import ExternalCluster, in
 from tests.support.existing_clusters.kubeadm import MANIFESTS
 from tests.support.kubernetes.releases import require_release
 
-# In `make test`, test_existing.py has a stand-in for the kubelet.
+# In `make test-hosts`, test_existing.py has a stand-in for the kubelet.
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 VERSION = "1.34.3"

@@ -1,4 +1,4 @@
-"""A colleague restores the README's cluster after the first machine is gone, with only what the README says to keep.
+"""A colleague restores the README's cluster after the first machine is gone, with only what the guide says to keep.
 
 The tests share the hosts and the bucket, and run in order.
 """
@@ -53,7 +53,7 @@ class Site:
         self.application.mkdir()
 
     def set_up_machine(self, name: str) -> tuple[DocsRunner, Path]:
-        """Return a reader of the README and their home, which has SSH, the bucket's credentials and the kept files."""
+        """Return a reader of the guide and their home, which has SSH, the bucket's credentials and the kept files."""
         home = self.directory / name
         shutil.copytree(self.safe, home)
         (home / ".ssh").mkdir(mode=0o700)
@@ -67,7 +67,7 @@ class Site:
             "AWS_SECRET_ACCESS_KEY": self.s3.owner.secret_key,
             RELEASES_VARIABLE: str(self.mirror),  # the lab has no internet access
         }
-        reader = DocsRunner("README.md", TESTER, home, environ)
+        reader = DocsRunner("docs/offsite.md", TESTER, home, environ)
         for host in self.hosts:
             reader.replace(f"10.0.0.1{host.number}", host.address)
         reader.replace("etcd-flows init", "yes | etcd-flows init")
@@ -106,7 +106,8 @@ def update_snapshot_settings(file: Path, settings: dict[str, object]) -> None:
 
 def test_a_second_machine_restores_wiped_members(site: Site) -> None:
     first, home = site.set_up_machine("first")
-    init, bootstrap, *_ = (block.commands for block in first.chapter("The four flows"))
+    readme = DocsRunner("README.md", TESTER, home, first.environ)
+    init, bootstrap, *_ = (block.commands for block in readme.chapter("The four flows"))
     first.run_commands(*init)
     first.run_commands(bootstrap[-1])
     etcdctl(site.hosts[0], "put greeting hello")

@@ -30,7 +30,7 @@ __all__ = ["running_s3"]
 
 KEY = "age1..."
 TESTER = "tests/e2e/test_tutorial.py"
-PAGES = ("README.md", "docs/tutorial.md", "docs/automation.md")
+PAGES = ("README.md", "docs/tutorial.md", "docs/automation.md", "docs/offsite.md")
 
 
 @dataclass
@@ -42,6 +42,7 @@ class TutorialReader:
     readme: DocsRunner
     tutorial: DocsRunner
     automation: DocsRunner
+    offsite: DocsRunner
 
     @property
     def directory(self) -> Path:
@@ -119,8 +120,8 @@ def _count_snapshots(server: S3Server, bucket: str) -> int:
 
 
 @pytest.mark.extended  # test_backup.py backs up to the same server
-def test_the_readme_backs_up_to_s3(newcomer: TutorialReader, running_s3: S3Server) -> None:
-    reader, file = newcomer.readme, newcomer.directory / "prod-a.yaml"
+def test_the_cluster_of_the_readme_is_backed_up_to_s3(newcomer: TutorialReader, running_s3: S3Server) -> None:
+    reader, file = newcomer.offsite, newcomer.directory / "prod-a.yaml"
     bucket = _use_new_bucket(reader, running_s3)
     stores, _ = reader.chapter("Back up to S3")
     settings = yaml.safe_load(file.read_text())
@@ -196,3 +197,4 @@ def test_every_command_marked_as_tested_was_run(newcomer: TutorialReader) -> Non
     assert newcomer.readme.skipped_commands() == []
     assert newcomer.tutorial.skipped_commands() == []
     assert newcomer.automation.skipped_commands() == []
+    assert newcomer.offsite.skipped_commands() == []

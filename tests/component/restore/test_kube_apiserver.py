@@ -15,7 +15,7 @@ from tests.support.etcd.loopback import NAMES, ROOT, LoopbackCluster
 from tests.support.kubernetes.apiserver import CONFIG_MAPS_PATH, ApiServer, api_server, kubernetes_program
 from tests.support.restore.hook_runner import run_local_hook
 
-# In `make test`, tests/e2e/test_maintenance.py has other clients.
+# In `make test-hosts`, tests/e2e/test_maintenance.py has other clients.
 pytestmark = [pytest.mark.component, pytest.mark.extended, pytest.mark.timeout(600)]
 
 

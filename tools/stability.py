@@ -1,0 +1,48 @@
+"""Whether each command is stable or experimental. ``make docs`` writes that into the documentation."""
+
+from __future__ import annotations
+
+_GRAFANA = "Prometheus and Alertmanager were real, but no real Grafana has been run."
+_KUBERNETES_OBJECTS = (
+    "Tested with real etcd, API servers and controllers, but it knows only some of the rules of Kubernetes, and none "
+    "of your operators'."
+)
+
+#: For each experimental command, what its tests lack.
+EXPERIMENTAL_COMMANDS = {
+    "enable-monitoring": _GRAFANA,
+    "monitoring": _GRAFANA,
+    "adopt-cluster": "Tested on real hosts, but with copies of the other tools' setups, not with those tools.",
+    "continuous-backup": "Tested with real etcd and stores, but never for days, and not with random faults. The same "
+    "goes for restores to a point in time.",
+    "history": _KUBERNETES_OBJECTS,
+    "restore-keys": _KUBERNETES_OBJECTS,
+    "salvage": "Tested with real etcd, but only with damage that the tests have made, not with that of a failing disk.",
+}
+
+#: All others. They are listed so that a new command has no label until someone has chosen one.
+STABLE_COMMANDS = frozenset(
+    {
+        *("init", "validate", "doctor", "preflight-cluster", "bootstrap-cluster", "destroy-cluster"),
+        *("add-member", "remove-member", "replace-member", "upgrade-cluster", "maintain-cluster"),
+        *("renew-certificates", "rotate-ca", "client-certificate", "etcdctl", "pause"),
+        *("status", "check-cluster", "logs", "locks"),
+        *("snapshot-backup", "verify-snapshots", "prune-snapshots", "restore-drill", "snapshots"),
+        *("disaster-restore", "prune-data-dirs", "restores"),
+        *("serve", "deploy", "trigger"),
+        *("demo", "schema", "completion", "version"),
+    }
+)
+
+
+def get_stability(command: str) -> str:
+    """Return ``stable`` or ``experimental``.
+
+    Raises:
+        LookupError: The command has no label.
+    """
+    if command in EXPERIMENTAL_COMMANDS:
+        return "experimental"
+    if command in STABLE_COMMANDS:
+        return "stable"
+    raise LookupError(f"label {command} as stable or experimental in tools/stability.py")
