@@ -16,7 +16,8 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV ?= .venv
 N ?= 3
 WORKERS ?= 4
-MERMAID_VERSION := 11.17.2
+# The major version that Zensical's theme asks for.
+MERMAID_VERSION := 12.4.1
 BIN := $(VENV)/bin
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --disable-pip-version-check -c constraints.txt
 PYTEST := $(BIN)/python -m pytest
