@@ -31,6 +31,7 @@ OTHERS = """
 --tls-min-version --max-txn-ops --no-password --command-timeout --endpoints --rev --count-only --collector
 --keys-only --type --etcd-prefix --fail-with-body --cluster --no-pager --mark-compacted --force-new-cluster --no-block
 --physical --data-dir --encryption-provider-config --bump-revision --dry-run
+--yes --download-only --no-release-info --fsys-tarfile --keep-directory-symlink --no-same-owner
 --comment --etcd-servers --max-request-bytes --quota-backend-bytes --heartbeat-interval --election-timeout
 --initial-cluster --initial-advertise-peer-urls --cluster-init --job-mode --reuid --regid --clear-groups
 --no-new-privs --kubeconfig --request-timeout --ignore-preflight-errors --ignore-not-found --wait
