@@ -87,8 +87,9 @@ _HOSTS = (
     ),
     Diagnosis(
         "node-reset",
-        "A node of kubeadm has neither etcd's manifest nor data, and the others serve the newest data.",
-        "Remove its member with `etcdctl`; then `kubeadm reset` and `kubeadm join`.",
+        "A node of kubeadm has neither etcd's manifest nor data.",
+        "Remove its member with `etcdctl`; then `kubeadm reset` and `kubeadm join`. Unless the others serve the newest "
+        "data, first switch it off, and repair them, if necessary with `disaster-restore`.",
         kubeadm.advise_on_reset_nodes,
     ),
     Diagnosis(
@@ -238,7 +239,8 @@ _PROCESSES = (
     Diagnosis(
         "member-stopped",
         "A member has the current data, in which no damage was seen, and was stopped.",
-        "`bootstrap-cluster`.",
+        "`bootstrap-cluster`. If you have run that member with `--force-new-cluster` while the others still have a "
+        "quorum, use `replace-member` instead: it would tell them that they were removed, and they would exit.",
         processes.advise_on_stopped_members,
     ),
     Diagnosis(

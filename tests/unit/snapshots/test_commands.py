@@ -102,18 +102,18 @@ def test_status_is_not_healthy_while_a_store_lacks_the_newest_backup(cli: Snapsh
 def test_list_shows_each_snapshot_once_with_all_stores_and_hides_nothing(cli: SnapshotsCli) -> None:
     new = add_stored_snapshot(cli.local, TODAY - 2 * HOUR, level="opened", revision_min=1010)
     add_stored_snapshot(cli.offsite, TODAY - 2 * HOUR, revision_min=1010)
-    pinned = add_stored_snapshot(cli.local, TODAY - 50 * HOUR, pinned=True, kind="manual")
+    add_stored_snapshot(cli.local, TODAY - 50 * HOUR, 0x4F2A9C1E, pinned=True, kind="manual")
     forged = add_stored_snapshot(cli.offsite, TODAY - HOUR, key=None)
     broken = add_stored_snapshot(cli.local, TODAY)
     cli.local.put(manifest_key(broken.id), b"{")
     result = cli.run("list")
     assert result.exit_code == 0
     lines = {line.split()[0]: line for line in result.stdout.splitlines() if line.strip()}
-    assert "local, offsite" in lines[new.id]
-    assert re.search(r"local: opened, 1 h( \d+ min)? ago; offsite: stored", lines[new.id])
-    assert " 1010 " in lines[new.id]
-    assert "2 d 2 h" in lines[pinned.id]
-    assert lines[pinned.id].endswith("pinned")
+    assert "local, offsite" in lines[new.id[-8:]]
+    assert re.search(r"local: opened, 1 h( \d+ min)? ago; offsite: stored", lines[new.id[-8:]])
+    assert lines[new.id[-8:]].endswith(" 1010")
+    assert "2 d 2 h" in lines["4f2a9c1e"]
+    assert lines["4f2a9c1e"].endswith("pinned")
     for manifest, store in ((forged, "offsite"), (broken, "local")):
         assert f"ignored: {manifest_key(manifest.id)} in {store}: not signed, or damaged" in result.stdout
     assert "local (" in result.stdout
@@ -172,7 +172,7 @@ def test_a_store_that_can_not_be_read_does_not_hide_the_other(cli: SnapshotsCli)
     cli.file.write_text(CLUSTER.replace("{name: offsite, directory: ./offsite}", S3_NOWHERE))
     result = cli.run("list")
     assert result.exit_code == 1
-    assert read_store_catalog(cli.local).entries[0].id in result.stdout
+    assert read_store_catalog(cli.local).entries[0].id[-8:] in result.stdout
     assert "offsite" in result.stderr
     document = cli.json("list")
     assert document["ok"] is False
