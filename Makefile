@@ -59,7 +59,7 @@ demo-ui: $(VENV)/.run
 # The parts of docs/ that are made from the code (a test compares); then the site, in build/site.
 docs: $(VENV)/.dev $(BIN)/zensical
 	$(BIN)/python -m tools.reference
-	@$(MAKE) -s build/mermaid.min.js
+	@$(MAKE) -s build/mermaid.min.js || echo 'NOT INCLUDED: the program that draws the diagrams; the site loads it from a CDN'
 	$(BIN)/python -m tools.site
 	@echo "to read it: $(BIN)/python -m http.server -b 127.0.0.1 -d build/site"
 

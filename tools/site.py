@@ -44,7 +44,8 @@ def build_site() -> int:
     """Build the site; returns the builder's exit code, which is not 0 if it warned of anything."""
     copy_sources()
     shutil.copy(ROOT / "tools" / "site.css", SOURCE_DIR)
-    shutil.copy(BUILD_DIR / "mermaid.min.js", SOURCE_DIR)  # the Makefile has downloaded it
+    if (BUILD_DIR / "mermaid.min.js").exists():  # the Makefile has downloaded it, or has said that it could not
+        shutil.copy(BUILD_DIR / "mermaid.min.js", SOURCE_DIR)
     shutil.copy(ROOT / "tools" / "mkdocs.yml", BUILD_DIR)
     return subprocess.call([sys.executable, "-m", "zensical", "build", "--clean", "--strict"], cwd=BUILD_DIR)
 

@@ -115,15 +115,20 @@ def find_hosts_left_out(state: ClusterState) -> tuple[str, ...]:
     An emptied first node of kubeadm leads such a cluster, and so does a member after ``--force-new-cluster``. Neither
     its ids nor its revision show whether it has the data of the others.
     """
-    quorum, current = state.quorum, state.current_timeline_number
+    quorum = state.quorum
     if quorum is None or 2 * len(quorum.membership_by_host) > len(state.cluster.hosts):
         return ()
     return tuple(
         host.name
         for host in state.observed.hosts
-        if host.name not in quorum.membership_by_host
-        and (dict(host.data).get(current) or (host.name in state.unreachable_hosts and was_listed(state, host.name)))
+        if host.name not in quorum.membership_by_host and _may_have_current_data(state, host)
     )
+
+
+def _may_have_current_data(state: ClusterState, host: rules.HostTimelineState) -> bool:
+    if host.name in state.unreachable_hosts:
+        return was_listed(state, host.name)
+    return host.name in state.views or state.current_timeline_number in dict(host.data)
 
 
 def was_listed(state: ClusterState, name: str) -> bool:

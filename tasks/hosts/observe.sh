@@ -90,6 +90,13 @@ report_file_owners() {
   done
 }
 
+# Whether another tool's member has got data that is no timeline's, by `kubeadm join` or a restore by hand. Its etcd opens
+# that, whatever directory the state file names (the second argument), unless we are just switching to that one.
+has_other_data_in_place() {
+  [ -n "${etcd_base-}" ] && [ ! -L "$1/member" ] && [ -d "$1/member/wal" ] || return 1
+  [ ! -e "$2/prepared.json" ] && [ ! -e "$2/start-empty" ] && [ "$(etcd_directory)" = "$1" ]
+}
+
 # Arguments: the cluster file's data directory; the state file, which names the directory that the member uses. Prints
 # all data directories in the first one, then facts about the one in use. Without a state file, the system may have been
 # reinstalled: then it is the directory of the newest timeline.
@@ -102,6 +109,7 @@ report_data_dir() {
     # shellcheck source=/dev/null
     current=$(set +eu; . "$2" >/dev/null 2>&1; printf %s "$ETCD_DATA_DIR")
     case $current in /*) ;; *) current=$1 ;; esac
+    ! has_other_data_in_place "$1" "$current" || current=$1
   elif ! surely_absent "$2"; then
     plain data_dir denied
     return 0

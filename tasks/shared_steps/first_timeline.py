@@ -138,9 +138,9 @@ def plan_first_timeline(state: ClusterState, timeline: Timeline, now: int, exclu
             timeline_dir = timeline_data_dir(host, timeline.number)
             path = get_host_kind(host).choose_adopted_data_dir(facts.data_dir.path, timeline_dir)
             summary, why = "record the cluster's first timeline", "it has none"
-        elif _has_rejoined(state, host):
+        elif _uses_unrecorded_data(host, facts):
             path, summary = timeline_data_dir(host, timeline.number, now), "record the timeline of its data"
-            why = "it has joined the cluster again without etcd-flows"
+            why = "it has got its data without etcd-flows"
         else:
             continue
         records.append(Step(host.name, "timeline", summary, RecordTimeline(path, timeline.for_member(host.name)), why))
@@ -154,19 +154,13 @@ def plan_first_timeline(state: ClusterState, timeline: Timeline, now: int, exclu
     return FirstTimeline(phases, state_files)
 
 
-def _has_rejoined(state: ClusterState, host: Host) -> bool:
-    """Whether a member serves the cluster from data that has no record, as after `kubeadm reset` and `kubeadm join`.
+def _uses_unrecorded_data(host: Host, facts: HostFacts) -> bool:
+    """Whether a member has other data than its state file names, as after `kubeadm join`, or a restore by hand.
 
-    Only while it serves does anything show that this data is current, so it is recorded before members are stopped.
+    It gets a directory of its own, under which it is kept, and can be read after the member was switched.
     """
-    facts, member = state.facts[host.name], state.member(host.name)
-    has_unrecorded_data = any(
-        directory.path == host.paths.data_dir and directory.log and not directory.record
-        for directory in facts.data_dir.all
-    )
-    is_serving = host.name in state.serving_members and member.etcd == state.current_timeline_number
     may_ignore_state_file = bool(facts.state) and not get_host_kind(host).reads_state_file
-    return may_ignore_state_file and has_unrecorded_data and is_serving
+    return may_ignore_state_file and facts.data_dir.path == host.paths.data_dir and facts.data_dir.has_wal
 
 
 def _plan_state_file_write(state: ClusterState, rule_step: rules.TimelineStep) -> Step:
