@@ -14,7 +14,7 @@ from tasks.errors import HostError
 from tasks.etcd.client import EtcdClient, connect_etcd_socket
 from tasks.etcd.members import HashKV
 from tasks.etcd.rpc import KeyValue
-from tasks.releases.etcd_versions import parse_version
+from tasks.releases.etcd_versions import minor_version_of, parse_version
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
     TEMP_MEMBER_CLIENT_SOCKET,
@@ -121,6 +121,9 @@ def write_real_database(
     truth, rng = RealDatabase(version, directory / "data", directory / "snapshot.db"), random.Random(seed)
     options = ("--backend-batch-limit=7", "--bcrypt-cost=4", f"--snapshot-count={changes // 5}")
     with run_etcd(version, truth.data_dir, *options) as client:
+        if parse_version(version) >= (3, 6, 0):  # etcd does that in the background, seconds after its start
+            recorded = f"{minor_version_of(version)}.0"  # until then, it reports 3.5.0
+            wait_until("etcd has recorded its data's version", lambda: client.status().storage_version == recorded, 120)
         for command in ("role add reader", "role grant-permission reader read /a /b", "user add root:secret"):
             run_etcdctl(version, client, *command.split())
         writer = _RandomWriter(client, truth, rng, names=changes // 6)
@@ -132,8 +135,6 @@ def write_real_database(
                 raw_client(client).compact(client.newest_revision() - changes // 20, physical=True)
             if number % (changes // OLDER_FILES) == 0 or (number > changes - 30 and number % 5 == 0):
                 truth.older_files.append(truth.database.read_bytes())
-        if parse_version(version) >= (3, 6, 0):  # etcd does that in the background, seconds after its start
-            wait_until("etcd has recorded the version of its data", lambda: bool(client.status().storage_version), 120)
         truth.keys, truth.hash = read_keys(client), client.hash_kv()
         save_snapshot(client, truth.snapshot)
     if purges_log:
