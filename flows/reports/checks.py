@@ -192,7 +192,8 @@ class CheckReport(FindingsReport):
         """Whether an error of a member only repeats the diagnosis, and ends with the advised command."""
         if finding.level != "error" or not self.command:
             return False
-        if finding.check in _MEMBER_CHECKS and self.advice.flow in _REBUILDING_FLOWS:
+        is_about_other_member = self.advice.flow != "disaster-restore" and finding.host not in (None, "", *self.members)
+        if finding.check in _MEMBER_CHECKS and self.advice.flow in _REBUILDING_FLOWS and not is_about_other_member:
             return True
         return finding.check in ("member", "service") and finding.host in self.members
 

@@ -202,6 +202,8 @@ def advise_on_unreachable_majority(evidence: Evidence) -> Advice | None:
         return None
     step = NextStep("bring-back", f"Bring {join_names(names)} back: the newest data may be there", members=names)
     advice = Advice(f"{len(names)} of {plural(len(state.cluster.hosts), 'host')} unreachable.", (step,), names)
+    if idle_names := [name for name, facts in state.facts.items() if not facts.service.running]:
+        advice = advice.with_details(f"etcd does not run on {join_names(idle_names)} either")
     with_any_backup = evidence.timelines._replace(store=((1, 1),), store_up=True)  # the restore looks for one
     if not rules.can_skip_unreachable_hosts(with_any_backup):
         return advice

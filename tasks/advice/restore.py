@@ -94,7 +94,8 @@ def advise_on_lost_majority(evidence: Evidence) -> Advice | None:
     names = tuple(host.name for host in hosts if host.name not in with_data)
     headline = f"No usable data on {len(names)} of {plural(len(hosts), 'member')} ({join_names(names)})."
     text = f"Restore the newest data, from {join_names(with_data)} or a backup"
-    return _add_restore(evidence, Advice(headline, members=names), text)
+    advice = Advice(headline, members=names, details=_describe_newest_backup(evidence.backup))
+    return _add_restore(evidence, advice, text)
 
 
 def advise_on_unusable_data(evidence: Evidence) -> Advice | None:

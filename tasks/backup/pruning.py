@@ -156,7 +156,7 @@ def _select_named_copies(catalogs: Mapping[str, Catalog], names: Collection[str]
 
 def _publish_decisions(plan: Plan, store_reviews: Iterable[RetentionReview]) -> None:
     for note in plan.notes:
-        emit("detail", note)
+        emit("info", note)
     publish_plan(plan, "store")
     for review in store_reviews:
         table = Table.of(RETENTION_HEADINGS, format_retention_rows(review))

@@ -43,6 +43,7 @@ from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.kinds import describe_log_location, get_host_kind
 from tasks.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 from tasks.messages import Command, Message
+from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import ScriptOutput, Shell
@@ -95,9 +96,13 @@ class EtcdctlConnection(MemberConnection):
     def close(self) -> None:
         """See :class:`~tasks.etcd.connection.MemberConnection`."""
         while self._snapshot_dirs:
-            script = f"rm -rf -- {shlex.quote(self._snapshot_dirs.pop())}"
-            with suppress(EtcdFlowsError):  # if the host is unreachable now, the next snapshot there removes the file
-                self._shell.run(script, what="removing the snapshot from the host")
+            directory = self._snapshot_dirs.pop()
+            try:
+                self._shell.run(f"rm -rf -- {shlex.quote(directory)}", what="removing the snapshot from the host")
+            except EtcdFlowsError:  # the next snapshot that is saved there removes it, but there may be none
+                emit(
+                    "warning", f"a copy of the data may be left in {directory}; you can delete it", host=self._host.name
+                )
 
     def status(self) -> MemberStatus:
         """See :class:`~tasks.etcd.connection.MemberConnection`."""

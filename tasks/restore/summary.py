@@ -73,7 +73,7 @@ def _describe_current_state(restore: Restore) -> str:
     elif len(healthy_names) < len(state.cluster.hosts):
         condition = f"degraded ({members}), serving clients"
     else:
-        condition = f"healthy ({members}), serving clients"
+        condition = f"serving clients ({members})"  # whether with the right data is unknown here
     return f"{condition}; {_format_key_count(restore.current_keys)}"
 
 
@@ -90,8 +90,10 @@ def _describe_outage(restore: Restore) -> str:
     count, member_names = len(restore.cluster.hosts), restore.data.member_names
     if restore.request.creates_cluster:
         text = "none; the members are started one by one"
-    elif restore.state.quorum is None:
+    elif not any(host_facts.service.running for host_facts in restore.state.facts.values()):
         text = f"until a majority runs; starts {plural(count, 'member')}, one by one"
+    elif restore.state.quorum is None:
+        text = "until a majority runs; stops all members, starts them one by one"
     elif count == 1:
         text = "the member is stopped, then started again"
     else:

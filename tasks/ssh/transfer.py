@@ -212,7 +212,7 @@ sum_of() { got=$(sum <"$1"); echo "${got%% *}"; }
 """
 
 _LIST_CODECS_SCRIPT = 'for name in $codecs; do if command -v "$name" >/dev/null; then echo "$name"; fi; done\n'
-_BEGIN_UPLOAD_SCRIPT = load_script(__file__, "begin_upload.sh") + _LIST_CODECS_SCRIPT
+_BEGIN_UPLOAD_SCRIPT = load_script(__file__, "begin_upload.sh")
 
 _WRITE_RANGE_SCRIPT = r"""
 {unpack}dd of="$p" bs={block} seek={offset} oflag=seek_bytes conv=notrunc iflag=fullblock status=none
@@ -258,7 +258,9 @@ class _Upload:
     def _read_resume_offset(self) -> int:
         """Return the number of bytes that the host already has, and choose the codec for the rest."""
         codecs = shell_assignments(codecs=" ".join(TRANSFER_CODECS if self.may_compress else ()))
-        script = self.destination.shell_variables + codecs + _CHECKSUM_FUNCTIONS + _BEGIN_UPLOAD_SCRIPT
+        script = (
+            self.destination.shell_variables + codecs + _CHECKSUM_FUNCTIONS + _BEGIN_UPLOAD_SCRIPT + _LIST_CODECS_SCRIPT
+        )
         timeout, what = timeout_for_bytes(self.destination.bytes), f"checking {self.destination.remote}"
         first_line, *available_codecs = self.retry_policy.run(
             lambda: self.shell.run(script, timeout=timeout, what=what)

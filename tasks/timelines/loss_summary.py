@@ -42,7 +42,8 @@ def _is_all_data_gone(comparison: DataComparison) -> bool:
 def _describe_undone_writes(comparison: DataComparison, is_plan: bool, to_store: Collection[str]) -> Iterator[str]:
     lost = comparison.lost
     has_later_writes = is_plan and comparison.has_later_writes
-    if has_later_writes and len(lost) == 1 and _will_be_stored(lost[0].newest, to_store):
+    is_one_history = len(lost) == 1 and _is_on_all_members(lost[0], comparison)
+    if has_later_writes and is_one_history and _will_be_stored(lost[0].newest, to_store):
         yield f"{_describe_writes(lost[0], comparison)}, and any that follow; kept in a safety snapshot"
         return
     for writes in lost:
@@ -51,6 +52,11 @@ def _describe_undone_writes(comparison: DataComparison, is_plan: bool, to_store:
         is_stored = any(copy.name in to_store for copy in comparison.compared)
         place = "kept in a safety snapshot" if is_stored else "kept only on the hosts"
         yield f"whatever clients write until the members are stopped; {place}"
+
+
+def _is_on_all_members(writes: LostWrites, comparison: DataComparison) -> bool:
+    member_names = {copy.host for copy in comparison.compared if copy.host}
+    return bool(member_names) and {copy.host for copy in writes.copies if copy.host} == member_names
 
 
 def _will_be_stored(copy: ComparedCopy, to_store: Collection[str]) -> bool:
@@ -66,8 +72,7 @@ def _describe_writes(writes: LostWrites, comparison: DataComparison) -> str:
         text = "1 write"
     else:
         text = f"{last_revision - first_revision + 1} writes"
-    member_names = {copy.host for copy in comparison.compared if copy.host}
-    if not member_names or {copy.host for copy in writes.copies if copy.host} != member_names:
+    if not _is_on_all_members(writes, comparison):
         text += f" of {describe_owners(writes.copies)}"
     if first_revision and any(copies[0].history == writes.newest.history for copies in comparison.not_compared):
         text += " (earlier ones could not be compared)"

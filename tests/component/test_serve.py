@@ -380,7 +380,7 @@ def test_a_restore_is_approved_by_plain_http(site: ServeSite) -> None:
     def answer(**fields: str) -> str:
         return str(site.request("POST", f"/flow_runs/{run}/resume", {"run_input": fields})["status"])
 
-    assert "**now:** healthy (1/1 members), serving clients; 0 keys" in site.wait_until_paused(run, 1)
+    assert "**now:** serving clients (1/1 members); 0 keys" in site.wait_until_paused(run, 1)
     waiting_lines = site.request("GET", f"/flow_runs/{run}")["state"]["message"].split("\n  | ")
     assert [line.split()[0] for line in waiting_lines] == ["Restore", "now", "restored", "undone", "outage", "Waiting"]
     assert answer(cluster="alpha") == "REJECT", "the form wants a reason"

@@ -145,8 +145,11 @@ def format_approval_dialog(plan: Plan, why_again: str) -> str:
     title = f"Read {plural(len(plan.notes), 'note')} before you approve" if plan.notes else "Details"
     artifact = artifact_key(f"{plan.flow}-plan", plan.cluster)
     # A note may quote keys, which any client of the cluster can choose.
-    notes = [to_single_line(note) for note in plan.all_notes]
-    details = format_artifact([Notes(notes), Text(f"Every step is in the artifact `{artifact}`.")])
+    notes = [to_single_line(note) for note in plan.notes]
+    facts = [to_single_line(note) for note in plan.all_notes if note not in plan.notes]
+    details = format_artifact(
+        [Notes(notes), Text(f"Details; every step is in the artifact `{artifact}`:"), Notes(facts)]
+    )
     parts.append(f"<details><summary><b>{title}</b></summary>\n\n{details}\n</details>\n")
     return "\n".join(parts)
 
@@ -157,7 +160,8 @@ def format_approval_message(plan: Plan, deadline: datetime, run_url: str) -> str
     Args:
         run_url: The page of the run; empty if it is unknown.
     """
-    blocks = [*render_plan_cost(plan), Text(_describe_how_to_approve(deadline, run_url))]
+    notes = Notes([to_single_line(note) for note in plan.notes], label="note")
+    blocks = [*render_plan_cost(plan), notes, Text(_describe_how_to_approve(deadline, run_url))]
     return format_state_message(blocks, failed=False)
 
 

@@ -183,7 +183,8 @@ class MemberSnapshotCapture(SnapshotCapture):
         emit("info", "the connection is slow: the snapshot is saved there, and compressed for SSH", host=self._name)
         reason: str | Message = "another member runs on the host"
         try:
-            snapshot = host_connection.start_snapshot(before.db_bytes)
+            # This only saves time, so it has to leave space for a second database, as a defragmentation needs it.
+            snapshot = host_connection.start_snapshot(2 * before.db_bytes)
             after = snapshot.read_start_status()
             if (after.cluster_id, after.member_id) == (before.cluster_id, before.member_id):
                 return snapshot

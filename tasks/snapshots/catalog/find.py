@@ -81,7 +81,7 @@ def build_snapshots_table(groups: Sequence[SnapshotCopies], now: datetime) -> Ta
     """Build the table of ``snapshots list``: one row per snapshot, in the given order."""
     headings = ("snapshot", "age", "kind", "keys", "verified", "stores", "time (UTC)", "size", "revision", "reason")
     rows = [_snapshot_row(copies, now) for copies in groups]
-    return Table.of(headings, rows, narrow_columns=("snapshot", "age", "kind", "keys", "reason"))
+    return Table.of(headings, rows, narrow_columns=("snapshot", "age", "keys", "time (UTC)", "reason"))
 
 
 def _snapshot_row(copies: SnapshotCopies, now: datetime) -> tuple[str, ...]:
@@ -472,7 +472,8 @@ def _unknown_id_error(catalogs: Sequence[Catalog], name: str) -> InputError:
                     remedy=Message("run `", lost_snapshots_remedy(catalog), "`"),
                 )
     return InputError(
-        f"no snapshot's id starts or ends with {name[:60]!r} in {', '.join(catalog.store for catalog in catalogs)}",
+        f"no snapshot's id starts with {name[:60]!r}, or has that as its last 8 characters, in "
+        f"{', '.join(catalog.store for catalog in catalogs)}",
         remedy=Message(
             Command("snapshots list").in_backticks, " shows the ids; or use latest, or 'before 2026-11-24T14:30'"
         ),

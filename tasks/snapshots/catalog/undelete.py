@@ -21,7 +21,7 @@ from tasks.snapshots.catalog.prune import make_retention_candidate
 from tasks.snapshots.catalog.retention import decide_retention, is_future_dated
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import ChangeSegment
-from tasks.snapshots.format.manifest import manifest_key
+from tasks.snapshots.format.manifest import manifest_key, shorten_snapshot_id
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.phase import StorePhase
 
@@ -55,14 +55,14 @@ def find_snapshots_to_undelete(
     """Find what to recover: the snapshots that retention would keep, and the changes after them; or the named ones.
 
     Args:
-        named: Ids; all that retention keeps if there are none.
+        named: Ids, or their ends; all that retention keeps if there are none.
     """
     history, originals = store.originals(), read_original_catalog(store, cluster_name, catalog.trusted_keys)
     if history is None or originals is None:
         return DeletedSnapshots(store.name, (), {})
     recoverable = find_recoverable_snapshots(catalog, originals, older=True)
     if named:
-        chosen = tuple(entry for entry in recoverable if entry.id in named)
+        chosen = tuple(entry for entry in recoverable if {entry.id, shorten_snapshot_id(entry.id)} & {*named})
     else:
         intact = [entry for entry in catalog.entries if not entry.invalid_reason]
         lost = find_recoverable_snapshots(catalog, originals)  # others dated in the future were removed for that reason
@@ -88,7 +88,7 @@ def plan_undelete(cluster_name: str, deleted_by_store: Iterable[DeletedSnapshots
     deleted_by_store = list(deleted_by_store)
     known_ids = {entry.id for deleted in deleted_by_store for entry in deleted.chosen}
     for snapshot_id in named:
-        if snapshot_id not in known_ids:
+        if snapshot_id not in {*known_ids, *map(shorten_snapshot_id, known_ids)}:
             raise InputError(
                 f"no store has a deleted version of snapshot {snapshot_id[:60]!r}",
                 remedy=Message(Command("snapshots undelete", "--plan").in_backticks, " lists what can be recovered"),

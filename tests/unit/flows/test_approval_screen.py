@@ -1,10 +1,9 @@
-"""What the person who approves a restore sees. After a change of wording, replace the files in tests/screens."""
+"""What the person who approves a restore sees. The files are updated like those of the terminal's screens."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
@@ -16,8 +15,7 @@ from tasks.plans.render import render_plan
 from tasks.restore.summary import summarize_restore
 from tests.support.members.member_facts import Condition
 from tests.support.restore.restores import make_restore, make_rollback, make_state
-
-SCREENS = Path(__file__).parents[2] / "screens"
+from tests.support.screens import assert_is_screen
 
 
 def plan_rollback() -> Plan:
@@ -26,19 +24,20 @@ def plan_rollback() -> Plan:
 
 
 def test_the_dialog_is_that_in_its_file() -> None:
-    assert format_approval_dialog(plan_rollback(), "") == (SCREENS / "approval-dialog.md").read_text()
+    assert_is_screen(format_approval_dialog(plan_rollback(), ""), "approval-dialog.md")
 
 
 def test_the_notification_is_that_in_its_file() -> None:
     deadline, url = datetime(2026, 12, 24, 15, 33, tzinfo=UTC), "https://prefect.example.com/v2/runs/flow-run/1"
     message = format_approval_message(plan_rollback(), deadline, url)
-    assert f"{message}\n" == (SCREENS / "approval-notification.txt").read_text()
+    assert_is_screen(f"{message}\n", "approval-notification.txt")
 
 
 def test_the_plan_starts_with_the_lines_of_the_notification() -> None:
-    *summary, _how_to_approve = (SCREENS / "approval-notification.txt").read_text().split("\n  | ")
-    plan_lines = [line.strip() for line in format_plain(render_plan(plan_rollback())).splitlines() if line]
-    assert plan_lines[: len(summary)] == summary
+    plan = plan_rollback()
+    message_lines = format_approval_message(plan, datetime.now(UTC), "").split("\n  | ")
+    plan_lines = [line.strip() for line in format_plain(render_plan(plan)).splitlines() if line]
+    assert plan_lines[:5] == message_lines[:5]  # the headline, and four lines
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What stays on a terminal of 80 x 45 after the main flows and diagnoses, compared with the files in ``screens/``.
+"""What stays on a terminal of 80 x 45 after the main flows and diagnoses, compared with the files in ``tests/screens``.
 
 Plans, diagnoses and reports are the product's own, for simulated hosts; the phases are only announced. After a change
 of wording, run this file with ``UPDATE_SCREENS=1``, and read the diff.
@@ -6,7 +6,6 @@ of wording, run this file with ``UPDATE_SCREENS=1``, and read the diff.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -50,10 +49,10 @@ from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_
 from tests.support.monitoring.plans import make_monitored_cluster
 from tests.support.plans import examples
 from tests.support.restore.restores import make_rollback, make_state
+from tests.support.screens import assert_is_screen
 from tests.support.snapshots.samples import make_reachable_members
 from tests.support.snapshots.store_builder import make_manifest
 
-SCREENS = Path(__file__).with_name("screens")
 WIDTH, HEIGHT = 80, 45
 BACKUP_TIME = datetime(2026, 12, 24, 14, 30, tzinfo=UTC)
 SNAPSHOT_ID = "20261224T143000Z-6f3a9c1e"
@@ -172,10 +171,7 @@ def assert_screen_matches(name: str, make_run: Callable[[], FinishedRun]) -> Non
         rows = draw_screen(run_on_terminal(lambda: show_run(run, clock), WIDTH), WIDTH)
     # A digest depends on certificates, which are new in each run.
     screen = re.sub(r"\(plan [0-9a-f]{12}\)", "(plan 0123456789ab)", "\n".join(rows)) + "\n"
-    file = SCREENS / f"{name}.txt"
-    if os.environ.get("UPDATE_SCREENS"):
-        file.write_text(screen, encoding="utf-8")
-    assert screen == file.read_text(encoding="utf-8")
+    assert_is_screen(screen, f"{name}.txt")
     assert len(rows) <= HEIGHT
 
 

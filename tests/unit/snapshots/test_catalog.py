@@ -312,7 +312,7 @@ def test_a_unique_prefix_of_an_id_finds_the_snapshot(store: DirectoryStore) -> N
         find_snapshot(catalogs, "20261124T1430")
     assert find_snapshot(catalogs, "20261124T1330").taken_at == NOW - HOUR
     for unknown in ("2025", "", "xyz"):
-        with pytest.raises(InputError, match="no snapshot's id starts or ends with"):
+        with pytest.raises(InputError, match="no snapshot's id starts with"):
             find_snapshot(catalogs, unknown)
 
 
