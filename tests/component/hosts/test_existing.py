@@ -9,6 +9,7 @@ import pytest
 
 from tasks.config.cluster import Host
 from tasks.errors import CommandFailed
+from tasks.hosts.gather import FactQuery, read_data_facts
 from tasks.ssh.shell import Shell
 from tests.support.config import etcd_specs
 
@@ -90,3 +91,15 @@ def test_a_member_does_not_start_on_other_data(host: Host, change: str, reason: 
     with pytest.raises(CommandFailed, match=reason):
         Shell(host).run("etcd_place")
     assert not (Path(host.paths.data_dir) / "member").exists()
+
+
+@pytest.mark.parametrize(("mark", "in_use"), [("timeline.json", ""), ("prepared.json", NEW), ("start-empty", NEW)])
+def test_data_that_was_put_in_place_by_hand_is_in_use_unless_a_switch_is_unfinished(
+    host: Host, mark: str, in_use: str
+) -> None:
+    data = Path(host.paths.data_dir)
+    (data / "member/wal").mkdir(parents=True)
+    (data / "member/wal/0.wal").write_text("restored by hand")
+    (data / NEW / mark).touch()
+    facts = read_data_facts(Shell(host), FactQuery.for_host(host, user="root", stat=(), contents=()))
+    assert facts.data_dir.path == str(data / in_use)

@@ -19,7 +19,7 @@ from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.prune import plan_prune, review_retention
 from tasks.snapshots.catalog.segments import encode_segment, merge_segments
 from tasks.snapshots.catalog.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
-from tasks.snapshots.format.manifest import manifest_key
+from tasks.snapshots.format.manifest import manifest_key, shorten_snapshot_id
 from tasks.snapshots.stores.s3 import S3Store
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.s3.server import S3Server
@@ -102,7 +102,7 @@ def test_snapshots_deleted_by_a_writer_are_reported_and_recovered(writer_store: 
     locks = [store.head(key) for key in (manifests[2].object, manifest_key(manifests[2].id))]
     assert all(head and head.locked_until and head.locked_until > datetime.now(UTC) + DAY / 2 for head in locks)
     assert undelete(store) == [], "again: nothing to do"
-    assert undelete(store, manifests[0].id) == [manifests[0].id]
+    assert undelete(store, shorten_snapshot_id(manifests[0].id)) == [manifests[0].id]
     assert describe_catalog(read_store_catalog(store)) == describe_catalog(before)
 
 

@@ -15,6 +15,7 @@ from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.snapshot_backup import plan_backup
 from tasks.backup.phases import Backup
 from tasks.backup.run import BackupPublisher, backup_lock
+from tasks.config.cluster import MemberEndpoint
 from tasks.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.errors import LockHeld, SnapshotDamaged, SnapshotError, StoreError
 from tasks.etcd.connect import MemberAddress
@@ -314,3 +315,25 @@ def test_a_store_whose_retention_fails_keeps_all_snapshots_and_the_other_is_prun
     assert str(failure).startswith(f"offsite: old snapshots were not removed: store offsite: {operation}: Input/output")
     assert (run.failed_labels, run.events) == ({"prune offsite"}, ["snapshot.failed"])
     assert stored_ages(backup) == {"local": [0, 1], "offsite": [0, 1, 2]}
+
+
+@pytest.mark.parametrize(
+    ("third", "is_minority", "is_named"),
+    [
+        ({}, False, False),
+        ({"leader_id": "0"}, False, False),  # it is cut off, and behind
+        ({"leader_id": "0", "revision": 9}, False, True),
+        ({"leader_id": "c"}, False, True),
+        ({"member_id": "a"}, True, True),  # restored without a member list, as the first one was
+    ],
+)
+def test_a_backup_names_members_with_other_writes_and_fails_if_it_is_of_a_minority(
+    backup: BackupWithoutEtcd, third: dict[str, Any], is_minority: bool, is_named: bool
+) -> None:
+    backup.cluster = replace(
+        backup.cluster, endpoints=tuple(MemberEndpoint(f"http://{name}", None, "") for name in "abc")
+    )
+    backup.sources = make_reachable_members(member_status("a"), member_status("b"), member_status("c", **third))
+    report = apply_backup(backup)
+    messages = report.failed_afterwards if is_minority else report.warnings
+    assert (report.exit_code, any("not one cluster" in message for message in messages)) == (is_minority, is_named)
