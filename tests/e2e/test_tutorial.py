@@ -87,7 +87,7 @@ def test_the_readme_builds_backs_up_and_restores_a_cluster(newcomer: TutorialRea
     init, bootstrap, _, backup, restore = _commands_of_the_four_flows(newcomer)
     *_, built = map(reader.run_commands, [*init, *bootstrap])
     assert "prod-a: cluster is healthy (3 members" in built
-    assert built.index("[3 hosts in parallel]") < built.index("created a new CA"), "the plan comes before any change"
+    assert built.index("steps on 3 hosts (plan") < built.index("created a new CA"), "the plan comes before any change"
     etcdctl(hosts[0], "put greeting hello")
     assert "was restored successfully" in "".join(map(reader.run_commands, backup))
     etcdctl(hosts[0], "put greeting changed")
