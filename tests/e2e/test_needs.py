@@ -164,7 +164,7 @@ ABSENCES = {
 
 def test_with_everything_the_cluster_is_healthy(cluster: RunningCluster) -> None:
     assert (
-        "prod-a: healthy (3/3 members), and can be restored"
+        "prod-a: healthy (1/1 member), and can be restored"
         in cluster.product.run_ok("check-cluster", as_json=False).output
     )
 
