@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import runpy
 import sys
+from collections.abc import Sequence
 from contextlib import redirect_stdout
 from unittest.mock import patch
 
 from deployments.cli.output import print_report
 from tasks.etcd import members
+from tasks.output.blocks import Notes
 from tasks.output.report import Report
 
 
@@ -26,11 +28,11 @@ def main() -> None:
         runpy.run_module(module_name, run_name="__main__", alter_sys=True)
 
 
-def _print_both_forms(report: Report, *, as_json: bool, verbose: bool) -> int:
+def _print_both_forms(report: Report, *, as_json: bool, verbose: bool, shown_notes: Sequence[Notes]) -> int:
     if as_json:
         with redirect_stdout(sys.stderr):
             print_report(report, as_json=False)
-    return print_report(report, as_json=as_json, verbose=verbose)
+    return print_report(report, as_json=as_json, verbose=verbose, shown_notes=shown_notes)
 
 
 if __name__ == "__main__":
