@@ -104,7 +104,7 @@ def advise_on_missing_data(evidence: Evidence) -> Advice | None:
 def list_missing_data_restores(evidence: Evidence, missing: MissingData) -> list[NextStep]:
     """Return one step for each copy with writes that the cluster lacks."""
     if evidence.has_hosts:
-        text = "To restore the missing data (the cluster's is stored first)"
+        text = "To REPLACE all of the cluster's data with that copy (the cluster's is stored first)"
         return [run_step(text, build_restore_command(evidence.state, head)) for head in missing.heads]
     text = "To fetch the missing data, which you then restore on all members with etcdutl"
     stored_heads = [head for head in missing.heads if head.is_stored]
