@@ -156,7 +156,7 @@ def describe_data_dirs(
         for directory in facts.data_dir.all:
             record, number = get_data_dir_timeline(directory), data_dir_timeline_number(directory, facts, unmanaged)
             is_in_use = directory.path == facts.data_dir.path
-            if not number or not (directory.log or directory.database) or (is_in_use and name in responding):
+            if not number or not directory.has_data or (is_in_use and name in responding):
                 continue
             created = max(0.0, timeline_start_time(number).timestamp())
             copy = DataCopy(

@@ -126,6 +126,11 @@ class DataDir:
     # Instead of ``record``, if root has no copy of it: etcd's user may have written it, or the disk is from elsewhere.
     unconfirmed_record: str = ""
 
+    @property
+    def has_data(self) -> bool:
+        """Whether it has a log or a database; either may have writes."""
+        return self.log or self.database
+
 
 @dataclass(frozen=True)
 class EtcdIds:
@@ -175,6 +180,11 @@ class DataDirFact:
     def has_wal(self) -> bool:
         """Whether the directory in use has a write-ahead log; without one, etcd starts from scratch."""
         return self.in_use is not None and self.in_use.log
+
+    @property
+    def has_data(self) -> bool:
+        """Whether the directory in use has a log or a database."""
+        return self.in_use is not None and self.in_use.has_data
 
 
 @dataclass(frozen=True)

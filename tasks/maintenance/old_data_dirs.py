@@ -152,7 +152,7 @@ def list_old_data_dirs(shell: Shell, facts: HostFacts) -> tuple[OldDataDir, ...]
                 last_written=int(time_line),
                 timeline=timeline.number if timeline else 0,
                 source=_describe_source(timeline.source) if timeline else "",
-                was_used=directory.log or directory.database,
+                was_used=directory.has_data,
             )
             describe_old_data_dir(old_dir)  # raises here, with the host's name, if the time is out of range
             old_dirs.append(old_dir)

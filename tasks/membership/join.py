@@ -91,7 +91,7 @@ class MemberJoin:
         in_use = self.facts.data_dir.in_use
         if in_use is None or in_use.replaced or in_use.prepared or (self.entry and self.entry.learner):
             return ""
-        return self.facts.data_dir.path if in_use.log or in_use.database else ""
+        return self.facts.data_dir.path if in_use.has_data else ""
 
     @property
     def healthy_peers(self) -> tuple[str, ...]:

@@ -88,7 +88,7 @@ def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
             in_use = state.facts[name].data_dir.in_use
             directory = PreviousDataDir(name, state_file.data_dir)
             may_differ = request.choice.is_explicit or directory.name in restore.comparison.open_names
-            if may_differ and in_use and not in_use.prepared and (in_use.log or in_use.database):
+            if may_differ and in_use and not in_use.prepared and in_use.has_data:
                 directories.append(directory)
     return sorted(set(directories)) if state.cluster.snapshots.stores else []
 

@@ -120,7 +120,7 @@ def _explain_missing_note(state: ClusterState, name: str) -> UnreadReason:
     """Why the run that finishes a restore does not read the previous data of a host that has no note about it."""
     if name not in state.facts:
         return "unreachable"
-    directories = [directory for directory in state.facts[name].data_dir.all if directory.log or directory.database]
+    directories = [directory for directory in state.facts[name].data_dir.all if directory.has_data]
     previous = [directory for directory in directories if not _is_of_current_timeline(state, directory)]
     if not previous:
         return "no-data"

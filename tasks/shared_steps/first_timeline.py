@@ -134,7 +134,7 @@ def plan_first_timeline(state: ClusterState, timeline: Timeline, now: int, exclu
         facts = state.facts[host.name]
         if host.name == excluded_host:
             continue
-        if unmanaged.has_unmanaged_etcd(host, facts) and facts.data_dir.has_wal:
+        if unmanaged.has_unmanaged_etcd(host, facts) and facts.data_dir.has_data:
             timeline_dir = timeline_data_dir(host, timeline.number)
             path = get_host_kind(host).choose_adopted_data_dir(facts.data_dir.path, timeline_dir)
             summary, why = "record the cluster's first timeline", "it has none"
@@ -160,7 +160,7 @@ def _uses_unrecorded_data(host: Host, facts: HostFacts) -> bool:
     It gets a directory of its own, under which it is kept, and can be read after the member was switched.
     """
     may_ignore_state_file = bool(facts.state) and not get_host_kind(host).reads_state_file
-    return may_ignore_state_file and facts.data_dir.path == host.paths.data_dir and facts.data_dir.has_wal
+    return may_ignore_state_file and facts.data_dir.path == host.paths.data_dir and facts.data_dir.has_data
 
 
 def _plan_state_file_write(state: ClusterState, rule_step: rules.TimelineStep) -> Step:
