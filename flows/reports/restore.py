@@ -85,7 +85,7 @@ class NotComparedModel(ReportPart):
     """The data directories, as HOST:PATH, or the name of a snapshot."""
     last_revision: int
     snapshot: str
-    """The snapshot that has their data; empty if it is not stored, or not yet."""
+    """The snapshot that has the directories' data; empty if it is not stored, or not yet."""
 
 
 class UnreadCopyModel(ReportPart):

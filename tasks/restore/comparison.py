@@ -78,14 +78,16 @@ class SourceComparer:
         for head in inventory.heads:
             if head.kind in ("member", "directory") or head.name == self.source.name:
                 continue
-            revision, snapshot = head.revision, ""
+            revision = head.revision
             if head.is_stored:  # under load, a manifest has only a range of revisions
-                revision, snapshot = max(revision, stored.entries[head.name].manifest.revision_max), head.name
+                revision = max(revision, stored.entries[head.name].manifest.revision_max)
             with open_hash_reader(None, head.hash) as read_hash:
                 common_revision, is_assumed = self.find_common_revision(head, read_hash, inventory)
             if is_assumed and common_revision < revision and source_copy and may_have_branched_off(source_copy, head):
                 common_revision = 0
-            yield ComparedCopy(head.name, "", head.timeline, revision, common_revision, head.name, snapshot, is_assumed)
+            copy = ComparedCopy(head.name, "", head.timeline, revision, common_revision, head.name, "", is_assumed)
+            # A snapshot is named as the place of writes only if they are lost; it is opened for that.
+            yield replace(copy, snapshot=head.name) if head.is_stored and copy.has_lost_writes else copy
 
 
 @contextmanager
@@ -156,7 +158,7 @@ def _is_damaged_snapshot(
     Its damage is the usual reason to restore an older one. A store that fails shows nothing.
     """
     snapshot_id = copy.snapshot.partition("@")[0]
-    if not snapshot_id or not copy.has_lost_writes or snapshot_id == source.name.partition("@")[0]:
+    if not snapshot_id or snapshot_id == source.name.partition("@")[0]:
         return False
     entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id == snapshot_id]
     for entry in entries:
@@ -225,8 +227,7 @@ def compare_only_head(
         compared.append(to_compared_copy(copy, CommonRevision(copy.revision, is_assumed), history))
     for backup in inventory.newest_backups:
         if head.kind != "backup" and backup != head and backup.name not in matching_names:
-            assumed = to_compared_copy(backup, CommonRevision(backup.revision, is_assumed=True), backup.name)
-            compared.append(replace(assumed, snapshot=backup.name))
+            compared.append(to_compared_copy(backup, CommonRevision(backup.revision, is_assumed=True), backup.name))
     backups = [
         ServedBackup(backup, frozenset(copy.host for copy in copies if copy.revision >= backup.revision))
         for backup in inventory.newest_backups

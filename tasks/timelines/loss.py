@@ -326,10 +326,11 @@ def _describe_lost_writes(
 
 
 def _describe_uncompared_copies(copies: Sequence[ComparedCopy], to_store: Collection[str]) -> str:
-    return (
-        f"the data of {describe_owners(copies)} is not newer than the restored data, but could not be compared with "
-        f"it by hash; {_describe_place(copies[0], to_store, is_single=True)}"
-    )
+    statement = f"the data of {describe_owners(copies)} is not newer than the restored data"
+    statement += ", but could not be compared with it by hash"
+    if not copies[0].host:  # a snapshot, which stays as it is; it was not opened
+        return statement
+    return f"{statement}; {_describe_place(copies[0], to_store, is_single=True)}"
 
 
 def _describe_kept_writes(comparison: DataComparison, is_plan: bool) -> Iterator[str]:

@@ -6,7 +6,7 @@ Each line has a label: ``undone`` for writes that another copy still has, ``lost
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 from tasks.timelines.loss import ComparedCopy, DataComparison, LostWrites, describe_owners, explain_unknown_copies
 from tasks.timelines.record import MIN_REVISION_BUMP
@@ -96,14 +96,18 @@ def _describe_kept_writes(comparison: DataComparison) -> Iterator[str]:
         yield "nothing"
 
 
+def _describe_uncompared_copies(copies: Sequence[ComparedCopy], to_store: Collection[str]) -> str:
+    text = f"whether {describe_owners(copies)} had other writes: that data is not newer, but could not be compared"
+    if not copies[0].host:  # a snapshot, which stays as it is; it was not opened
+        return text
+    return f"{text}; {_describe_place(copies[0], to_store)}"
+
+
 def _describe_doubts(comparison: DataComparison, is_plan: bool, to_store: Collection[str]) -> Iterator[str]:
     lost_histories = {writes.newest.history for writes in comparison.lost}
     for copies in comparison.not_compared:
         if copies[0].history not in lost_histories:
-            yield (
-                f"whether {describe_owners(copies)} had other writes: that data is not newer, but could not be "
-                f"compared; {_describe_place(copies[0], to_store)}"
-            )
+            yield _describe_uncompared_copies(copies, to_store)
     if comparison.has_later_writes and not is_plan:
         yield "whether clients wrote more until the members were stopped: that would be only on the hosts"
     for explanation, names in explain_unknown_copies(comparison, to_store).items():

@@ -64,12 +64,23 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("large; compactions; partition 3; reset 1 2", marks=pytest.mark.extended),
         # A large cluster has all data of the newest snapshot.
         pytest.param("large; compactions; backup; restore-by-hand 1 2 3", marks=pytest.mark.extended),
+        # The newest backup can't be compared with the members' data, and is damaged.
+        pytest.param(
+            "large; compactions; advised; damage-log 3; damage-snapshot; new-address 1 2 3", marks=pytest.mark.extended
+        ),
         # Old directories are really removed; random histories rarely have the verified backup that this needs.
         pytest.param("large; compactions; restore-backup; verify; prune", marks=pytest.mark.extended),
     ],
 )
 def test_the_advice_ends_in_a_healthy_cluster_and_keeps_the_writes(site: Site, history: str) -> None:
     violation = replay_history(site, parse_history(history), seed=1)
+    assert violation is None, "\n".join([*site.log, str(violation)])
+
+
+@pytest.mark.extended
+def test_a_database_that_a_kubelet_has_left_without_a_log_is_read_by_a_restore(make_product: MakeProduct) -> None:
+    site = Site(make_product(), is_existing=True, is_like_kubelet=True)
+    violation = replay_history(site, parse_history("existing; kubelet; empty 1 2"), seed=1)
     assert violation is None, "\n".join([*site.log, str(violation)])
 
 

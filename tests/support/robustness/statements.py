@@ -225,7 +225,8 @@ def check_loss_claims(loss: Document, source: Copy | None, truth: Truth, *, read
     for entry in loss["not_compared"]:
         _check_snapshot_of_entry(entry, truth)
         # Until its directory is read and stored, a member may refuse to report a hash, as a learner does.
-        if entry["snapshot"] and source and _can_be_compared(entry, source, truth):
+        is_stored = entry["snapshot"] or any(copy.place == STORE for copy in _list_copies(entry, truth))
+        if is_stored and source and _can_be_compared(entry, source, truth):
             raise Violation(Rule.UNKNOWN_IS_TRUE, f"{', '.join(entry['copies'])} can be compared with {source.name}")
     for entry in loss["unknown"]:
         if not _is_really_unknown(entry, truth, reads_all_hosts=reads_all_hosts):

@@ -49,6 +49,10 @@ REPORTS = {
         compare(member("a"), member("b"), member("c", 15, history="s1", snapshot="s1", is_assumed=True)),
         ["the restored data has all writes of a, b", NOT_COMPARED.format("c", "it is in snapshot s1")],
     ),
+    "a backup that was not opened is not said to keep anything": (
+        compare(member("a"), ComparedCopy("b1", "", 1, 15, 15, "b1", is_assumed=True)),
+        ["the restored data has all writes of a", NOT_COMPARED.format("b1", "").removesuffix("; ")],
+    ),
     "an empty member needs no hash": (
         compare(member("a"), member("b", 1, is_assumed=True)),
         ["nothing was lost: the restored data has all writes of a, b"],
