@@ -36,7 +36,7 @@ from tasks.plans.executor import stop_with_state, warn_and_continue
 from tasks.plans.model import Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
 from tasks.restore import phases
-from tasks.restore.checks import check_hosts_can_restore, check_request, check_restore_allowed
+from tasks.restore.checks import check_hosts_can_restore, check_request, check_restore_allowed, check_snapshot_exists
 from tasks.restore.events import publish_completion, publish_start_and_failure
 from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.notes import restore_notes
@@ -51,7 +51,9 @@ FLOW = DisasterRestore.flow.name
 def _check_options(cluster: Cluster, options: DisasterRestore) -> None:
     if not options.plan_only:
         check_confirmation(cluster, options.confirm)
-    check_request(cluster, _build_request(options, approval=None))
+    request = _build_request(options, approval=None)
+    check_request(cluster, request)
+    check_snapshot_exists(cluster, request.choice)
 
 
 @cluster_flow(DisasterRestore, on_interrupted=report_interrupted_restore, check_options=_check_options)

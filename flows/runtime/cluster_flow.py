@@ -50,7 +50,7 @@ class DirectFlow(Generic[OptionsT, ReportT]):
     Args:
         function: The flow's code; takes the cluster, as its file describes it, and the options.
         on_interrupted: Called by Prefect if a run is cancelled or has crashed, but not if it is lost with its worker.
-        check_options: Raises the errors of ``function`` that follow from the options and the cluster file alone.
+        check_options: Raises the errors of ``function`` that show without contacting a host.
     """
 
     options_class: type[OptionsT]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from dataclasses import replace
 
 from tasks.advice.live import diagnose_cluster
@@ -11,7 +12,7 @@ from tasks.cluster.fencing import check_old_members_fenced, unfenced_members_err
 from tasks.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.cluster.state import ClusterState, dead_host_args
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
+from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, raise_if_errors
 from tasks.install.binaries import plan_install_etcd
 from tasks.install.identity import find_cluster_uuid
 from tasks.install.unmanaged import user_change_errors
@@ -25,12 +26,18 @@ from tasks.restore.contents import corrupt_snapshot_errors
 from tasks.restore.fetch_source import FetchedSource, check_store_configured
 from tasks.restore.hooks import check_hook_secrets
 from tasks.restore.login import missing_login_errors
-from tasks.restore.model import Restore, RestoreRequest
+from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.shared_steps.host_checks import disk_space_errors, host_ownership_errors
+from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.recovery_target import parse_recovery_target
+from tasks.snapshots.catalog.repository import open_cluster_stores, read_repository
+from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.timelines import rules
+
+#: How long the search for a typo waits for a store after another one has responded; the restore waits for it again.
+_STORE_PATIENCE_SECONDS = 2.0
 
 
 def check_request(cluster: Cluster, request: RestoreRequest) -> None:
@@ -50,6 +57,20 @@ def check_request(cluster: Cluster, request: RestoreRequest) -> None:
     check_store_configured(cluster, request.choice)
     if request.choice.is_point_in_time:
         parse_recovery_target(request.choice.snapshot.removeprefix("before "))
+
+
+def check_snapshot_exists(cluster: Cluster, choice: SnapshotChoice) -> None:
+    """Look for a snapshot that is named by its id. Whatever else is wrong with the stores is left to the restore.
+
+    Raises:
+        InputError: All stores can be read, and none has such a snapshot.
+    """
+    if choice.snapshot in ("", "latest") or choice.is_point_in_time:
+        return
+    with suppress(Refused, StoreError), open_cluster_stores(cluster, choice.store) as stores:
+        repository = read_repository(cluster, stores, load_trusted_public_keys(cluster), _STORE_PATIENCE_SECONDS)
+        if not repository.failed:
+            find_snapshot(repository.catalogs, choice.snapshot, damaged=True)
 
 
 @task("check-preconditions")

@@ -85,6 +85,7 @@ def test_a_flow_does_not_join_the_server_of_serve_on_this_machine(server: Prefec
         ("--plan --dead etcd-9", 2),
         ("--plan --store lcoal", 2),
         ("--plan --snapshot 'before noon'", 2),
+        ("--plan --snapshot 0badc0de", 2),
     ],
 )
 def test_a_typo_in_a_restore_is_no_run(server: PrefectServer, tmp_path: Path, words: str, exit_code: int) -> None:
