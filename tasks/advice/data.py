@@ -84,7 +84,10 @@ def advise_on_different_data(evidence: Evidence) -> Advice | None:
 
 
 def advise_on_missing_data(evidence: Evidence) -> Advice | None:
-    """Offer both ways out: to restore the writes that the cluster lacks, or to keep its data."""
+    """Offer both ways out: to restore the writes that the cluster lacks, or to keep its data.
+
+    The data with the higher revision comes first: a copy may be only what an emptied member has written on its own.
+    """
     missing = evidence.missing_data
     if missing is None or not (restores := list_missing_data_restores(evidence, missing)):
         return None
@@ -98,7 +101,10 @@ def advise_on_missing_data(evidence: Evidence) -> Advice | None:
         for head in heads
         if head.is_stored
     )
-    return Advice(headline, (CHOOSE_DATA_STEP,), alternatives=(*restores, confirmation), details=comparisons)
+    alternatives = (*restores, confirmation)
+    if serving and all(head.revision < serving.revision for head in heads):
+        alternatives = (confirmation, *restores)
+    return Advice(headline, (CHOOSE_DATA_STEP,), alternatives=alternatives, details=comparisons)
 
 
 def list_missing_data_restores(evidence: Evidence, missing: MissingData) -> list[NextStep]:

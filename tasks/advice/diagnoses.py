@@ -487,10 +487,27 @@ def _complete(evidence: Evidence, advice: Advice) -> Advice:
         headline = Message("QUORUM LOST: ", headline)
     elif any(alarm.kind == "CORRUPT" for alarm in evidence.alarms):
         headline = Message("The cluster refuses writes (alarm CORRUPT): ", headline)
-    advice = replace(advice, headline=headline).with_details(*describe_reasons(evidence.failures))
+    advice = replace(advice, headline=headline, stake=advice.stake or _describe_stake(evidence))
+    advice = advice.with_details(*describe_reasons(evidence.failures))
     # Unless a copy is newer, a member is rebuilt first, which loses nothing; that must not hide missing writes.
     rebuilds_member = bool(advice.flows & {"add-member", "replace-member"})
     if (missing := evidence.missing_data) and rebuilds_member and not evidence.newer_copies:
         advice = advice.with_details(describe_missing_heads(missing.heads, missing.serving))
         advice = advice.with_alternatives(*data.list_missing_data_restores(evidence, missing))
     return add_prerequisites(evidence, advice)
+
+
+def _describe_stake(evidence: Evidence) -> str:
+    """What the quorum means for clients; empty if it has not changed, or if that is unknown."""
+    if evidence.is_quorum_lost:
+        return "clients can't write until a majority of the members serves again"
+    quorum = evidence.state.quorum
+    if quorum is None or quorum.unlisted_voters or evidence.alarms:
+        return ""
+    down_count = len(quorum.voters) - len(quorum.healthy)
+    if not down_count:
+        return ""
+    serving = f"{len(quorum.healthy)} of {len(quorum.voters)} members serve clients"
+    if quorum.tolerates_failures(down_count + 1):
+        return f"{serving}; the cluster would survive one more failure"
+    return f"{serving}; one more failure stops the cluster"

@@ -23,6 +23,7 @@ class Advice:
         members: Names of the members that it is about.
         alternatives: What a person may do instead; the text of each says when.
         details: What logs, hosts and stores show, one line each. They are shown before the steps.
+        stake: What the state means for clients and their data; empty if the headline says all that is known.
         diagnosis: Name of the row of :data:`tasks.advice.diagnoses.DIAGNOSES` that it comes from.
     """
 
@@ -31,6 +32,7 @@ class Advice:
     members: tuple[str, ...] = ()
     alternatives: tuple[NextStep, ...] = ()
     details: tuple[str | Message, ...] = ()
+    stake: str = ""
     diagnosis: str = ""
 
     @property

@@ -161,8 +161,7 @@ def advise_on_stopped_members(evidence: Evidence) -> Advice | None:
     if not names:
         return None
     headline = f"{join_names(names)} stopped, but the data is still there."
-    details = ("the other members still serve clients",) if state.quorum and not evidence.alarms else ()
-    return Advice(headline, (bootstrap_step(state.cluster, "Start etcd"),), names, details=details)
+    return Advice(headline, (bootstrap_step(state.cluster, "Start etcd"),), names)
 
 
 def advise_on_exiting_members(evidence: Evidence) -> Advice | None:

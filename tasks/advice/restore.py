@@ -142,7 +142,8 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
         listing = run_step("List its backups", Command("snapshots list", cluster=cluster))
         advice = Advice("No member has data, and the backups can't be used now.", (listing,), names)
         return require_store(advice, backup.problems)
-    advice = Advice("No member has data.", members=names, details=_describe_newest_backup(backup))
+    stake = "no client is served; whatever was written after the newest backup is lost"
+    advice = Advice("No member has data.", members=names, details=_describe_newest_backup(backup), stake=stake)
     if not _is_new(evidence):
         return _add_restore(evidence, advice, "Restore the newest backup")
     restore = run_step(

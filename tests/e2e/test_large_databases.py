@@ -24,7 +24,7 @@ from tests.support.cli.cluster_cli import (
     RunningCluster,
     bootstrap_with_store,
     etcdctl,
-    list_alternatives,
+    find_alternative,
     lose_data,
 )
 from tests.support.cli.fixtures import MakeProduct
@@ -84,7 +84,7 @@ def write_until_stored(cluster: RunningCluster) -> None:
 
 
 def keep_current_data(cluster: RunningCluster) -> None:
-    run_printed_command(cluster, list_alternatives(check(cluster, "data-missing"))[-1])
+    run_printed_command(cluster, find_alternative(check(cluster, "data-missing"), "snapshot-backup"))
     check(cluster, "healthy", "--deep")
 
 
@@ -181,7 +181,7 @@ def test_clients_write_again_before_a_corrupt_member_is_copied(cluster: RunningC
     assert product.run(words[1], *words[3:], program=(*KILLED_CLI, "done/etcd-03/directory")).code < 0
     write_keys(hosts[0], "meanwhile", 1)
     run_printed_command(cluster, check(cluster, "member-not-listed")["command"])
-    restore_command, _ = list_alternatives(check(cluster, "data-missing"))
+    restore_command = find_alternative(check(cluster, "data-missing"), "disaster-restore")
     stored = shlex.split(restore_command)[4]
     assert len(list_keys_in_snapshot(cluster, stored, "third-alarm")) == 10
     comparison = product.run_ok("restore-keys", "--from", stored, "--prefix", "third-alarm/").json

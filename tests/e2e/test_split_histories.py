@@ -21,6 +21,7 @@ from tests.support.cli.cluster_cli import (
     bootstrap_with_store,
     data_dir,
     etcdctl,
+    find_alternative,
     list_alternatives,
     lose_data,
 )
@@ -75,7 +76,7 @@ def test_without_a_store_unpacked_data_is_kept_while_only_it_has_the_newest_writ
     run_printed_command(cluster, list_alternatives(check(cluster, "newer-data-elsewhere"))[-1])
     product.bootstrap()
     product.write(content)
-    run_printed_command(cluster, list_alternatives(check(cluster, "data-missing"))[0])
+    run_printed_command(cluster, find_alternative(check(cluster, "data-missing"), "disaster-restore"))
     assert count_keys(hosts[0], "unpacked") == 20
     check(cluster, "healthy")
 
@@ -90,7 +91,7 @@ def test_backups_count_again_after_all_hosts_were_reset_to_before_a_restore(clus
     assert "the cluster lacks writes that are in" in product.run("snapshot-backup").json["failed_afterwards"][0]
     assert "it is unclear which snapshot is the latest" in product.run("show", "latest", program=SNAPSHOTS).output
 
-    _, confirmation = list_alternatives(check(cluster, "data-missing"))
+    confirmation = find_alternative(check(cluster, "data-missing"), "snapshot-backup")
     assert run_printed_command(cluster, confirmation).json["warnings"][0].startswith("given up, but still stored")
     check(cluster, "healthy")
     for host in hosts:
@@ -110,7 +111,7 @@ def test_the_only_host_that_was_not_reset_is_stored_before_it_is_rebuilt(cluster
     assert product.run("replace-member", hosts[2].name, *CONFIRM).code == 3
     run_printed_command(cluster, rebuild_command)
     assert count_keys(hosts[2], "third") == 0
-    run_printed_command(cluster, list_alternatives(check(cluster, "data-missing"))[0])
+    run_printed_command(cluster, find_alternative(check(cluster, "data-missing"), "disaster-restore"))
     assert count_keys(hosts[0], "third") == 5
     check(cluster, "healthy")
 
@@ -149,10 +150,10 @@ def test_a_reset_is_noticed_although_the_revision_is_higher_again(cluster: Runni
     first = product.run_ok("snapshot-backup").json["snapshot"]
     reset_to_images(hosts)
     write_keys(hosts[0], "second", 5)
-    assert first in list_alternatives(check(cluster, "data-missing"))[0]
+    assert first in find_alternative(check(cluster, "data-missing"), "disaster-restore")
     assert product.run("snapshot-backup").code == 1
     etcdctl(hosts[0], "compact $(etcdctl get x -w fields | sed -n 's/^\"Revision\" : //p')")
-    assert first in list_alternatives(check(cluster, "data-missing"))[0], (
+    assert first in find_alternative(check(cluster, "data-missing"), "disaster-restore"), (
         "the backup has recorded what the hash has shown"
     )
     assert product.run("prune-snapshots", "--remove", first).code == 3

@@ -218,6 +218,11 @@ def list_alternatives(report: dict[str, Any]) -> list[str]:
     return [step["command"] for step in report["alternatives"]]
 
 
+def find_alternative(report: dict[str, Any], flow: str) -> str:
+    """Return the first alternative in a report of check-cluster that runs this flow."""
+    return next(command for command in list_alternatives(report) if command.split()[1] == flow)
+
+
 def join_advice(report: dict[str, Any]) -> str:
     """Return headline, details, steps and alternatives of a report of check-cluster, one per line, without commands."""
     steps = [step["text"] for step in (*report["steps"], *report["alternatives"])]

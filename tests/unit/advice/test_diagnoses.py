@@ -286,6 +286,31 @@ def test_writes_of_a_cluster_with_a_lower_revision_do_not_delay_a_repair() -> No
     assert diagnose(observe("runs, runs, emptied", missing_data=missing_data)).flow == "replace-member"
 
 
+@pytest.mark.parametrize(
+    ("revision", "flows"),
+    [
+        (SERVED.revision + 1, ["disaster-restore", "snapshot-backup"]),
+        (SERVED.revision - 1, ["snapshot-backup", "disaster-restore"]),
+    ],
+)
+def test_the_first_choice_keeps_the_data_with_the_higher_revision(revision: int, flows: list[str]) -> None:
+    missing_data = MissingData((replace(HEAD, revision=revision),), SERVED)
+    advice = diagnose(observe("runs, runs, runs", missing_data=missing_data))
+    assert [step.command.name for step in advice.alternatives] == flows
+
+
+@pytest.mark.parametrize(
+    ("conditions", "stake"),
+    [
+        ("runs, runs, runs", ""),
+        ("runs, runs, emptied", "2 of 3 members serve clients; one more failure stops the cluster"),
+        ("runs, emptied, emptied", "clients can't write until a majority of the members serves again"),
+    ],
+)
+def test_the_advice_says_what_the_quorum_means_for_clients(conditions: str, stake: str) -> None:
+    assert diagnose(observe(conditions)).stake == stake
+
+
 def test_members_with_equal_ids_that_each_lead_themselves_are_separate_clusters() -> None:
     state = make_state("alone, alone, alone")
     view = state.views["etcd-01"]
