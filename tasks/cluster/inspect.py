@@ -82,7 +82,7 @@ def inspect_members(
         LoginFailed: The members that were queried now reject the login; that must not pass for a lost quorum.
     """
     check_password_readable(cluster)
-    views, member_errors = reports or get_member_reports(cluster, facts)
+    views, member_errors = reports or get_member_reports(cluster, facts, lost_hosts)
     if reports is None and not views:
         check_login_accepted(member_errors.values())
     member_list = () if views else get_member_list(cluster, facts)

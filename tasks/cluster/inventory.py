@@ -87,7 +87,7 @@ def read_running_members(
     members: Sequence[Host | MemberEndpoint]
     if state:
         members = hosts_with_running_member(cluster, state.facts)
-        statuses = get_member_statuses(cluster, state.facts)
+        statuses = get_member_statuses(cluster, state.facts, state.lost_hosts)
     else:
         members = [cluster.member(name) for name in views]
         statuses, _ = run_on_hosts(members, get_member_status.submit)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from tasks.cluster.hashes import find_diverged_members, get_full_hashes
@@ -39,24 +39,29 @@ MEMBER_SUMMARY_COLUMNS = ("member", "role", "version", "db size", "certificates 
 _UNREADY_TIMEOUT_SECONDS = 1.0
 
 
-def get_member_statuses(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, MemberStatus]:
-    """Status of the running members that respond."""
+def get_member_statuses(
+    cluster: Cluster, facts: Mapping[str, HostFacts], lost_hosts: Collection[str] = ()
+) -> dict[str, MemberStatus]:
+    """Status of the running members that respond; ``lost_hosts`` are those that the operator has given up."""
+    can_elect_leader = _can_elect_leader(cluster, facts, lost_hosts)
 
     def submit(host: Host) -> Pending[MemberStatus]:
-        return get_member_status.submit(host, _choose_status_timeout(cluster, facts, host))
+        timeout = _choose_status_timeout(facts[host.name], can_elect_leader=can_elect_leader)
+        return get_member_status.submit(host, timeout)
 
     return run_on_hosts(hosts_with_running_member(cluster, facts), submit).results
 
 
-def _can_elect_leader(cluster: Cluster, facts: Mapping[str, HostFacts]) -> bool:
-    """Whether a majority of the members may be running; those on hosts without facts may."""
-    stopped_count = sum(not host_facts.service.running for host_facts in facts.values())
-    return len(cluster.hosts) - stopped_count >= cluster.quorum
+def _can_elect_leader(cluster: Cluster, facts: Mapping[str, HostFacts], lost_hosts: Collection[str]) -> bool:
+    """Whether a majority of the members may be running; those on hosts without facts may, unless they are lost."""
+    stopped_names = {name for name, host_facts in facts.items() if not host_facts.service.running}
+    stopped_names.update(name for name in lost_hosts if name not in facts)
+    return len(cluster.hosts) - len(stopped_names) >= cluster.quorum
 
 
-def _choose_status_timeout(cluster: Cluster, facts: Mapping[str, HostFacts], host: Host) -> float:
+def _choose_status_timeout(facts: HostFacts, *, can_elect_leader: bool) -> float:
     """A member that was started without a quorum answers no client until it has one (rule 8)."""
-    if facts[host.name].service.active == "activating" and not _can_elect_leader(cluster, facts):
+    if facts.service.active == "activating" and not can_elect_leader:
         return _UNREADY_TIMEOUT_SECONDS
     return REQUEST_TIMEOUT_SECONDS
 
@@ -117,13 +122,21 @@ class MemberReports(NamedTuple):
     errors: Mapping[str, EtcdFlowsError]
 
 
-def get_member_reports(cluster: Cluster, facts: Mapping[str, HostFacts]) -> MemberReports:
-    """Ask the running members about the cluster. They may elect a leader meanwhile, unless too many are stopped."""
+def get_member_reports(
+    cluster: Cluster, facts: Mapping[str, HostFacts], lost_hosts: Collection[str] = ()
+) -> MemberReports:
+    """Ask the running members about the cluster. They may elect a leader meanwhile, unless too many are stopped.
+
+    Args:
+        lost_hosts: Names of the hosts that the operator has given up. If they still run, a leader is seen anyway.
+    """
+    can_elect_leader = _can_elect_leader(cluster, facts, lost_hosts)
 
     def submit(host: Host) -> Pending[ClusterView]:
-        if _can_elect_leader(cluster, facts):
+        if can_elect_leader:
             return get_cluster_view.submit(host)
-        return get_cluster_view_if_leader_known.submit(host, _choose_status_timeout(cluster, facts, host))
+        timeout = _choose_status_timeout(facts[host.name], can_elect_leader=False)
+        return get_cluster_view_if_leader_known.submit(host, timeout)
 
     views, errors = run_on_hosts(hosts_with_running_member(cluster, facts), submit)
     return MemberReports(attribute_corrupt_alarms(cluster_with_running_settings(cluster, facts), views), errors)

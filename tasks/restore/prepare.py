@@ -93,7 +93,7 @@ def _needs_safety_snapshot(state: ClusterState, request: RestoreRequest) -> bool
     """
     if state.quorum is None and not request.choice.is_explicit:
         return False
-    return bool(get_member_statuses(state.cluster, state.facts))
+    return bool(get_member_statuses(state.cluster, state.facts, state.lost_hosts))
 
 
 @task("prepare-restore")
@@ -118,9 +118,8 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
     if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
         check_api_servers_can_decrypt(state, source, file.path)
 
-    members_revision = max(
-        (status.revision for status in get_member_statuses(cluster, state.facts).values()), default=0
-    )
+    statuses = get_member_statuses(cluster, state.facts, state.lost_hosts)
+    members_revision = max((status.revision for status in statuses.values()), default=0)
     bump = 0
     if version_features(cluster.release.version).bump_revision and not request.clone:
         newest_revision = max(fetched.newest_revision, members_revision)

@@ -129,16 +129,17 @@ def test_a_member_of_another_cluster_is_not_compared(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("running", "leader", "asks_for_members"),
+    ("running", "lost_hosts", "leader", "asks_for_members"),
     [
-        pytest.param((True, False, False), 0, False, id="too few run for an election"),
-        pytest.param((True, False, False), 1, True, id="it has a leader nevertheless"),
-        pytest.param((True, True, False), 0, True, id="a majority runs"),
-        pytest.param((True, False), 0, True, id="an unreachable host may run"),
+        pytest.param((True, False, False), (), 0, False, id="too few run for an election"),
+        pytest.param((True, False, False), (), 1, True, id="it has a leader nevertheless"),
+        pytest.param((True, True, False), (), 0, True, id="a majority runs"),
+        pytest.param((True, False), (), 0, True, id="an unreachable host may run"),
+        pytest.param((True, False), ("etcd-03",), 0, False, id="one that was given up does not"),
     ],
 )
 def test_a_member_without_a_leader_is_waited_for_only_if_one_can_be_elected(
-    tmp_path: Path, running: tuple[bool, ...], leader: int, *, asks_for_members: bool
+    tmp_path: Path, running: tuple[bool, ...], lost_hosts: tuple[str, ...], leader: int, *, asks_for_members: bool
 ) -> None:
     cluster, requests = make_local_cluster(tmp_path), tmp_path / "requests"
     status = {"header": {"member_id": 1, "cluster_id": 1}, "leader": leader, "version": "3.7.4"}
@@ -147,7 +148,7 @@ def test_a_member_without_a_leader_is_waited_for_only_if_one_can_be_elected(
     install_program(cluster.hosts[0], "etcdctl", script)
     hosts = zip(cluster.hosts, running, strict=False)
     facts = {host.name: make_member_facts(host, running=runs) for host, runs in hosts}
-    views, errors = get_member_reports(cluster, facts)
+    views, errors = get_member_reports(cluster, facts, lost_hosts)
     assert (views, type(errors["etcd-01"])) == ({}, QuorumMissing)
     assert ("member list" in requests.read_text()) == asks_for_members
 
