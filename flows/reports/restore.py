@@ -184,6 +184,7 @@ class RestoreReport(PlannedReport):
     data_description: RenderOnly[str] = ""
     has_api_servers: RenderOnly[bool] = False
     was_down: RenderOnly[bool] = False
+    has_new_ca: RenderOnly[bool] = False
 
     @property
     def exit_code(self) -> int:
@@ -239,6 +240,9 @@ class RestoreReport(PlannedReport):
             lines.append(("outage", outage))
         yield LabelledLines(tuple(lines))
         yield CommandLine(self.undo, "to undo this")
+        if self.has_new_ca:
+            command = Command("client-certificate", "my-app", cluster=self.cluster_argument)
+            yield CommandLine(command, "NEW CA: no client can connect until it has a new certificate")
         yield from render_api_endpoint(self.api_endpoint)
         yield from render_failed_hooks(self.hooks_failed, self.cluster_argument)
         yield from self._render_failed_api_servers()
@@ -353,6 +357,7 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         seconds_until_verified=restore.measure_outage(outcome, Milestone.VERIFIED),
         seconds_without_api=_measure_api_outage(restore, outcome),
         was_down=restore.was_down,
+        has_new_ca=restore.replaces_ca,
         safety_snapshot=previous_data.snapshot if previous_data else outcome.safety_snapshot,
         loss=None if restore.request.clone else LossModel.from_result(comparison, format_data_time(source)),
         undo=_build_undo_command(restore, comparison),

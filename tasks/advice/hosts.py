@@ -10,7 +10,14 @@ from dataclasses import replace
 from tasks.advice.evidence import Evidence
 from tasks.advice.kubeadm import is_control_plane, list_rejoin_steps
 from tasks.advice.model import Advice
-from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, remedy_steps, start_steps
+from tasks.advice.steps import (
+    bootstrap_step,
+    describe_newest_backup,
+    describe_reasons,
+    join_names,
+    remedy_steps,
+    start_steps,
+)
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import bracket_ipv6
@@ -201,14 +208,19 @@ def advise_on_unreachable_majority(evidence: Evidence) -> Advice | None:
     if not names or state.quorum:
         return None
     step = NextStep("bring-back", f"Bring {join_names(names)} back: the newest data may be there", members=names)
-    advice = Advice(f"{len(names)} of {plural(len(state.cluster.hosts), 'host')} unreachable.", (step,), names)
-    if idle_names := [name for name, facts in state.facts.items() if not facts.service.running]:
+    headline = f"{len(names)} of {plural(len(state.cluster.hosts), 'host')} unreachable"
+    if empty_names := [name for name, facts in state.facts.items() if not facts.data_dir.has_data]:
+        headline += f", and no data on {join_names(empty_names)}"
+    advice = Advice(f"{headline}.", (step,), names)
+    stopped_names = [name for name, facts in state.facts.items() if not facts.service.running]
+    if idle_names := [name for name in stopped_names if name not in empty_names]:
         advice = advice.with_details(f"etcd does not run on {join_names(idle_names)} either")
     with_any_backup = evidence.timelines._replace(store=((1, 1),), store_up=True)  # the restore looks for one
     if not rules.can_skip_unreachable_hosts(with_any_backup):
         return advice
-    restore = run_step("Only if that is impossible, restore the cluster without them", state.restore_command())
-    return advice.with_alternatives(restore)
+    text = f"Only if that is impossible, restore the cluster without {join_names(names)}"
+    advice = advice.with_details(*describe_newest_backup(evidence.backup))
+    return advice.with_alternatives(run_step(text, state.restore_command()))
 
 
 def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:

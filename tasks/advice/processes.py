@@ -161,7 +161,7 @@ def advise_on_stopped_members(evidence: Evidence) -> Advice | None:
     if not names:
         return None
     headline = f"{join_names(names)} stopped, but the data is still there."
-    return Advice(headline, (bootstrap_step(state.cluster, "Start etcd"),), names)
+    return Advice(headline, (bootstrap_step(state.cluster, "Start etcd, which keeps all data"),), names)
 
 
 def advise_on_exiting_members(evidence: Evidence) -> Advice | None:

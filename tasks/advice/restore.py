@@ -7,7 +7,14 @@ from __future__ import annotations
 
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
-from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, member_restore_step, require_store
+from tasks.advice.steps import (
+    bootstrap_step,
+    describe_newest_backup,
+    describe_reasons,
+    join_names,
+    member_restore_step,
+    require_store,
+)
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
 from tasks.messages import NO_CLUSTER, Command, Message, Options
@@ -94,7 +101,7 @@ def advise_on_lost_majority(evidence: Evidence) -> Advice | None:
     names = tuple(host.name for host in hosts if host.name not in with_data)
     headline = f"No usable data on {len(names)} of {plural(len(hosts), 'member')} ({join_names(names)})."
     text = f"Restore the newest data, from {join_names(with_data)} or a backup"
-    advice = Advice(headline, members=names, details=_describe_newest_backup(evidence.backup))
+    advice = Advice(headline, members=names, details=describe_newest_backup(evidence.backup))
     return _add_restore(evidence, advice, text)
 
 
@@ -102,7 +109,7 @@ def advise_on_unusable_data(evidence: Evidence) -> Advice | None:
     """Advise to restore if hosts have data, but none that a member can serve."""
     if not _needs_restore(evidence):
         return None
-    hosts, details = evidence.timelines.hosts, _describe_newest_backup(evidence.backup)
+    hosts, details = evidence.timelines.hosts, describe_newest_backup(evidence.backup)
     names = tuple(host.name for host in hosts)
     if evidence.damaged_members:
         details = (*describe_reasons(evidence.failures), *details)
@@ -143,7 +150,7 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
         advice = Advice("No member has data, and the backups can't be used now.", (listing,), names)
         return require_store(advice, backup.problems)
     stake = "no client is served; whatever was written after the newest backup is lost"
-    advice = Advice("No member has data.", members=names, details=_describe_newest_backup(backup), stake=stake)
+    advice = Advice("No member has data.", members=names, details=describe_newest_backup(backup), stake=stake)
     if not _is_new(evidence):
         return _add_restore(evidence, advice, "Restore the newest backup")
     restore = run_step(
@@ -169,12 +176,6 @@ def _add_restore(evidence: Evidence, advice: Advice, text: str | Message) -> Adv
         Command("disaster-restore", "--accept", Override.OLDER_DATA, "--plan", cluster=cluster),
     )
     return require_store(advice, evidence.backup.unreadable, "it may have newer data").with_alternatives(without_store)
-
-
-def _describe_newest_backup(backup: NewestBackup | None) -> tuple[str | Message, ...]:
-    if backup is None or not backup.name:
-        return ()
-    return (f"newest backup: {backup.text}", *(error.message for error in backup.unreadable))
 
 
 def _list_salvage_steps(evidence: Evidence) -> list[NextStep]:

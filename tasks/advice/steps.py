@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from tasks.advice.evidence import Evidence
+from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
 from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
 from tasks.cluster.state import ClusterState, from_data_dir_args
@@ -76,6 +76,13 @@ def bring_back_steps(state: ClusterState) -> tuple[NextStep, ...]:
         return ()
     text = f"Bring {join_names(state.unreachable_hosts)} back, if possible, and check again"
     return (NextStep("bring-back", text, members=state.unreachable_hosts),)
+
+
+def describe_newest_backup(backup: NewestBackup | None) -> tuple[str | Message, ...]:
+    """Return the details about what a restore could start from; none if there is no backup."""
+    if backup is None or not backup.name:
+        return ()
+    return (f"newest backup: {backup.text}", *(error.message for error in backup.unreadable))
 
 
 def require_store(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str = "") -> Advice:

@@ -169,9 +169,9 @@ def _missing_alert_notes(setup: _Setup) -> Iterator[str | Message]:
         yield "the cluster file has no receivers: alerts are visible, but nobody is notified"
     if not setup.facts.host.file(metrics_textfile_path(setup.cluster.name)).present:
         yield Message(
-            "alerts about backups, certificates, clocks and disks need an hourly check-cluster: ",
+            "alerts about backups, certificates, clocks and disks need an hourly check-cluster: keep ",
             Command("serve", cluster=NO_CLUSTER).in_backticks,
-            " or a worker runs it",
+            " or a worker running",
         )
 
 

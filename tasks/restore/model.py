@@ -279,6 +279,11 @@ class Restore:
         """
         return plan_certificates(self.cluster, self.state.facts, self.authority, now=datetime.now(UTC))
 
+    @property
+    def replaces_ca(self) -> bool:
+        """Whether a new CA is created, so that the certificates of the cluster's clients are no longer accepted."""
+        return bool(self.certificates.authority.create) and not self.request.clone
+
     @cached_property
     def _previous_timeline(self) -> Timeline:
         """The timeline that is replaced; if another tool has created its data, its number is just below the new one."""

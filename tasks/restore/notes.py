@@ -26,10 +26,10 @@ def restore_notes(restore: Restore) -> Iterator[str | Message]:
         yield (
             "revisions are NOT raised: clients that cache them, such as Kubernetes, will silently work with wrong data"
         )
-    if restore.certificates.authority.create and not restore.request.clone:
+    if restore.replaces_ca:
         yield (
             "a NEW CA is created, so all clients need new certificates. To keep theirs, first put the old ca.crt and "
-            f"ca.key into {cluster.pki.state_dir} (directory 0700, ca.key 0600)"
+            f"ca.key into the directory {cluster.pki.state_dir} (mode 0700, ca.key 0600)"
         )
     source = restore.data.source
     if source.kubernetes_versions or restore.request.choice.is_explicit:  # otherwise it is what the nodes have written

@@ -24,6 +24,8 @@ def summarize_restore(restore: Restore) -> PlanSummary:
         to_store = list_names_to_store(restore)
         lines += summarize_loss(restore.source_comparison, format_data_time(source), is_plan=True, to_store=to_store)
     lines.append(("outage", _describe_outage(restore)))
+    if restore.replaces_ca:
+        lines.append(("clients", "ALL need new certificates, since a new CA is created; see the note"))
     verb = "Create" if request.creates_cluster else "Restore"
     headline = f"{verb} {restore.cluster.name} from {source.name}"
     return PlanSummary(headline, LabelledLines(tuple(lines)), tuple(list_restore_details(restore)))

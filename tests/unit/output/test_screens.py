@@ -126,6 +126,7 @@ def make_restore_run() -> FinishedRun:
         seconds_until_verified=5.0,
         loss=LossModel.from_result(DataComparison(tuple(stored_copies))),
         data_description=describe_restored_data(restore),
+        has_new_ca=restore.replaces_ca,
         undo=Command("disaster-restore", "--snapshot", "20261225T000000Z-0a0a0a0a", "--plan", cluster=CLUSTER),
     )
     return FinishedRun((INSPECTION,), plan, report)
