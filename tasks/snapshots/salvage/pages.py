@@ -40,6 +40,8 @@ LAST_KEY = b"\xff" * 32
 _MAX_PAGE_BYTES = 256 << 20  # with its overflow pages; etcd recommends values of at most 10 MiB
 _PAGE_SIZE_SAMPLES = 4096
 _READ_BYTES = 1 << 20
+#: bbolt fills the rest of a page with zeros. If this many follow the last item, later garbage has not touched it.
+_CLEAN_MARGIN_BYTES = 16
 
 
 class KeyBounds(NamedTuple):
@@ -243,7 +245,7 @@ def _parse_leaf(data: bytes, offset: int) -> tuple[list[Item], bool]:
         if end > len(data):
             return items, False
     else:
-        if data.count(0, end) == len(data) - end:
+        if not any(data[end : end + _CLEAN_MARGIN_BYTES]):
             return items, True
-    # Garbage follows the last item, so it may have started in that item.
+    # Garbage directly follows the last item, so it may have started in that item.
     return [*items[:-1], *(item._replace(is_intact=False) for item in items[-1:])], False

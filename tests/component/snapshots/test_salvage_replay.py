@@ -203,6 +203,18 @@ def test_a_record_in_the_database_shows_that_a_log_has_lost_its_end(get_truth: G
     assert (salvage.verdict, salvage.origin, salvage.certain_keys) == ("inexact", "log", 0)
 
 
+def test_garbage_in_the_unused_end_of_pages_costs_no_key(get_truth: GetTruth, tmp_path: Path) -> None:
+    truth = get_truth(purges_log=True)
+    disk = Disk(truth.database, [], random.Random(0))
+    page_ends = [(page + 1) * PAGE_BYTES for page in (disk.meta.root, *disk.leaves)]
+    unused_ends = [end for end in page_ends if not any(disk.data[end - 200 : end])]
+    assert len(unused_ends) > 10
+    for end in unused_ends:
+        disk.data[end - 100 : end] = disk.rng.randbytes(100)
+    trial = Trial.salvage_input(truth, write_input(truth, "directory", bytes(disk.data), tmp_path))
+    assert trial.find_mistakes() == {}
+
+
 def test_a_salvage_without_etcd_is_refused_instead_of_losing_what_the_log_has(
     get_truth: GetTruth, tmp_path: Path
 ) -> None:
@@ -231,7 +243,8 @@ def test_a_salvage_is_never_worse_than_stock_etcd_with_a_manual_trick(
         trial = Trial.salvage_input(truth, source, damage)
         assert trial.find_false_claims() == [], (damage, trial.salvage)
         for trick, keys in try_manual_tricks(version, source):
-            assert len(trial.find_mistakes()) <= len(find_mistakes(keys, truth)), (damage, trick, trial.salvage)
+            own_mistakes, manual_mistakes = trial.find_mistakes(), find_mistakes(keys, truth)
+            assert len(own_mistakes) <= len(manual_mistakes), (damage, trick, own_mistakes, manual_mistakes)
             working_tricks += 1
         shutil.rmtree(directory)
     assert working_tricks
