@@ -504,10 +504,11 @@ def _describe_stake(evidence: Evidence) -> str:
     quorum = evidence.state.quorum
     if quorum is None or quorum.unlisted_voters or evidence.alarms:
         return ""
-    down_count = len(quorum.voters) - len(quorum.healthy)
-    if not down_count:
+    absent_count = len(quorum.voters) - len(quorum.healthy)
+    if not absent_count or evidence.state.views.keys() - quorum.healthy:  # a learner, or another cluster
         return ""
-    serving = f"{len(quorum.healthy)} of {len(quorum.voters)} members serve clients"
-    if quorum.tolerates_failures(down_count + 1):
+    # A member that we can't ask may serve nevertheless.
+    serving = f"{len(quorum.healthy)} of {len(quorum.voters)} members are seen to serve"
+    if quorum.tolerates_failures(absent_count + 1):
         return f"{serving}; the cluster would survive one more failure"
-    return f"{serving}; one more failure stops the cluster"
+    return f"{serving}; one more failure may stop the cluster"

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
 from tasks.advice.steps import (
@@ -149,8 +151,11 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
         listing = run_step("List its backups", Command("snapshots list", cluster=cluster))
         advice = Advice("No member has data, and the backups can't be used now.", (listing,), names)
         return require_store(advice, backup.problems)
-    stake = "no client is served; whatever was written after the newest backup is lost"
-    advice = Advice("No member has data.", members=names, details=describe_newest_backup(backup), stake=stake)
+    advice = Advice("No member has data.", members=names, details=describe_newest_backup(backup))
+    # A restore also reads databases that have no log.
+    has_files = any(directory.has_data for facts in evidence.state.facts.values() for directory in facts.data_dir.all)
+    if not has_files and not backup.unreadable:
+        advice = replace(advice, stake="no client is served; whatever was written after the newest backup is lost")
     if not _is_new(evidence):
         return _add_restore(evidence, advice, "Restore the newest backup")
     restore = run_step(

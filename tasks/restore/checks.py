@@ -30,7 +30,7 @@ from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.shared_steps.host_checks import disk_space_errors, host_ownership_errors
-from tasks.snapshots.catalog.find import find_snapshot
+from tasks.snapshots.catalog.find import check_snapshot_listed
 from tasks.snapshots.catalog.recovery_target import parse_recovery_target
 from tasks.snapshots.catalog.repository import open_cluster_stores, read_repository
 from tasks.snapshots.format.signing import load_trusted_public_keys
@@ -70,7 +70,7 @@ def check_snapshot_exists(cluster: Cluster, choice: SnapshotChoice) -> None:
     with suppress(Refused, StoreError), open_cluster_stores(cluster, choice.store) as stores:
         repository = read_repository(cluster, stores, load_trusted_public_keys(cluster), _STORE_PATIENCE_SECONDS)
         if not repository.failed:
-            find_snapshot(repository.catalogs, choice.snapshot, damaged=True)
+            check_snapshot_listed(repository.catalogs, choice.snapshot.partition("@")[0])
 
 
 @task("check-preconditions")

@@ -439,6 +439,18 @@ def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[Cat
     )
 
 
+def check_snapshot_listed(catalogs: Sequence[Catalog], name: str) -> None:
+    """Check that a name is that of any snapshot, even of one that is deleted, or that can't be used here.
+
+    Raises:
+        InputError: It is not.
+    """
+    ids = [entry.id for catalog in catalogs for entry in (*catalog.entries, *catalog.deleted)]
+    ids += [ignored.id for catalog in catalogs for ignored in catalog.ignored]
+    if not any(is_name_of_snapshot(name, snapshot_id) for snapshot_id in ids):
+        raise _unknown_id_error(catalogs, name)
+
+
 def _find_by_id(catalogs: Sequence[Catalog], name: str, *, damaged: bool) -> CatalogEntry:
     entries = _all_entries(catalogs)
     ids = sorted({entry.id for entry in entries if is_name_of_snapshot(name, entry.id)})

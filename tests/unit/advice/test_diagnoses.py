@@ -303,12 +303,14 @@ def test_the_first_choice_keeps_the_data_with_the_higher_revision(revision: int,
     ("conditions", "stake"),
     [
         ("runs, runs, runs", ""),
-        ("runs, runs, emptied", "2 of 3 members serve clients; one more failure stops the cluster"),
+        ("runs, runs, emptied", "2 of 3 members are seen to serve; one more failure may stop the cluster"),
+        ("runs, runs, alone", ""),
+        ("emptied, emptied, emptied", "no client is served; whatever was written after the newest backup is lost"),
         ("runs, emptied, emptied", "clients can't write until a majority of the members serves again"),
     ],
 )
 def test_the_advice_says_what_the_quorum_means_for_clients(conditions: str, stake: str) -> None:
-    assert diagnose(observe(conditions)).stake == stake
+    assert diagnose(observe(conditions, backup=BACKUP)).stake == stake
 
 
 def test_members_with_equal_ids_that_each_lead_themselves_are_separate_clusters() -> None:
