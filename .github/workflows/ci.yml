@@ -22,8 +22,9 @@ jobs:
           persist-credentials: false
       # Some tests get their programs from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
-      # As root, since the tests boot their own hosts. With CI set, a test that can't run fails the job.
-      - run: sudo env "PATH=$PATH" CI=true .ci/run
+      # As root, since the tests boot their own hosts. Without CI=true, which would fail the job for each test that can't
+      # run: those with Debian's packages can't on Ubuntu.
+      - run: sudo env "PATH=$PATH" .ci/run
 
   unit:
     runs-on: ubuntu-24.04
