@@ -89,15 +89,15 @@ class StopAndHoldMember(WriteStateFile):
     """Hold a member in its state file, then stop it, so that nothing starts it in between.
 
     Args:
-        is_data_given_up: Whether the operator has accepted that its data is not stored.
+        may_kill: Whether etcd may be killed even without a safety snapshot (rule 41).
     """
 
-    is_data_given_up: bool = False
+    may_kill: bool = False
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Hold and stop the member. If its data is in a verified snapshot or given up, etcd may be killed."""
+        """Hold and stop the member. If its data is in a verified snapshot, etcd may always be killed."""
         super().apply(shell, host, context)
-        may_kill = bool(context.outcome.safety_snapshot) or self.is_data_given_up
+        may_kill = bool(context.outcome.safety_snapshot) or self.may_kill
         script = get_host_kind(host).hold_script(HELD_MEMBER_KILL_SECONDS if may_kill else None)
         shell.run(script, timeout=SERVICE_STOP_SECONDS + 60, what="stopping etcd")
 
@@ -246,18 +246,18 @@ def build_state_file(
 
 
 def plan_stop_and_hold(
-    host: Host, facts: HostFacts, previous: StateFile | None, held: StateFile, *, is_data_given_up: bool
+    host: Host, facts: HostFacts, previous: StateFile | None, held: StateFile, *, may_kill: bool
 ) -> Step:
     """Stop a member, and make sure that nothing starts it.
 
     Args:
         previous: Its state file when the step runs, which the plan may write first; None if it has none.
         held: The state file that replaces it.
-        is_data_given_up: See :class:`StopAndHoldMember`.
+        may_kill: See :class:`StopAndHoldMember`.
     """
     reason = "it is running" if facts.service.running else "it must not start automatically"
     before = previous.to_bytes().decode() if previous and previous != get_state_file(facts) else facts.state
-    action = StopAndHoldMember(held, before, is_data_given_up)
+    action = StopAndHoldMember(held, before, may_kill)
     return Step(host.name, "hold", "stop and hold etcd: not even a reboot starts it", action, reason, destructive=True)
 
 

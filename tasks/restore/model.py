@@ -185,7 +185,7 @@ class Restore:
         state: Its cluster has all hosts of the cluster file, the etcd version for the data, and the hooks to run.
         file: The database that every host gets, on the worker.
         authority: The operator's CA, without its key; None if there is none on this machine.
-        needs_safety_snapshot: Whether members serve data that the restore replaces.
+        needs_safety_snapshot: Whether the members' data is stored before they are stopped.
         source_notes: Notes for the plan about the source and its contents.
         source_comparison: Of the source with the other copies, before the restore.
         current_keys: How many keys the cluster has now; None if they could not be counted.

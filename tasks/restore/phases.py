@@ -92,12 +92,13 @@ def run_hooks_before_stop(restore: Restore) -> Phase:
 
 def stop_and_hold_all_members(restore: Restore) -> Phase:
     """Stop all members in parallel. A hold keeps each from being started on its previous data, even by a reboot."""
-    is_given_up = restore.request.choice.is_explicit and Override.NO_SAFETY_SNAPSHOT in restore.request.accept
+    needs_snapshot = restore.needs_safety_snapshot and Override.NO_SAFETY_SNAPSHOT not in restore.request.accept
+    may_kill = restore.request.choice.is_explicit and not needs_snapshot
     steps = []
     for host in restore.start_order:
         facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)
         if held := restore.held_state_files.get(host.name):
-            steps.append(plan_stop_and_hold(host, facts, previous, held, is_data_given_up=is_given_up))
+            steps.append(plan_stop_and_hold(host, facts, previous, held, may_kill=may_kill))
     return host_phase("stop-member", "stop all members", steps, milestone=Milestone.STOPPED)
 
 

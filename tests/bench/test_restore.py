@@ -153,7 +153,7 @@ class RestoreBenchmark:
 ETCD_FLOWS, SAFE = "`disaster-restore`", "with backups of the old and the restored data"
 MANUAL = "scp and etcdutl, host by host; members are stopped first"
 PARALLEL = "scp and etcdutl, on all hosts in parallel; members are stopped last"
-STORED = "`disaster-restore`, which first stores the data of the surviving member"
+STORED = "`disaster-restore`, which compares it with the surviving member"
 STORED_PARALLEL = "zstd, then scp and etcdutl on all hosts in parallel"
 RESTART = "only restart one member"
 

@@ -149,6 +149,22 @@ def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster
     check(cluster, "healthy")
 
 
+@pytest.mark.parametrize("has_files", [True, False], ids=["after the restore", "first, if its files were deleted"])
+def test_the_survivor_of_a_cluster_that_is_down_is_stored(cluster: RunningCluster, *, has_files: bool) -> None:
+    product, survivor = cluster.product, cluster.hosts[2]
+    backup = product.run_ok("snapshot-backup").json["snapshot"]
+    write_keys(survivor, "survivor", 5)
+    for host in cluster.hosts[:2]:
+        lose_data(host)
+    if not has_files:
+        survivor.exec(f"rm -r {data_dir(survivor)}/member")
+    report = product.run_ok("disaster-restore", "--snapshot", backup, *CONFIRM).json
+    assert (report["phases"][0]["phase"] == "store the members' current data") != has_files
+    assert count_keys(survivor, "survivor") == 0
+    assert len(list_keys_in_snapshot(cluster, report["safety_snapshot"], "survivor")) == 5
+    check(cluster, "healthy")
+
+
 @pytest.mark.parametrize(
     ("point", "diagnosis"),
     [("done/etcd-01/switch", "restore-interrupted"), ("done/etcd-03/gate", "restore-unfinished")],
