@@ -242,7 +242,9 @@ class RestoreReport(PlannedReport):
         yield CommandLine(self.undo, "to undo this")
         if self.has_new_ca:
             command = Command("client-certificate", "my-app", cluster=self.cluster_argument)
-            yield CommandLine(command, "NEW CA: no client can connect until it has a new certificate")
+            yield Text("")
+            yield Text("NEW CA: no client can connect until it has a new certificate", "warning")
+            yield CommandLine(command, "for each client, run")
         yield from render_api_endpoint(self.api_endpoint)
         yield from render_failed_hooks(self.hooks_failed, self.cluster_argument)
         yield from self._render_failed_api_servers()
@@ -262,6 +264,8 @@ class RestoreReport(PlannedReport):
                 api_outage = f"the Kubernetes API was unavailable for up to {self.seconds_without_api:.1f} s"
                 api_outage += " during this restore"
             return f"{api_outage}; etcd accepted writes {self.seconds_until_writable:.1f} s after {start}"
+        if self.has_new_ca:
+            return f"etcd was up {self.seconds_until_writable:.1f} s after {start}, but clients are still locked out"
         return f"clients could write {self.seconds_until_writable:.1f} s after {start}"
 
     def _render_failed_api_servers(self) -> Iterator[Block]:

@@ -28,8 +28,9 @@ def restore_notes(restore: Restore) -> Iterator[str | Message]:
         )
     if restore.replaces_ca:
         yield (
-            "a NEW CA is created, so all clients need new certificates. To keep theirs, first put the old ca.crt and "
-            f"ca.key into the directory {cluster.pki.state_dir} (mode 0700, ca.key 0600)"
+            "a NEW CA is created, so all clients need new certificates. To keep theirs, do not apply this plan: put "
+            f"the old ca.crt and ca.key (mode 0600) into {cluster.pki.state_dir} (mode 0700) where etcd-flows runs, "
+            "and start again"
         )
     source = restore.data.source
     if source.kubernetes_versions or restore.request.choice.is_explicit:  # otherwise it is what the nodes have written

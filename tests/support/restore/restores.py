@@ -66,7 +66,8 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
 
 def make_rollback(state: ClusterState) -> Restore:
     """Return the restore of a snapshot that is three minutes old; the members have accepted 150 writes since."""
-    restore = make_restore(state)
+    pki = state.cluster.pki.replace(state_dir=Path("/home/ops/.local/state/etcd-flows/prod-a"))
+    restore = make_restore(replace(state, cluster=replace(state.cluster, pki=pki)))
     taken_at = datetime(2026, 12, 24, 14, 30, tzinfo=UTC).timestamp()
     data = replace(restore.data, source=replace(restore.data.source, taken_at=taken_at), keys=65)
     copies = [
