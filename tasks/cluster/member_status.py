@@ -43,7 +43,7 @@ def get_member_statuses(
     cluster: Cluster, facts: Mapping[str, HostFacts], lost_hosts: Collection[str] = ()
 ) -> dict[str, MemberStatus]:
     """Status of the running members that respond; ``lost_hosts`` are those that the operator has given up."""
-    can_elect_leader = _can_elect_leader(cluster, facts, lost_hosts)
+    can_elect_leader = may_have_quorum(cluster, facts, lost_hosts)
 
     def submit(host: Host) -> Pending[MemberStatus]:
         timeout = _choose_status_timeout(facts[host.name], can_elect_leader=can_elect_leader)
@@ -52,7 +52,7 @@ def get_member_statuses(
     return run_on_hosts(hosts_with_running_member(cluster, facts), submit).results
 
 
-def _can_elect_leader(cluster: Cluster, facts: Mapping[str, HostFacts], lost_hosts: Collection[str]) -> bool:
+def may_have_quorum(cluster: Cluster, facts: Mapping[str, HostFacts], lost_hosts: Collection[str]) -> bool:
     """Whether a majority of the members may be running; those on hosts without facts may, unless they are lost."""
     stopped_names = {name for name, host_facts in facts.items() if not host_facts.service.running}
     stopped_names.update(name for name in lost_hosts if name not in facts)
@@ -128,9 +128,9 @@ def get_member_reports(
     """Ask the running members about the cluster. They may elect a leader meanwhile, unless too many are stopped.
 
     Args:
-        lost_hosts: Names of the hosts that the operator has given up. If they still run, a leader is seen anyway.
+        lost_hosts: Names of the hosts that the operator has given up. No election with them is waited for.
     """
-    can_elect_leader = _can_elect_leader(cluster, facts, lost_hosts)
+    can_elect_leader = may_have_quorum(cluster, facts, lost_hosts)
 
     def submit(host: Host) -> Pending[ClusterView]:
         if can_elect_leader:

@@ -186,6 +186,11 @@ class DataDirFact:
         """Whether the directory in use has a log or a database."""
         return self.in_use is not None and self.in_use.has_data
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the directory in use has a log, and the very database that a process has open."""
+        return self.has_wal and any(process.directory == self.path for process in self.users)
+
 
 @dataclass(frozen=True)
 class HostFacts:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.cluster.disk_space import required_bytes_to_restore
+from tasks.cluster.member_status import may_have_quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import Refused
@@ -185,7 +186,7 @@ class Restore:
         state: Its cluster has all hosts of the cluster file, the etcd version for the data, and the hooks to run.
         file: The database that every host gets, on the worker.
         authority: The operator's CA, without its key; None if there is none on this machine.
-        needs_safety_snapshot: Whether the members' data is stored before they are stopped.
+        needs_safety_snapshot: Whether members serve data that the restore replaces.
         source_notes: Notes for the plan about the source and its contents.
         source_comparison: Of the source with the other copies, before the restore.
         current_keys: How many keys the cluster has now; None if they could not be counted.
@@ -214,6 +215,19 @@ class Restore:
     def was_down(self) -> bool:
         """Whether the cluster served no client before the restore."""
         return self.state.quorum is None and not self.request.creates_cluster
+
+    @property
+    def postpones_safety_snapshot(self) -> bool:
+        """Whether the running members' data is stored only after the restore, from their directories.
+
+        Clients are waiting if too few members run for a quorum. But a member whose files were deleted or replaced has
+        its data only until it is stopped.
+        """
+        state = self.state
+        is_down = not state.views and not may_have_quorum(state.cluster, state.facts, state.lost_hosts)
+        if not (self.needs_safety_snapshot and is_down):
+            return False
+        return all(facts.data_dir.is_open for facts in state.facts.values() if facts.service.running)
 
     def measure_outage(self, outcome: Outcome, until: Milestone, since: Milestone = Milestone.STOPPED) -> float | None:
         """Seconds between two milestones; from the start of the run if the cluster was down by then.

@@ -37,7 +37,8 @@ def store_current_data(restore: Restore) -> Phase:
     phase = plan_safety_snapshot(
         restore.state, restore.request.accept, "before a restore", restore.data.timeline_number, on_stored
     )
-    return phase if restore.needs_safety_snapshot else replace(phase, steps=())
+    is_due = restore.needs_safety_snapshot and not restore.postpones_safety_snapshot
+    return phase if is_due else replace(phase, steps=())
 
 
 def install_and_configure(restore: Restore) -> Phase:
@@ -92,8 +93,8 @@ def run_hooks_before_stop(restore: Restore) -> Phase:
 
 def stop_and_hold_all_members(restore: Restore) -> Phase:
     """Stop all members in parallel. A hold keeps each from being started on its previous data, even by a reboot."""
-    needs_snapshot = restore.needs_safety_snapshot and Override.NO_SAFETY_SNAPSHOT not in restore.request.accept
-    may_kill = restore.request.choice.is_explicit and not needs_snapshot
+    is_given_up = restore.request.choice.is_explicit and Override.NO_SAFETY_SNAPSHOT in restore.request.accept
+    may_kill = is_given_up or restore.postpones_safety_snapshot
     steps = []
     for host in restore.start_order:
         facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)
@@ -175,7 +176,10 @@ def store_last_writes(restore: Restore) -> Phase:
     data = restore.data
     source = RestoredState(data.source.name, data.source.revision, None if data.compacted else restore.file)
     replacement = Replacement(data.timeline_number, source, restore.comparison, read_dirs=restore.read_dirs)
-    return plan_previous_data_storage(restore.state, list_data_dirs_to_store(restore), replacement)
+    phase = plan_previous_data_storage(restore.state, list_data_dirs_to_store(restore), replacement)
+    if restore.postpones_safety_snapshot and Override.NO_SAFETY_SNAPSHOT not in restore.request.accept:
+        return replace(phase, needs="store")
+    return phase
 
 
 def back_up_restored_data(restore: Restore) -> Phase:

@@ -87,21 +87,13 @@ def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> F
 
 
 def _needs_safety_snapshot(state: ClusterState, request: RestoreRequest) -> bool:
-    """Whether the members' data has to be stored before they are stopped.
+    """Whether members serve data that the restore replaces.
 
-    Without a quorum, clients are waiting, and the directories are read after the restore; unless a running member's
-    files were deleted. If no source is named, their newest data is what is restored, and is stored for that.
+    Not without a quorum, unless a source is named: their newest data is what is restored, and is stored for that.
     """
     if state.quorum is None and not request.choice.is_explicit:
         return False
-    if not state.views and not any(map(_runs_on_deleted_files, state.facts.values())):
-        return False
     return bool(get_member_statuses(state.cluster, state.facts, state.lost_hosts))
-
-
-def _runs_on_deleted_files(facts: HostFacts) -> bool:
-    directory = facts.data_dir.in_use
-    return facts.service.running and not (directory and directory.log and directory.database)
 
 
 @task("prepare-restore")

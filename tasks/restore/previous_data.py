@@ -115,7 +115,7 @@ def _plan_note_write(host: Host, paths: Sequence[str], summary: str) -> Step:
 
 def plan_previous_data_storage(
     state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, *, is_optional: bool = False
-) -> Phase:
+) -> ClusterPhase:
     """Plan to store each directory that no other copy contains, and to clear the notes.
 
     The outcome gets the comparison of the restored data with these directories.

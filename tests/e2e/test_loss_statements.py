@@ -149,15 +149,17 @@ def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster
     check(cluster, "healthy")
 
 
-@pytest.mark.parametrize("has_files", [True, False], ids=["after the restore", "first, if its files were deleted"])
+@pytest.mark.parametrize("has_files", [True, False], ids=["after the restore", "first, if its files were replaced"])
 def test_the_survivor_of_a_cluster_that_is_down_is_stored(cluster: RunningCluster, *, has_files: bool) -> None:
     product, survivor = cluster.product, cluster.hosts[2]
     backup = product.run_ok("snapshot-backup").json["snapshot"]
+    directory = data_dir(survivor)
+    survivor.exec(f"rm -rf /root/older; cp -a {directory}/member /root/older")
     write_keys(survivor, "survivor", 5)
     for host in cluster.hosts[:2]:
         lose_data(host)
     if not has_files:
-        survivor.exec(f"rm -r {data_dir(survivor)}/member")
+        survivor.exec(f"rm -r {directory}/member; mv /root/older {directory}/member")
     report = product.run_ok("disaster-restore", "--snapshot", backup, *CONFIRM).json
     assert (report["phases"][0]["phase"] == "store the members' current data") != has_files
     assert count_keys(survivor, "survivor") == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import cast
 
 import pytest
 from hypothesis import assume, given
@@ -13,7 +14,7 @@ from hypothesis import strategies as st
 from flows.disaster_restore import plan_restore
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import CommandFailed
-from tasks.hosts.facts import FileFact
+from tasks.hosts.facts import DataDirProcess, FileFact
 from tasks.install.actions import StartMember
 from tasks.install.data_dirs import StopAndHoldMember, WriteStateFile
 from tasks.install.host_steps import unstored_data_path
@@ -314,3 +315,26 @@ def test_writes_while_a_plan_waits_for_approval_do_not_change_it() -> None:
     restore = make_restore(make_state("runs", "runs", "runs"))
     after_writes = replace(restore, data=replace(restore.data, revision_bump=restore.data.revision_bump + 1))
     assert plan_restore(after_writes).digest == plan_restore(restore).digest
+
+
+@pytest.mark.parametrize(
+    ("conditions", "has_files_open", "is_postponed"),
+    [
+        pytest.param("emptied emptied stalled", True, True, id="too few members run"),
+        pytest.param("emptied emptied stalled", False, False, id="its files were replaced"),
+        pytest.param("emptied stalled stalled", True, False, id="a majority runs, and may only not answer us"),
+        pytest.param("runs runs runs", True, False, id="the cluster serves"),
+    ],
+)
+def test_waiting_clients_do_not_wait_for_a_snapshot_of_data_that_is_safe_on_disk(
+    conditions: str, *, has_files_open: bool, is_postponed: bool
+) -> None:
+    state = make_state(*cast(list[Condition], conditions.split()))
+    facts = dict(state.facts)
+    for name, host_facts in state.facts.items():
+        process = DataDirProcess(1, "/opt/bin/etcd", "/system.slice/etcd.service", host_facts.data_dir.path)
+        users = (process,) if has_files_open and host_facts.service.running else ()
+        facts[name] = replace(host_facts, data_dir=replace(host_facts.data_dir, users=users))
+    plan = plan_restore(replace(make_restore(replace(state, facts=facts)), needs_safety_snapshot=True))
+    tasks_that_need_a_store = [phase.task for phase in plan.phases if phase.needs == "store"]
+    assert tasks_that_need_a_store == ["store-previous-data" if is_postponed else "safety-snapshot"]
