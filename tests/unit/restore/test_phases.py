@@ -21,6 +21,7 @@ from tasks.install.host_steps import unstored_data_path
 from tasks.plans.model import NoLock, Outcome, PhaseFailure, Plan, RunContext, Stage, Step
 from tasks.restore.hooks import RunHook
 from tasks.restore.model import Restore
+from tasks.restore.phases import store_current_data, store_last_writes
 from tasks.restore.previous_data import list_unstored_data_dirs
 from tasks.restore.unpack import UnpackSnapshot
 from tasks.timelines import rules
@@ -335,6 +336,7 @@ def test_waiting_clients_do_not_wait_for_a_snapshot_of_data_that_is_safe_on_disk
         process = DataDirProcess(1, "/opt/bin/etcd", "/system.slice/etcd.service", host_facts.data_dir.path)
         users = (process,) if has_files_open and host_facts.service.running else ()
         facts[name] = replace(host_facts, data_dir=replace(host_facts.data_dir, users=users))
-    plan = plan_restore(replace(make_restore(replace(state, facts=facts)), needs_safety_snapshot=True))
-    tasks_that_need_a_store = [phase.task for phase in plan.phases if phase.needs == "store"]
+    restore = replace(make_restore(replace(state, facts=facts)), needs_safety_snapshot=True)
+    phases = (store_current_data(restore), store_last_writes(restore))
+    tasks_that_need_a_store = [phase.task for phase in phases if phase.steps and phase.needs == "store"]
     assert tasks_that_need_a_store == ["store-previous-data" if is_postponed else "safety-snapshot"]
