@@ -197,6 +197,9 @@ def upgrade_node(host: LabHost, release: Release) -> None:
     edit = f"sed 's/imageTag: .*/imageTag: {release.etcd}-0/'"
     host.exec(f"{KUBECTL} -n kube-system get configmap kubeadm-config -o yaml | {edit} | {KUBECTL} replace -f -")
     host.exec(f"kubeadm upgrade apply {release.version} {UPGRADE_OPTIONS} && systemctl restart kubelet", timeout=900)
+    # The API server may be restarted once more after the new kubelet has started.
+    is_stable = 'pid=$(pidof kube-apiserver) && sleep 30 && [ "$pid" = "$(pidof kube-apiserver)" ]'
+    host.exec(f"until {is_stable}; do sleep 1; done", timeout=400)
 
 
 def install_node(host: LabHost, release: Release) -> None:
