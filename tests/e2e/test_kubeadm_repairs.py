@@ -122,6 +122,24 @@ def test_nodes_that_were_each_restored_alone_are_three_clusters(nodes: ExternalC
     assert_repaired(nodes, "restored-by-hand")
 
 
+def test_a_member_is_rebuilt_without_waiting_for_the_api_server_of_its_node(nodes: ExternalCluster) -> None:
+    """A kubelet whose API server hangs would start etcd only after its requests have timed out.
+
+    Before the next test: once kubeadm has joined the node again, its manifest lists all members, and etcd may rejoin.
+    """
+    first, second, _ = nodes.hosts
+    run_kubectl(first, "create configmap before-the-repair")
+    second.exec(LOSE_DATA)
+    command = check(nodes, "member-without-data")["command"]
+    assert "replace-member" in shlex.split(command)
+    since = second.exec("date +%s").strip()
+    run_advised(nodes, command)
+    log = second.exec(f"journalctl -u kubelet --since @{since} | grep -F 'pod=\"kube-system/etcd-'", check=False)
+    assert "mirror pod" in log
+    assert not re.search('mirror pod" err="Timeout', log), log
+    assert_repaired(nodes, "before-the-repair")
+
+
 def test_a_reset_node_whose_member_is_still_listed_joins_again(nodes: ExternalCluster) -> None:
     first, second, _ = nodes.hosts
     run_kubectl(first, "create configmap before-the-reset")
@@ -158,18 +176,3 @@ def test_after_all_certificates_have_expired_the_controllers_work_again(nodes: E
     run_advised(nodes, restart["command"])
     accept_new_files(nodes)
     assert_repaired(nodes, "before-the-expiry")
-
-
-def test_a_member_is_rebuilt_without_waiting_for_the_api_server_of_its_node(nodes: ExternalCluster) -> None:
-    """A kubelet whose API server hangs would start etcd only after its requests have timed out."""
-    first, second, _ = nodes.hosts
-    run_kubectl(first, "create configmap before-the-repair")
-    second.exec(LOSE_DATA)
-    command = check(nodes, "member-without-data")["command"]
-    assert "replace-member" in shlex.split(command)
-    since = second.exec("date +%s").strip()
-    run_advised(nodes, command)
-    log = second.exec(f"journalctl -u kubelet --since @{since} | grep -F 'pod=\"kube-system/etcd-'", check=False)
-    assert "mirror pod" in log
-    assert not re.search('mirror pod" err="Timeout', log), log
-    assert_repaired(nodes, "before-the-repair")
