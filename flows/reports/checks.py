@@ -151,7 +151,7 @@ class CheckReport(FindingsReport):
         else:
             yield Headline(Message(f"{self.cluster}: ", self.headline), "error")
             yield Text("")
-            lines = filter(None, (self.advice.stake, *self.details))
+            lines = (self.advice.stake, *self.details) if self.advice.stake else self.details
             yield Notes([Message("  - ", to_single_line(line)) for line in lines])
         findings = [finding for finding in self.findings if not self._is_symptom(finding)]
         yield self._table_of(finding for finding in findings if finding.level not in ("ok", "skipped"))
