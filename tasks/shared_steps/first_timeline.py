@@ -160,7 +160,13 @@ def _uses_unrecorded_data(host: Host, facts: HostFacts) -> bool:
     It gets a directory of its own, under which it is kept, and can be read after the member was switched.
     """
     may_ignore_state_file = bool(facts.state) and not get_host_kind(host).reads_state_file
-    return may_ignore_state_file and facts.data_dir.path == host.paths.data_dir and facts.data_dir.has_data
+    if not may_ignore_state_file or facts.data_dir.path != host.paths.data_dir:
+        return False
+    # A database without a log is what a failed start leaves; the data in the state file may only have lost its link.
+    state_file = get_state_file(facts)
+    paths_with_data = {directory.path for directory in facts.data_dir.all if directory.has_data}
+    has_named_data = state_file is not None and state_file.data_dir in paths_with_data
+    return facts.data_dir.has_wal or (facts.data_dir.has_data and not has_named_data)
 
 
 def _plan_state_file_write(state: ClusterState, rule_step: rules.TimelineStep) -> Step:
