@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from tasks.advice import access, data, hosts, kubeadm, membership, network, processes, restore
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import HEALTHY, Advice
-from tasks.advice.steps import add_prerequisites, describe_reasons
+from tasks.advice.steps import add_prerequisites, describe_reasons, describe_stake
 from tasks.messages import Message
 from tasks.snapshots.capture.comparison import describe_missing_heads
 
@@ -487,7 +487,7 @@ def _complete(evidence: Evidence, advice: Advice) -> Advice:
         headline = Message("QUORUM LOST: ", headline)
     elif any(alarm.kind == "CORRUPT" for alarm in evidence.alarms):
         headline = Message("The cluster refuses writes (alarm CORRUPT): ", headline)
-    advice = replace(advice, headline=headline, stake=advice.stake or _describe_stake(evidence))
+    advice = replace(advice, headline=headline, stake=advice.stake or describe_stake(evidence))
     advice = advice.with_details(*describe_reasons(evidence.failures))
     # Unless a copy is newer, a member is rebuilt first, which loses nothing; that must not hide missing writes.
     rebuilds_member = bool(advice.flows & {"add-member", "replace-member"})
@@ -495,20 +495,3 @@ def _complete(evidence: Evidence, advice: Advice) -> Advice:
         advice = advice.with_details(describe_missing_heads(missing.heads, missing.serving))
         advice = advice.with_alternatives(*data.list_missing_data_restores(evidence, missing))
     return add_prerequisites(evidence, advice)
-
-
-def _describe_stake(evidence: Evidence) -> str:
-    """What the quorum means for clients; empty if it has not changed, or if that is unknown."""
-    if evidence.is_quorum_lost:
-        return "clients can't write until a majority of the members serves again"
-    quorum = evidence.state.quorum
-    if quorum is None or quorum.unlisted_voters or evidence.alarms:
-        return ""
-    absent_count = len(quorum.voters) - len(quorum.healthy)
-    if not absent_count or evidence.state.views.keys() - quorum.healthy:  # a learner, or another cluster
-        return ""
-    # A member that we can't ask may serve nevertheless.
-    serving = f"{len(quorum.healthy)} of {len(quorum.voters)} members are seen to serve"
-    if quorum.tolerates_failures(absent_count + 1):
-        return f"{serving}; the cluster would survive one more failure"
-    return f"{serving}; one more failure may stop the cluster"

@@ -138,3 +138,20 @@ def _require_disk_space(evidence: Evidence, advice: Advice, flow: str) -> Advice
     text = f"Free up disk space on {join_names(shortages)}: {flow} needs {format_size(required_bytes)}"
     step = NextStep("space", text, members=tuple(shortages))
     return advice.with_details(*describe_reasons(shortages)).with_steps(step)
+
+
+def describe_stake(evidence: Evidence) -> str:
+    """Say what the quorum means for clients; empty if it has not changed, or if that is unknown."""
+    if evidence.is_quorum_lost:
+        return "clients can't write until a majority of the members serves again"
+    quorum = evidence.state.quorum
+    if quorum is None or quorum.unlisted_voters or evidence.alarms:
+        return ""
+    absent_count = len(quorum.voters) - len(quorum.healthy)
+    if not absent_count or evidence.state.views.keys() - quorum.healthy:  # a learner, or another cluster
+        return ""
+    # A member that we can't ask may serve nevertheless.
+    serving = f"{len(quorum.healthy)} of {len(quorum.voters)} members are seen to serve"
+    if quorum.tolerates_failures(absent_count + 1):
+        return f"{serving}; the cluster would survive one more failure"
+    return f"{serving}; one more failure may stop the cluster"
