@@ -40,7 +40,7 @@ class PushSnapshot:
         what, owner_shell = f"preparing {host.paths.data_dir}", shell.as_owner_of(host.paths.data_dir)
         shell.run(base_data_dir_script(host, user), what=what)
         values = shell_assignments(base=host.paths.data_dir, needed=str(self.data.required_disk_bytes), file=file)
-        owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, what=what)
+        owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT + _RECORD_BOOT_SCRIPT, what=what)
         push_file(owner_shell, self.local, file, sha256=self.data.sha256, pack=host.connection == "ssh")
 
 
@@ -58,6 +58,12 @@ free=$(df --output=avail -B1 -- "$base" | tail -n 1)
 there=$(du -scB1 -- "$file" 2>/dev/null | tail -n 1)
 lacks=$(( needed - free - ${there%%[!0-9]*} ))
 [ "$lacks" -le 0 ] || { echo "the filesystem of $base needs $lacks more bytes of free space" >&2; exit 1; }
+"""
+
+# The file is verified after this, but not synced. That verification is valid until the host restarts: see unpack.sh.
+_RECORD_BOOT_SCRIPT = """
+mkdir -p -- "${file%/*}"
+cat /proc/sys/kernel/random/boot_id >"$file.boot"
 """
 
 

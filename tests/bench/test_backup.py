@@ -29,7 +29,7 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import hold_file_lock, run_outside_lab
 from tests.support.bench.figures import Figure, publish_figure
-from tests.support.bench.measure import MEASURING, MIB, RUNS
+from tests.support.bench.measure import MEASURING, MIB, RUNS, read_peak_memory_mib
 from tests.support.bench.values import DATA_KINDS
 from tests.support.cli.cluster_cli import ROOT, ClusterCli
 from tests.support.cli.fixtures import MakeProduct
@@ -115,7 +115,7 @@ class BackupBenchmark:
         assert result.returncode == 0, result.stdout + result.stderr
         self.seconds[name].append(wall)
         self.held.append(json.loads(result.stdout)["held_seconds"])
-        self.peak_mib = max(self.peak_mib, json.loads(log.read_text().splitlines()[-1])["memory_mib"])
+        self.peak_mib = max(self.peak_mib, read_peak_memory_mib(log))
         self.s3.limit_memory()
 
     def bucket(self) -> str:

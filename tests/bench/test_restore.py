@@ -41,6 +41,7 @@ from tests.support.bench.measure import (
     Timing,
     format_step_timings,
     format_timings,
+    read_peak_memory_mib,
     wall_seconds,
 )
 from tests.support.bench.values import DATA_KINDS
@@ -145,16 +146,20 @@ class RestoreBenchmark:
 
         self.measure(name, restore)
 
-    def medians(self, name: str) -> str:
-        """Seconds of each step."""
-        return ", ".join(f"{step} {median(values):.1f}" for step, values in self.phases[name].items())
+    def print_details(self) -> None:
+        """Print the CPU time of each method, and the median seconds of its steps."""
+        for name, steps in self.phases.items():
+            print(format_timings(name, self.timings[name]))
+            print("   ", ", ".join(f"{step} {median(seconds):.1f} s" for step, seconds in steps.items()))
+            print(*format_step_timings(self.logs.get(name, [])), sep="\n")
 
 
-ETCD_FLOWS, SAFE = "`disaster-restore`", "with backups of the old and the restored data"
+ETCD_FLOWS = "`disaster-restore`, with backups of the old and the restored data"
+WITHOUT_STORE = "without a store, so without these backups"
 MANUAL = "scp and etcdutl, host by host; members are stopped first"
 PARALLEL = "scp and etcdutl, on all hosts in parallel; members are stopped last"
 STORED = "`disaster-restore`, which compares it with the surviving member"
-STORED_PARALLEL = "zstd, then scp and etcdutl on all hosts in parallel"
+STORED_PARALLEL = "decompress it, then scp and etcdutl on all hosts in parallel"
 RESTART = "only restart one member"
 
 
@@ -165,63 +170,54 @@ def test_restore_time_is_compared_with_the_manual_runbook(
     tools = run_outside_lab(lambda: releases.ensure_binaries(releases.VERSIONS[0]))
     file, keys = create_snapshot(DATA_KINDS[kind], tools, tmp_path)
     product, hosts = make_product(), lab.boot_fresh_hosts(3 if MEASURING else 1, IMAGES)
-    product.write_cluster_file(hosts)  # no store, so no safety snapshot is taken
+    product.write_cluster_file(hosts)
     product.bootstrap()
     manual_restore = ManualRestore(lab, hosts, file)
-    serving = RestoreBenchmark(product, hosts, tmp_path, keys, is_down=False)
-    down = RestoreBenchmark(product, hosts, tmp_path, keys, is_down=True)
-    benchmarks = (serving, down) if MEASURING else (down,)  # they run the same code
+    _compare_while_serving(RestoreBenchmark(product, hosts, tmp_path, keys, is_down=False), manual_restore, kind)
+    _compare_while_down(RestoreBenchmark(product, hosts, tmp_path, keys, is_down=True), manual_restore, kind)
+
+
+def _compare_while_serving(benchmark: RestoreBenchmark, manual_restore: ManualRestore, kind: str) -> None:
+    """All start from a file. Afterwards the cluster file has a store."""
+    product, hosts, file = benchmark.product, benchmark.hosts, manual_restore.file
     if MEASURING:
-        serving.measure("a gigabyte to lose, for the first one too", manual_restore.run_in_parallel)
+        benchmark.measure("a gigabyte to lose, for the first one too", manual_restore.run_in_parallel)
     for _ in range(RUNS):
-        for benchmark in benchmarks:
-            benchmark.measure(MANUAL, manual_restore.run_in_sequence)
-            benchmark.measure(PARALLEL, manual_restore.run_in_parallel)
-            benchmark.measure_ours(ETCD_FLOWS, "--file", str(file), "--accept", "no-safety-snapshot")
-        serving.measure(RESTART, manual_restore.restart_one_member)
-    product.write_cluster_file(hosts, snapshots=product.snapshot_settings)
-    for benchmark in benchmarks:
-        benchmark.measure_ours(SAFE, "--file", str(file))
-        _publish(benchmark, kind, file.stat().st_size)
-    if MEASURING:
-        _compare_restores_from_store(down, manual_restore, kind)
+        benchmark.measure(MANUAL, manual_restore.run_in_sequence)
+        benchmark.measure(PARALLEL, manual_restore.run_in_parallel)
+        benchmark.measure(RESTART, manual_restore.restart_one_member)
+        product.write_cluster_file(hosts)
+        benchmark.measure_ours(WITHOUT_STORE, "--file", str(file), "--accept", "no-safety-snapshot")
+        product.write_cluster_file(hosts, snapshots=product.snapshot_settings)
+        benchmark.measure_ours(ETCD_FLOWS, "--file", str(file))
 
+    setup = f"A snapshot of {file.stat().st_size / 1e9:.2f} GB onto {len(hosts)} members that serve as much"
 
-def _compare_restores_from_store(benchmark: RestoreBenchmark, manual_restore: ManualRestore, kind: str) -> None:
-    """Both start from the backup that the last restore has taken."""
-    stored_file = max(benchmark.product.store_dir.glob("*/data/*/snapshot.db*"))
-    if stored_file.suffix != ".zst":  # then the comparison is the one with a file
-        return
-    snapshot = ("--snapshot", stored_file.parent.name)
-    for _ in range(RUNS):
-        benchmark.measure(STORED_PARALLEL, partial(manual_restore.run_from_store, stored_file))
-        benchmark.measure_ours(STORED, *snapshot)
-    title = f"Restore of {kind} data: time without service, if the old cluster is down, from a store"
-    setup = f"A snapshot of {manual_restore.file.stat().st_size / 1e9:.2f} GB in a directory store, onto 3 members"
-    product_runs, by_hand = ({name: benchmark.outages[name]} for name in (STORED, STORED_PARALLEL))
-    publish_figure(Figure(title, setup, product_runs, {}, by_hand))
-    print("  where the time of ours goes", *format_step_timings(benchmark.logs[STORED]), sep="\n")
+    def publish(subject: str, seconds: Runs, floors: Runs) -> None:
+        product_runs = {name: seconds[name] for name in (ETCD_FLOWS, WITHOUT_STORE)}
+        by_hand = {name: seconds[name] for name in (MANUAL, PARALLEL)}
+        publish_figure(Figure(f"Restore of {kind} data: {subject}", setup, product_runs, floors, by_hand))
 
-
-def _publish(benchmark: RestoreBenchmark, kind: str, size: int) -> None:
     total = {name: wall_seconds(timings) for name, timings in benchmark.timings.items()}
     steps = (benchmark.phases[PARALLEL][step] for step in ("copy", "unpack"))
     copying = {"only copy and unpack, on all hosts in parallel": [sum(run) for run in zip(*steps, strict=True)]}
-    title = f"Restore of {kind} data"
-    setup = f"A snapshot of {size / 1e9:.2f} GB onto {len(benchmark.hosts)} members"
+    publish("from start to end", total, copying)
+    publish("time without service, if the old cluster still serves", benchmark.outages, {RESTART: total[RESTART]})
+    benchmark.print_details()
 
-    def publish(subject: str, members: str, seconds: Runs, floors: Runs) -> None:
-        product_runs = {name: seconds[name] for name in (ETCD_FLOWS, SAFE)}
-        by_hand = {name: seconds[name] for name in (MANUAL, PARALLEL)}
-        publish_figure(Figure(f"{title}: {subject}", f"{setup} {members}", product_runs, floors, by_hand))
 
-    if benchmark.is_down:
-        members = "without a quorum: a majority has lost its data"
-        publish("time without service, if the old cluster is down", members, benchmark.outages, copying)
-    else:
-        members, restart = "that serve as much", {RESTART: total[RESTART]}
-        publish("from start to end", members, total, copying)
-        publish("time without service, if the old cluster still serves", members, benchmark.outages, restart)
-    for name in (MANUAL, PARALLEL, ETCD_FLOWS, SAFE):
-        print(format_timings(name, benchmark.timings[name]), f"    {benchmark.medians(name)} s", sep="\n")
-    print("  where the time of ours goes", *format_step_timings(benchmark.logs[ETCD_FLOWS]), sep="\n")
+def _compare_while_down(benchmark: RestoreBenchmark, manual_restore: ManualRestore, kind: str) -> None:
+    """Both start from the backup that the last restore has taken."""
+    stored_file = max(benchmark.product.store_dir.glob("*/data/*/snapshot.db*"))
+    for _ in range(RUNS):
+        benchmark.measure(STORED_PARALLEL, partial(manual_restore.run_from_store, stored_file))
+        benchmark.measure_ours(STORED, "--snapshot", stored_file.parent.name)
+    title = f"Restore of {kind} data: time without service, if the old cluster is down"
+    setup = (
+        f"A snapshot of {manual_restore.file.stat().st_size / 1e9:.2f} GB in a directory store, onto "
+        f"{len(benchmark.hosts)} members of which a majority has lost its data. etcd-flows used at most "
+        f"{max(map(read_peak_memory_mib, benchmark.logs[STORED])):.0f} MiB of memory"
+    )
+    product_runs, by_hand = ({name: benchmark.outages[name]} for name in (STORED, STORED_PARALLEL))
+    publish_figure(Figure(title, setup, product_runs, {}, by_hand))
+    benchmark.print_details()

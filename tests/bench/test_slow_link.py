@@ -26,7 +26,7 @@ from tests.lab.lab import Lab
 from tests.lab.slow_link import RemoteMachine, Traffic, open_slow_link
 from tests.support.bench.figures import Figure, Runs, publish_figure
 from tests.support.bench.manual_restore import REMOVE_OLD_DATA, SETTINGS, build_ssh_options, lose_majority
-from tests.support.bench.measure import MEASURING, MIB, RUNS
+from tests.support.bench.measure import MEASURING, MIB, RUNS, read_peak_memory_mib
 from tests.support.bench.values import json_value
 from tests.support.bench.write_probe import WriteProbe
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy, etcdctl
@@ -81,7 +81,7 @@ class SlowLinkBenchmark:
         log = self.product.directory / "run.log"
         program = (*self.machine.command_prefix, sys.executable, "-m", "tests.support.bench.timed_run", str(log))
         self.product.run_ok(*words, program=program)
-        self.peak_mib[name] = max(self.peak_mib[name], json.loads(log.read_text().splitlines()[-1])["memory_mib"])
+        self.peak_mib[name] = max(self.peak_mib[name], read_peak_memory_mib(log))
 
     def download_output(self, script: str) -> None:
         """Run a script on the last host, with ssh from the operator's machine."""

@@ -1,7 +1,7 @@
 """Fetch a stored snapshot as a plain database file, and verify all data on the way.
 
 One pass over the data compares the SHA-256 and size of the stored bytes, those of the database, and the trailer that
-etcd itself has appended. The file gets its name only if all match, and after it was written to the disk.
+etcd itself has appended. The file gets its name only if all match.
 """
 
 from __future__ import annotations
@@ -45,7 +45,14 @@ from tasks.snapshots.catalog.segments import (
     list_segments,
     read_segment,
 )
-from tasks.snapshots.database.contents import DatabaseDigest, SnapshotHasher, append_checksum, check_local_disk_space
+from tasks.snapshots.database.contents import (
+    CHECKSUM_TRAILER_BYTES,
+    SECTOR_BYTES,
+    DatabaseDigest,
+    SnapshotHasher,
+    append_checksum,
+    check_local_disk_space,
+)
 from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
 from tasks.snapshots.format.age_keys import DecryptionKeys, missing_age_key_remedy
 from tasks.snapshots.format.codec import decode_snapshot_stream
@@ -76,6 +83,8 @@ def download_snapshot(
     store: SnapshotStore,
     keys: DecryptionKeys | None,
     destination: Path,
+    *,
+    durable: bool = False,
 ) -> FetchedSnapshot:
     """Fetch a snapshot, decrypted and decompressed, to a file that only its owner can read.
 
@@ -86,6 +95,7 @@ def download_snapshot(
         entry: The snapshot. If it has a recovery target, the database is rebuilt as of that revision or time.
         keys: The keys that decrypt it; None if there are none.
         destination: The file; its directory must exist.
+        durable: Whether the file has to survive a power cut. One in a scratch directory is not worth the wait.
 
     Raises:
         InputError: The destination can't be written, or has different contents.
@@ -115,10 +125,11 @@ def download_snapshot(
         with _translate_disk_errors(destination):
             file.flush()
             if entry.recovery_target:
-                fetched = _rebuild_at_target(
-                    fetched, _partial_path(destination), entry, entry.recovery_target, store, keys
-                )
-            rename_durably(_partial_path(destination), destination)
+                fetched = _rebuild_at_target(fetched, partial, entry, entry.recovery_target, store, keys)
+            if durable:
+                rename_durably(partial, destination)
+            else:
+                partial.rename(destination)
     return fetched
 
 
@@ -142,7 +153,10 @@ def _rebuild_at_target(
         rebuilt = replay_changes_to_target(path, target, earlier_contents, last_contents, entry.snapshot_time)
     else:
         rebuilt = truncate_to_revision(path, target.revision, entry.missing_state_remedy)
+    is_unedited = path.stat().st_size % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES  # an edit removes etcd's checksum
     digest = append_checksum(path)
+    if is_unedited:
+        _check_database_digest(entry.manifest, digest)
     if target.is_latest and digest.sha256 == entry.manifest.db_sha256:
         return fetched
     name = f"{entry.id}@{rebuilt.revision}"
@@ -273,22 +287,27 @@ def _decode_into_file(
     """
     reader = VerifyingSnapshotReader(manifest, store, meter)
     hasher, written_bytes = SnapshotHasher(), 0
+    hash_thread = ContextThreadPool(1, thread_name_prefix="hash")  # hashes a chunk while the next one is decoded
+    hashing: Future[None] | None = None
 
     def write(chunk: bytes) -> None:
-        nonlocal written_bytes
+        nonlocal written_bytes, hashing
         written_bytes += len(chunk)
         if written_bytes > manifest.db_bytes:
             raise SnapshotDamaged(
                 f"{manifest.id} decompresses to more than the {manifest.db_bytes} bytes captured",
                 remedy=Message("use another copy (", Options("--store"), ") or another snapshot"),
             )
+        if hashing:
+            hashing.result()
         if hashed:
-            hasher.feed(chunk)
+            hashing = hash_thread.submit(hasher.feed, chunk)
         with _translate_disk_errors(Path(file.name)):
             file.write(chunk)
 
     try:
-        decode_snapshot_stream(reader, manifest.compression, manifest.encryption, keys, write)
+        with hash_thread:
+            decode_snapshot_stream(reader, manifest.compression, manifest.encryption, keys, write)
     except SnapshotError as error:
         reader.check_against_manifest()  # if the stored bytes were changed, this error explains more
         raise _decoding_error(error, manifest, store) from error

@@ -10,7 +10,7 @@ import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -123,6 +123,8 @@ class ManualRestore:
 
     def run_from_store(self, stored_file: Path) -> dict[str, float]:
         """Decompress a stored snapshot into ``file``, then :meth:`run_in_parallel`; returns seconds by step."""
+        if stored_file.suffix != ".zst":
+            return replace(self, file=stored_file).run_in_parallel()
         started_at = time.monotonic()
         _run("zstd", "-dqf", str(stored_file), "-o", str(self.file))
         return {"decompress": time.monotonic() - started_at} | self.run_in_parallel()

@@ -99,6 +99,11 @@ def _total_cpu(value: Timing) -> float:
 # --- time per phase ---------------------------------------------------------------------------------------------------
 
 
+def read_peak_memory_mib(log: Path) -> float:
+    """Return the peak memory of a run, from its log of :mod:`tests.support.bench.timed_run`."""
+    return float(json.loads(log.read_text().splitlines()[-1])["memory_mib"])
+
+
 def format_step_timings(logs: Iterable[Path]) -> list[str]:
     """Format the median time of each phase in logs of :mod:`tests.support.bench.timed_run`, one per line."""
     timings: dict[str, list[tuple[float, float]]] = {}

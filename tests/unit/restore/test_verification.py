@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import getpass
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import replace
@@ -14,15 +15,18 @@ from tasks.config.cluster import Cluster
 from tasks.errors import CommandFailed, EtcdFlowsError, Refused
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.plans.executor import run_phase
-from tasks.plans.model import NoLock, Outcome, RunContext, Step, make_plan
+from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, Step, make_plan
 from tasks.plans.phases import HostPhase
 from tasks.restore import verification
+from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
 from tasks.restore.verification import CompareRevision
 from tasks.snapshots.database.bolt_file import BoltEditor
+from tasks.snapshots.database.contents import append_checksum
 from tasks.snapshots.verify.temporary_member import TemporaryMemberFailed
 from tasks.ssh.shell import close_all_connections
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.restore.restores import make_restore, make_state
+from tests.support.restore.sources import make_restored_data
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import make_changes
 from tests.support.snapshots.store_builder import NOW
@@ -66,6 +70,30 @@ def test_a_restore_stops_if_a_member_may_have_one_newer_revision(
         run_phase(HostPhase("compare", "compare", (Step(host.name, "compare", "compare", compare),)), context)
 
 
+@pytest.mark.parametrize("was_restarted", [False, True])
+def test_a_host_reads_the_checksum_again_only_if_it_was_restarted_since_the_copy(
+    context: RunContext, was_restarted: bool
+) -> None:
+    host = context.cluster.host("a")
+    snapshot = Path(host.paths.data_dir, "db").rename(Path(host.paths.install_dir).with_name("snapshot.db"))
+    digest = append_checksum(snapshot)
+    settings = context.cluster.etcd.replace(user=getpass.getuser())
+    context = replace(context, cluster=replace(context.cluster, etcd=settings))
+    data = make_restored_data(context.cluster.with_only_hosts(["a"]), sha256=digest.sha256, bytes=digest.bytes)
+
+    def apply(action: HostAction) -> None:
+        run_phase(HostPhase("copy", "copy", (Step(host.name, "copy", "copy", action),)), context)
+
+    apply(PushSnapshot(snapshot, data))
+    copy = Path(pushed_snapshot_path(host, data))
+    copy.write_bytes(copy.read_bytes()[:-8] + bytes(8))  # as a power cut leaves data that was not synced
+    if was_restarted:
+        Path(f"{copy}.boot").write_text("the id of an earlier boot\n")
+    with pytest.raises(CommandFailed, match="expected sha256") if was_restarted else nullcontext():
+        apply(UnpackSnapshot(data))
+    assert Path(data.data_dir(host)).exists() is not was_restarted
+
+
 def run_trial_start(cluster: Cluster, file: Path, **data_changes: Any) -> None:
     restore, plan = make_restore(make_state("stopped", "stopped", "stopped")), make_plan("a-flow", "prod-a", ())
     restore = replace(restore, file=file, data=replace(restore.data, **data_changes))
@@ -79,7 +107,7 @@ def test_data_that_etcd_cannot_open_stops_the_restore_before_the_outage(cluster:
         editor.replace(b"meta", [])
         editor.commit()
     with pytest.raises(TemporaryMemberFailed):
-        run_trial_start(cluster, file, has_checksum=False)
+        run_trial_start(cluster, file)
 
 
 def test_a_trial_start_without_enough_disk_space_is_skipped_with_a_warning(cluster: Cluster, tmp_path: Path) -> None:
