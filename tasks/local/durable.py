@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
+from typing import BinaryIO
+
+_BACKGROUND_SYNC_INTERVAL_SECONDS = 0.5
 
 
 def rename_durably(source: Path, target: Path) -> None:
@@ -16,6 +23,26 @@ def rename_durably(source: Path, target: Path) -> None:
         os.close(descriptor)
     source.rename(target)
     fsync_directory(target.parent)
+
+
+@contextmanager
+def sync_in_background(file: BinaryIO) -> Iterator[Callable[[], None]]:
+    """Sync a large file while the block writes it, so that its final sync has little left to wait for.
+
+    Yields:
+        A function to call after the block. It raises the error of a sync, which the kernel reports only once.
+    """
+    has_ended = threading.Event()
+
+    def keep_syncing() -> None:
+        while not has_ended.wait(_BACKGROUND_SYNC_INTERVAL_SECONDS):
+            os.fsync(file.fileno())
+
+    with ThreadPoolExecutor(1, thread_name_prefix="sync") as pool:
+        try:
+            yield pool.submit(keep_syncing).result
+        finally:
+            has_ended.set()
 
 
 def remove_durably(path: Path) -> None:

@@ -73,7 +73,7 @@ def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
     if data.revision_bump:
         summary += f", revisions raised by {data.revision_bump}"
         why = "clients must never see the same revision with different data"
-    yield Step(host.name, "unpack", summary, UnpackSnapshot(data), why=why)
+    yield Step(host.name, "unpack", summary, UnpackSnapshot(restore.file, data), why=why)
     if note := plan_note(restore.state, host, list_data_dirs_to_store(restore)):
         yield note
 

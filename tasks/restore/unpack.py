@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from tasks.config.cluster import Host
+from tasks.errors import CommandFailed
 from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE
 from tasks.hosts.kinds import get_host_kind
 from tasks.install.data_dirs import base_data_dir_script, write_record_copy
@@ -17,6 +20,8 @@ from tasks.ssh.shell import Shell
 from tasks.ssh.transfer import push_file
 
 MIN_UNPACK_BYTES_PER_SECOND = 4 << 20  # bytes per second; if etcdutl is slower than this, it times out
+#: What etcdutl says about a file with other content, or another size (etcdutl/snapshot/v3_snapshot.go).
+_CHECKSUM_FAILURE = re.compile("expected sha256|snapshot missing hash")
 
 
 @dataclass(frozen=True)
@@ -31,7 +36,7 @@ class PushSnapshot:
         return fingerprint("push", self.data)
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Copy the file to the host in resumable ranges, and verify its SHA-256 there.
+        """Copy the file to the host in resumable ranges, and verify its SHA-256 there unless etcdutl will do that.
 
         Raises:
             HostError: The copy differs from the original, or there is not enough disk space.
@@ -40,8 +45,16 @@ class PushSnapshot:
         what, owner_shell = f"preparing {host.paths.data_dir}", shell.as_owner_of(host.paths.data_dir)
         shell.run(base_data_dir_script(host, user), what=what)
         values = shell_assignments(base=host.paths.data_dir, needed=str(self.data.required_disk_bytes), file=file)
-        owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT + _RECORD_BOOT_SCRIPT, what=what)
-        push_file(owner_shell, self.local, file, sha256=self.data.sha256, pack=host.connection == "ssh")
+        owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, what=what)
+        # The operator's own file may have been replaced since it was checked, by one whose checksum is also valid.
+        verify = self.data.source.is_file or not self.data.has_checksum
+        _push_snapshot(owner_shell, self.local, self.data, verify=verify)
+
+
+def _push_snapshot(shell: Shell, local: Path, data: RestoredData, *, verify: bool) -> None:
+    host = shell.host
+    file = pushed_snapshot_path(host, data)
+    push_file(shell, local, file, sha256=data.sha256, pack=host.connection == "ssh", verify=verify)
 
 
 def pushed_snapshot_path(host: Host, data: RestoredData) -> str:
@@ -60,17 +73,12 @@ lacks=$(( needed - free - ${there%%[!0-9]*} ))
 [ "$lacks" -le 0 ] || { echo "the filesystem of $base needs $lacks more bytes of free space" >&2; exit 1; }
 """
 
-# The file is verified after this, but not synced. That verification is valid until the host restarts: see unpack.sh.
-_RECORD_BOOT_SCRIPT = """
-mkdir -p -- "${file%/*}"
-cat /proc/sys/kernel/random/boot_id >"$file.boot"
-"""
-
 
 @dataclass(frozen=True)
 class UnpackSnapshot:
-    """Create the new data directory with etcdutl."""
+    """Create the new data directory with etcdutl, which compares the snapshot's checksum."""
 
+    local: Path
     data: RestoredData
 
     def fingerprint(self) -> str:
@@ -78,15 +86,23 @@ class UnpackSnapshot:
         return fingerprint("unpack", self.data)
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Create the new data directory."""
-        timeline = self.data.timeline.for_member(host.name)
+        """Create the new data directory. If the file on the host is damaged, as after a power cut, send it again."""
+        timeline, owner_shell = self.data.timeline.for_member(host.name), shell.as_owner_of(host.paths.data_dir)
         write_record_copy(shell, timeline)
-        shell.as_owner_of(host.paths.data_dir).run(
+        unpack = partial(
+            owner_shell.run,
             unpack_snapshot_script(host, self.data),
             stdin=[timeline.to_bytes()],
             timeout=300.0 + self.data.bytes / MIN_UNPACK_BYTES_PER_SECOND,
             what="unpacking",
         )
+        try:
+            unpack()
+        except CommandFailed as error:
+            if not _CHECKSUM_FAILURE.search(error.last_lines):
+                raise
+            _push_snapshot(owner_shell, self.local, self.data, verify=True)
+            unpack()
 
 
 _UNPACK_SCRIPT = load_script(__file__, "unpack.sh")

@@ -13,13 +13,11 @@ trap 'c=$?; rm -rf -- "$part" "$part.json"; rmdir -- "${file%/*}" 2>/dev/null ||
 trap 'exit 143' HUP INT TERM PIPE
 if [ ! -d "$new" ]; then
   rm -rf -- "$part"
-  # The copy's SHA-256 was compared just before this. Only a power cut since then can have damaged it.
-  [ "$(cat -- "$file.boot" 2>/dev/null)" != "$(cat /proc/sys/kernel/random/boot_id)" ] || set -- "$@" --skip-hash-check
   run_trusted "$etcdutl" snapshot restore "$file" --data-dir "$part" "$@" >/dev/null
   mv -- "$part.json" "$part/$record"
   chmod 0700 "$part"
   sync_trees "$part"
   mv -T -- "$part" "$new" || [ -d "$new/member" ]
 fi
-rm -f -- "$file" "$file.boot"
+rm -f -- "$file"
 sync_dirs "$base"

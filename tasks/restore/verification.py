@@ -61,7 +61,7 @@ def run_trial_start(restore: Restore, context: RunContext) -> None:
     try:
         with restore_scratch_dir(cluster, data.bytes + MEMBER_DISK_OVERHEAD_BYTES) as scratch:
             binaries = fetch_worker_tools(cluster)
-            # The checksum was compared, or written, when the file was prepared.
+            # If the file has a checksum, it was compared or written here, and each host compares it too.
             with serve_snapshot_temporarily(restore.file, binaries, scratch, skip_hash_check=True):
                 pass
     except (TemporaryMemberFailed, SnapshotDamaged):

@@ -44,7 +44,7 @@ PULL_CHUNK_BYTES = 1 << 20  # bytes
 _DD_BLOCK_BYTES = 128 << 10
 
 
-def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool = False) -> None:
+def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool = False, verify: bool = True) -> None:
     """Copy a file to a host: complete and verified, or not at all. Only its owner can read it there.
 
     It is not synced, since these files are deleted before long: after a power cut, call this again.
@@ -57,6 +57,7 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
         remote: Absolute path on the host; a missing directory is created with mode 0755.
         sha256: Of the file, in hex.
         pack: Whether the data may be compressed for the transfer.
+        verify: False to compare only the size of what is sent, if the program that reads the file checks its content.
 
     Raises:
         InputError: A path is not absolute, or the file can't be read.
@@ -67,7 +68,7 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
     if not remote.startswith("/") or remote.endswith("/"):
         raise InputError(f"{remote!r} is not an absolute path of a file")
     with _open_local_file(local) as file, ProgressMeter(f"copying {local.name}", host=shell.host.name) as meter:
-        upload = _Upload(shell, file, _Destination(remote, local.stat().st_size, sha256), pack, meter)
+        upload = _Upload(shell, file, _Destination(remote, local.stat().st_size, sha256, verify), pack, meter)
         for is_last_attempt in (False, True):
             upload.send()
             if upload.finish(is_last_attempt=is_last_attempt):
@@ -191,10 +192,11 @@ class _Destination:
     remote: str
     bytes: int
     sha256: str
+    verify: bool
 
     @property
     def shell_variables(self) -> str:
-        """Shell variables for the scripts: directory, file, temporary file next to it, sum, size."""
+        """Shell variables for the scripts: directory, file, temporary file next to it, sum, size, whether to verify."""
         directory, _, name = self.remote.rpartition("/")
         return shell_assignments(
             d=directory or "/",
@@ -202,6 +204,7 @@ class _Destination:
             p=f"{directory}/.{name}.etcd-flows-{self.sha256[:8]}",
             sum=self.sha256,
             size=str(self.bytes),
+            verify="yes" if self.verify else "",
         )
 
 
@@ -221,7 +224,8 @@ _WRITE_RANGE_SCRIPT = r"""
 
 _FINISH_UPLOAD_SCRIPT = r"""
 [ -f "$p" ] || if [ -f "$f" ]; then p=$f; elif [ "$size" -eq 0 ]; then : >"$p"; fi
-if [ "$(sum_of "$p")" != "$sum" ] || [ "$(stat -c %s -- "$p")" -ne "$size" ]; then rm -f -- "$p"; exit 75; fi
+if [ "$(stat -c %s -- "$p")" -ne "$size" ]; then rm -f -- "$p"; exit 75; fi
+if [ -n "$verify" ] && [ "$(sum_of "$p")" != "$sum" ]; then rm -f -- "$p"; exit 75; fi
 [ "$p" = "$f" ] || mv -f -T -- "$p" "$f"
 """
 

@@ -69,7 +69,7 @@ def run_snapshots_fetch(
             target = f"-at-{str(entry.recovery_target).replace(' ', '-')}" if entry.recovery_target else ""
             path /= f"{entry.id}{target}.db"
         keys = load_decryption_keys(cluster.snapshots)
-        download = download_snapshot(entry, repository.stores[entry.store], keys, path, durable=True)
+        download = download_snapshot(entry, repository.stores[entry.store], keys, path)
     print_blocks([Notes(list(describe_rebuilt_state(entry, download.rebuilt)), label="note")], stderr=True)
     report = FetchReport(
         snapshot=download.name,

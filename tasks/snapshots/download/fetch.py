@@ -1,7 +1,7 @@
 """Fetch a stored snapshot as a plain database file, and verify all data on the way.
 
 One pass over the data compares the SHA-256 and size of the stored bytes, those of the database, and the trailer that
-etcd itself has appended. The file gets its name only if all match.
+etcd itself has appended. The file gets its name only if all match, and after it was written to the disk.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tasks.errors import (
     StoreMissing,
     StoreUnavailable,
 )
-from tasks.local.durable import rename_durably
+from tasks.local.durable import rename_durably, sync_in_background
 from tasks.messages import Message, Options
 from tasks.output.progress import ProgressMeter
 from tasks.parallel import ContextThreadPool
@@ -83,8 +83,6 @@ def download_snapshot(
     store: SnapshotStore,
     keys: DecryptionKeys | None,
     destination: Path,
-    *,
-    durable: bool = False,
 ) -> FetchedSnapshot:
     """Fetch a snapshot, decrypted and decompressed, to a file that only its owner can read.
 
@@ -95,7 +93,6 @@ def download_snapshot(
         entry: The snapshot. If it has a recovery target, the database is rebuilt as of that revision or time.
         keys: The keys that decrypt it; None if there are none.
         destination: The file; its directory must exist.
-        durable: Whether the file has to survive a power cut. One in a scratch directory is not worth the wait.
 
     Raises:
         InputError: The destination can't be written, or has different contents.
@@ -120,16 +117,15 @@ def download_snapshot(
             f"{destination.parent} can't be used: {error.strerror}", remedy="give a path in an existing directory"
         ) from error
     with _open_partial_file(destination) as file, ProgressMeter(f"downloading from {store.name}") as meter:
-        digest = _decode_into_file(manifest, store, keys, file, meter, hashed=not entry.recovery_target)
+        with sync_in_background(file) as check_synced:
+            digest = _decode_into_file(manifest, store, keys, file, meter, hashed=not entry.recovery_target)
         fetched = FetchedSnapshot(destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
         with _translate_disk_errors(destination):
+            check_synced()
             file.flush()
             if entry.recovery_target:
                 fetched = _rebuild_at_target(fetched, partial, entry, entry.recovery_target, store, keys)
-            if durable:
-                rename_durably(partial, destination)
-            else:
-                partial.rename(destination)
+            rename_durably(partial, destination)
     return fetched
 
 
@@ -312,6 +308,8 @@ def _decode_into_file(
         reader.check_against_manifest()  # if the stored bytes were changed, this error explains more
         raise _decoding_error(error, manifest, store) from error
     reader.check_against_manifest()
+    if hashing:
+        hashing.result()
     if hashed:
         digest = hasher.finish()
     else:

@@ -155,7 +155,7 @@ def restore_temporary_data_dir(
 
     Args:
         data_dir: Must not exist.
-        skip_hash_check: For files without a checksum (a copy of ``member/snap/db``).
+        skip_hash_check: For a file that is verified otherwise, or has no checksum (a copy of ``member/snap/db``).
         bump: Added to the revision, before which everything is then marked as compacted.
 
     Raises:

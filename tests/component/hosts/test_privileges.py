@@ -93,7 +93,7 @@ def restore(machine: HostileHost) -> None:
     data = make_restored_data(etcd_specs.make_cluster(machine.host))
     data = replace(data, sha256=SNAPSHOT_SHA256, bytes=len(SNAPSHOT))
     machine.apply(PushSnapshot(machine.root / "snapshot.db", data))
-    machine.apply(UnpackSnapshot(data))
+    machine.apply(UnpackSnapshot(machine.root / "snapshot.db", data))
 
 
 def create_empty(machine: HostileHost) -> None:

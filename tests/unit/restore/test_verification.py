@@ -12,12 +12,13 @@ from typing import Any
 import pytest
 
 from tasks.config.cluster import Cluster
-from tasks.errors import CommandFailed, EtcdFlowsError, Refused
+from tasks.errors import CommandFailed, EtcdFlowsError, HostError, Refused
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.plans.executor import run_phase
 from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, Step, make_plan
 from tasks.plans.phases import HostPhase
 from tasks.restore import verification
+from tasks.restore.model import RestoredData
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
 from tasks.restore.verification import CompareRevision
 from tasks.snapshots.database.bolt_file import BoltEditor
@@ -26,7 +27,7 @@ from tasks.snapshots.verify.temporary_member import TemporaryMemberFailed
 from tasks.ssh.shell import close_all_connections
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.restore.restores import make_restore, make_state
-from tests.support.restore.sources import make_restored_data
+from tests.support.restore.sources import SNAPSHOT, make_restored_data
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import make_changes
 from tests.support.snapshots.store_builder import NOW
@@ -70,28 +71,37 @@ def test_a_restore_stops_if_a_member_may_have_one_newer_revision(
         run_phase(HostPhase("compare", "compare", (Step(host.name, "compare", "compare", compare),)), context)
 
 
-@pytest.mark.parametrize("was_restarted", [False, True])
-def test_a_host_reads_the_checksum_again_only_if_it_was_restarted_since_the_copy(
-    context: RunContext, was_restarted: bool
-) -> None:
-    host = context.cluster.host("a")
-    snapshot = Path(host.paths.data_dir, "db").rename(Path(host.paths.install_dir).with_name("snapshot.db"))
+def prepare_snapshot(context: RunContext, name: str) -> tuple[Path, RestoredData]:
+    """Make a snapshot of the database ``db``; returns its file, and the data of a restore of it onto host ``a``."""
+    snapshot = Path(context.cluster.host("a").paths.data_dir, "db")
     digest = append_checksum(snapshot)
+    cluster = context.cluster.with_only_hosts(["a"])
+    return snapshot, make_restored_data(cluster, name, sha256=digest.sha256, bytes=digest.bytes)
+
+
+def apply(context: RunContext, action: HostAction) -> None:
     settings = context.cluster.etcd.replace(user=getpass.getuser())
     context = replace(context, cluster=replace(context.cluster, etcd=settings))
-    data = make_restored_data(context.cluster.with_only_hosts(["a"]), sha256=digest.sha256, bytes=digest.bytes)
+    run_phase(HostPhase("copy", "copy", (Step("a", "copy", "copy", action),)), context)
 
-    def apply(action: HostAction) -> None:
-        run_phase(HostPhase("copy", "copy", (Step(host.name, "copy", "copy", action),)), context)
 
-    apply(PushSnapshot(snapshot, data))
+@pytest.mark.parametrize("lost_end", [b"", bytes(8)], ids=["truncated", "zeros"])
+def test_a_copy_that_a_power_cut_has_damaged_is_sent_again(context: RunContext, lost_end: bytes) -> None:
+    host, (snapshot, data) = context.cluster.host("a"), prepare_snapshot(context, SNAPSHOT)
+    apply(context, PushSnapshot(snapshot, data))
     copy = Path(pushed_snapshot_path(host, data))
-    copy.write_bytes(copy.read_bytes()[:-8] + bytes(8))  # as a power cut leaves data that was not synced
-    if was_restarted:
-        Path(f"{copy}.boot").write_text("the id of an earlier boot\n")
-    with pytest.raises(CommandFailed, match="expected sha256") if was_restarted else nullcontext():
-        apply(UnpackSnapshot(data))
-    assert Path(data.data_dir(host)).exists() is not was_restarted
+    copy.write_bytes(copy.read_bytes()[:-8] + lost_end)
+    apply(context, UnpackSnapshot(snapshot, data))
+    assert Path(data.data_dir(host), "member/snap/db").exists()
+    assert not copy.parent.exists()
+
+
+def test_a_named_file_that_was_replaced_by_another_snapshot_is_refused(context: RunContext) -> None:
+    snapshot, data = prepare_snapshot(context, "file:latest.db")
+    snapshot.unlink()
+    append_checksum(create_empty_database(snapshot))
+    with pytest.raises(HostError, match="different SHA-256"):
+        apply(context, PushSnapshot(snapshot, data))
 
 
 def run_trial_start(cluster: Cluster, file: Path, **data_changes: Any) -> None:
