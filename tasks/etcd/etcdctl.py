@@ -168,7 +168,9 @@ class EtcdctlConnection(MemberConnection):
             status_text, size_text = output.text.split("----\n")
             total_bytes = int(size_text)
         status = parse_member_status(host.name, status_text)
-        return MemberSnapshot(pull_file(self._shell, f"{directory}/snapshot.db"), total_bytes, lambda: status)
+        # As with a stream from the client port, the reader compares the checksum that etcd has appended.
+        pieces = pull_file(self._shell, f"{directory}/snapshot.db", verify=False)
+        return MemberSnapshot(pieces, total_bytes, lambda: status)
 
     def compact(self, revision: int, timeout: float) -> None:
         """See :class:`~tasks.etcd.connection.MemberConnection`."""

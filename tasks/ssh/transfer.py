@@ -75,14 +75,14 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
                 break
 
 
-def pull_file(shell: Shell, remote: str, *, growing: bool = False) -> Iterator[bytes]:
+def pull_file(shell: Shell, remote: str, *, verify: bool = True) -> Iterator[bytes]:
     """Read a file from a host. It must not change meanwhile: its SHA-256 is compared at the end.
 
     If the connection is slow, the host compresses it. A link of another user gives no access to what that user can't
     read.
 
     Args:
-        growing: The file may change, and nothing is compared: for a log that a process writes to.
+        verify: False to compare nothing: for a log that a process writes to, or a file with a checksum of its own.
 
     Yields:
         Its content, up to 1 MiB at a time; no data is repeated when the connection breaks.
@@ -101,10 +101,11 @@ def pull_file(shell: Shell, remote: str, *, growing: bool = False) -> Iterator[b
             pieces, next_range = next_range.result(), None
             if not download.is_complete:
                 next_range = pool.submit(context.run, download.read_next_range)
-            elif not growing:
+            elif verify:
                 checksum = pool.submit(context.run, download.read_checksum)
             for piece in pieces:
-                digest.update(piece)
+                if verify:
+                    digest.update(piece)
                 yield piece
     if checksum and checksum.result() != digest.hexdigest():
         raise _checksum_error(shell, remote, "its SHA-256 there differs")

@@ -231,7 +231,7 @@ def _copy_member(
         with open_snapshot_capture(cluster, sources.addresses[host.name]) as capture:
             upload(listing.database_path, capture.pieces)
         for path in sorted(_wal_paths(list_remote_data_dir(shell, listing.directory))):
-            upload(path, pull_file(shell, f"{listing.directory}/{path}", growing=True))
+            upload(path, pull_file(shell, f"{listing.directory}/{path}", verify=False))
         return _wal_paths(first_listing) <= _wal_paths(list_remote_data_dir(shell, listing.directory))
 
 

@@ -194,7 +194,7 @@ def test_a_file_that_changes_while_it_is_pulled_is_an_error(shell: Shell, source
         file.write(b"changed")
     with pytest.raises(HostError, match="its SHA-256 there differs"):
         list(pieces)
-    pieces = pull_file(shell, str(source), growing=True)
+    pieces = pull_file(shell, str(source), verify=False)
     next(pieces)
     with source.open("r+b") as file:
         file.write(b"again")
