@@ -372,9 +372,13 @@ def describe_footprint(host: LabHost) -> str:
 
 
 def find_leftovers(host: LabHost) -> list[str]:
-    """Return the temporary files and processes that a run left on the host."""
+    """Return the temporary files and processes that a run left on the host.
+
+    Not the partial upload of an interrupted restore: its directory is kept, until the next restore removes it.
+    """
     return host.exec(
-        f"find / -xdev {PACKAGES} -prune -o -name '.*.etcd-flows-*' -not -path '/proc/*' -print\n"
+        f"find / -xdev {PACKAGES} -prune -o -name '.*.etcd-flows-*' -not -path '/proc/*'"
+        " -not -path '*/.[0-9]*.part/*' -print\n"
         # The fixed command line of every remote script carries this mark.
         "grep -asl 'etcd-flows.[e]tcd-flows-' /proc/[0-9]*/cmdline | sed 's,/cmdline,,'"
     ).split()
