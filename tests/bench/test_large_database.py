@@ -78,7 +78,6 @@ def measure_run(product: ClusterCli, verb: str, *words: str) -> RunCosts:
 
 def measure_flows(lab: Lab, product: ClusterCli, mib: int) -> dict[str, RunCosts]:
     hosts = lab.boot_fresh_hosts(3, IMAGES)
-    product.forked = False  # otherwise its memory includes all flows
     settings: dict[str, Any] = {"snapshots": product.snapshot_settings, "etcd": {"quota": "10GiB"}}
     product.write_cluster_file(hosts[:1], **settings)
     product.bootstrap()
