@@ -168,7 +168,7 @@ class EtcdctlConnection(MemberConnection):
             status_text, size_text = output.text.split("----\n")
             total_bytes = int(size_text)
         status = parse_member_status(host.name, status_text)
-        # As with a stream from the client port, the reader compares the checksum that etcd has appended.
+        # As with a stream from the client port, it is left to the reader to compare etcd's own checksum.
         pieces = pull_file(self._shell, f"{directory}/snapshot.db", verify=False)
         return MemberSnapshot(pieces, total_bytes, lambda: status)
 

@@ -66,7 +66,7 @@ def read_records(path: Path) -> Iterator[LogRecord | Interruption]:
         OSError: The file can't be opened.
     """
     content = _read_file(path)
-    used_bytes = len(content.rstrip(b"\0"))
+    used_bytes = _count_used_bytes(content)
     if not used_bytes:
         yield Interruption("damage", 0)
         return
@@ -133,6 +133,14 @@ def _read_file(path: Path) -> bytes:
         except OSError:
             offsets = range(0, os.fstat(file.fileno()).st_size, _BLOCK_BYTES)
             return b"".join(_read_block(file.fileno(), offset) for offset in offsets)
+
+
+def _count_used_bytes(content: bytes) -> int:
+    """The size without the zeros at the end. Block by block, since ``rstrip`` of all of it would copy 64 MB."""
+    for offset in reversed(range(0, len(content), _BLOCK_BYTES)):
+        if block := content[offset : offset + _BLOCK_BYTES].rstrip(b"\0"):
+            return offset + len(block)
+    return 0
 
 
 def _read_block(descriptor: int, offset: int) -> bytes:
