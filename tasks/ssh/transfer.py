@@ -45,11 +45,11 @@ _DD_BLOCK_BYTES = 128 << 10
 
 
 def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool = False, verify: bool = True) -> None:
-    """Copy a file to a host: complete and verified, or not at all. Only its owner can read it there.
+    """Copy a file to a host: completely, or not at all. Only its owner can read it there.
 
     It is not synced, since these files are deleted before long: after a power cut, call this again.
 
-    The data is written to a temporary file next to the destination, which is renamed when its SHA-256 matches. A later
+    The data is written to a temporary file next to the destination, which is renamed when it is complete. A later
     call with the same content resumes where an earlier one stopped, also in another process; a complete file is only
     verified.
 
@@ -57,7 +57,7 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
         remote: Absolute path on the host; a missing directory is created with mode 0755.
         sha256: Of the file, in hex.
         pack: Whether the data may be compressed for the transfer.
-        verify: False to compare only the size of what is sent, if the program that reads the file checks its content.
+        verify: Whether to compare the SHA-256 before the rename; false if the reader of the file checks its content.
 
     Raises:
         InputError: A path is not absolute, or the file can't be read.
@@ -76,13 +76,14 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
 
 
 def pull_file(shell: Shell, remote: str, *, verify: bool = True) -> Iterator[bytes]:
-    """Read a file from a host. It must not change meanwhile: its SHA-256 is compared at the end.
+    """Read a file from a host.
 
     If the connection is slow, the host compresses it. A link of another user gives no access to what that user can't
     read.
 
     Args:
-        verify: False to compare nothing: for a log that a process writes to, or a file with a checksum of its own.
+        verify: Whether to compare its SHA-256 at the end, so that it must not change meanwhile. False for a log that a
+            process writes to, or for a file with a checksum of its own.
 
     Yields:
         Its content, up to 1 MiB at a time; no data is repeated when the connection breaks.

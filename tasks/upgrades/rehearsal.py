@@ -229,7 +229,7 @@ def _copy_member(
         if snapshots := [file.path for file in first_listing.files if file.path.endswith(".snap")]:
             upload(max(snapshots), pull_file(shell, f"{listing.directory}/{max(snapshots)}"))
         with open_snapshot_capture(cluster, sources.addresses[host.name]) as capture:
-            upload(listing.database_path, capture.pieces)
+            upload(listing.database_path, capture.read_verified())
         for path in sorted(_wal_paths(list_remote_data_dir(shell, listing.directory))):
             upload(path, pull_file(shell, f"{listing.directory}/{path}", verify=False))
         return _wal_paths(first_listing) <= _wal_paths(list_remote_data_dir(shell, listing.directory))
@@ -264,11 +264,8 @@ def _open_restored_snapshot(
         host = replace(cluster.host(name), address=_LOOPBACK, peer_address=_LOOPBACK, client_port=_find_free_port())
         single_member = replace(cluster, hosts=(replace(host, peer_port=_find_free_port()),))
         file = Path(scratch.directory) / "snapshot.db"
-        with (
-            open_snapshot_capture(cluster, sources.best_address) as capture,
-            file.open("wb") as output,
-        ):
-            output.writelines(capture.pieces)
+        with open_snapshot_capture(cluster, sources.best_address) as capture:
+            capture.save(file)
         _add_certificate_users(cluster, file)
         append_checksum(file)
         sandbox = SandboxCluster(scratch, single_member, versions, {_LOOPBACK: _LOOPBACK})

@@ -28,6 +28,8 @@ from tasks.etcd.members import (
 from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.output.units import format_size
+from tasks.snapshots.capture.pipeline import incomplete_snapshot_error
+from tasks.snapshots.database.contents import SnapshotHasher
 from tasks.snapshots.format.manifest import CORRUPT_ALARM_NOTE, ManifestMember
 
 CaptureMethod = Literal["stream", "host"]
@@ -74,15 +76,29 @@ class SnapshotCapture:
     def __iter__(self) -> Iterator[bytes]:
         return self.pieces
 
+    def read_verified(self) -> Iterator[bytes]:
+        """Yield its bytes, and compare etcd's checksum at their end. The transfer to the stores does that itself.
+
+        Raises:
+            SnapshotError: The member has failed, or the data was damaged on its way.
+        """
+        hasher = SnapshotHasher()
+        for piece in self.pieces:
+            hasher.feed(piece)
+            yield piece
+        digest = hasher.finish()
+        if not digest.trailer_matches:
+            raise incomplete_snapshot_error(digest)
+
     def save(self, path: Path) -> None:
         """Write it to a file in a private directory.
 
         Raises:
-            SnapshotError: The member has failed, or the file could not be written.
+            SnapshotError: See :meth:`read_verified`; or the file could not be written.
         """
         try:
             with path.open("wb") as file:
-                file.writelines(self.pieces)
+                file.writelines(self.read_verified())
         except OSError as error:
             remedy = f"free up disk space in {path.parent.parent}"
             raise SnapshotError(f"could not write {path}: {error.strerror}", remedy=remedy) from error

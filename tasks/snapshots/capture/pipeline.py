@@ -258,7 +258,7 @@ class _Transfer:
             self._compressed_blocks.put(compressor.compress(block) if compressor else block)
         digest = hasher.finish()
         if not digest.trailer_matches and (self._trailer == "required" or digest.has_trailer):
-            raise _incomplete_snapshot_error(digest)
+            raise incomplete_snapshot_error(digest)
         self._digest = digest
         self._compressed_blocks.put(compressor.flush() if compressor else b"")
         self._compressed_blocks.put(None)
@@ -299,7 +299,8 @@ def _join_into_blocks(pieces: Iterator[bytes]) -> Iterator[bytes]:
         yield b"".join(buffered)
 
 
-def _incomplete_snapshot_error(digest: DatabaseDigest) -> SnapshotError:
+def incomplete_snapshot_error(digest: DatabaseDigest) -> SnapshotError:
+    """The error for a snapshot from a member that lacks etcd's checksum, or does not match it."""
     reason = (
         "checksum mismatch: data was lost or modified in transfer"
         if digest.has_trailer
@@ -308,5 +309,5 @@ def _incomplete_snapshot_error(digest: DatabaseDigest) -> SnapshotError:
     return SnapshotError(
         f"the snapshot of {digest.bytes:,} bytes is incomplete: {reason}",
         state="no store kept any of it",
-        remedy="run the backup again; if it happens again, see the member's log",
+        remedy="run again; if it happens again, see the member's log",
     )

@@ -11,11 +11,13 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from tasks.errors import SnapshotError, StoreError, StoreUnavailable
 from tasks.snapshots.capture import fanout, pipeline
+from tasks.snapshots.capture.member import SnapshotCapture
 from tasks.snapshots.capture.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
 from tasks.snapshots.format.codec import MIB, SnapshotCodec, decrypt_and_decompress
 from tasks.snapshots.stores.base import ObjectUpload
@@ -137,6 +139,13 @@ def test_a_truncated_or_modified_stream_is_never_committed() -> None:
         with pytest.raises(SnapshotError, match=reason):
             stream_snapshot_to_stores(split_stream(invalid_data), SnapshotCodec(), {"a": upload})
         assert upload.ended == "aborted"
+
+
+@pytest.mark.parametrize("end", [b"", bytes(32)], ids=["truncated", "modified"])
+def test_a_damaged_stream_is_not_saved_as_a_snapshot(tmp_path: Path, end: bytes) -> None:
+    data = fake_snapshot(MIB)[:-32] + end
+    with pytest.raises(SnapshotError, match="is incomplete"):
+        SnapshotCapture(iter([data]), len(data), facts=Mock()).save(tmp_path / "snapshot.db")
 
 
 def test_a_raw_database_needs_no_trailer_but_a_wrong_one_is_refused() -> None:
