@@ -18,7 +18,6 @@ from tasks.config.retries import RetrySettings
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab, lab_unavailable_reason, remove_abandoned_labs
-from tests.lab.system import run_outside_lab
 from tests.support.cli.fork_server import FIRST_RUNS
 from tests.support.cli.printed_commands import check_commands
 from tests.support.config import etcd_specs
@@ -138,7 +137,7 @@ def etcd_binaries() -> Callable[[str], Path]:
 
     def get(version: str = releases.VERSIONS[0]) -> Path:
         try:
-            return run_outside_lab(lambda: releases.ensure_binaries(version))
+            return releases.ensure_binaries(version)
         except releases.ReleaseUnavailable as error:
             pytest.skip(f"{NOT_RUN}{error}")
 
@@ -149,7 +148,7 @@ def etcd_binaries() -> Callable[[str], Path]:
 def etcd_release_dir() -> Path:
     """A mirror directory with all versions that are tested, laid out like the official download tree."""
     try:
-        return run_outside_lab(releases.ensure_mirror)
+        return releases.ensure_mirror()
     except releases.ReleaseUnavailable as error:
         pytest.skip(f"{NOT_RUN}{error}")
 

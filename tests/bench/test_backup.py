@@ -170,7 +170,7 @@ def test_backup_time_is_compared_with_stock_tools(
     product, (host,) = make_product(), lab.boot_fresh_hosts(1)
     content = product.write_cluster_file([host])
     product.bootstrap()
-    tools = run_outside_lab(lambda: releases.ensure_binaries(DEFAULT_ETCD_VERSION))
+    tools = releases.ensure_binaries(DEFAULT_ETCD_VERSION)
     benchmark = BackupBenchmark(product, host, running_s3, tools, content)
     _fill(benchmark, DATA_KINDS[kind])
     file = tmp_path / "snapshot.db"

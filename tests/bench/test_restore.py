@@ -30,7 +30,7 @@ from tests.lab import releases
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.lab.system import run_outside_lab, wait_until
+from tests.lab.system import wait_until
 from tests.support.bench.figures import Figure, Runs, publish_figure
 from tests.support.bench.manual_restore import REMOVE_OLD_DATA, ManualRestore, lose_majority
 from tests.support.bench.measure import (
@@ -167,7 +167,7 @@ RESTART = "only restart one member"
 def test_restore_time_is_compared_with_the_manual_runbook(
     lab: Lab, make_product: MakeProduct, tmp_path: Path, kind: str
 ) -> None:
-    tools = run_outside_lab(lambda: releases.ensure_binaries(releases.VERSIONS[0]))
+    tools = releases.ensure_binaries(releases.VERSIONS[0])
     file, keys = create_snapshot(DATA_KINDS[kind], tools, tmp_path)
     product, hosts = make_product(), lab.boot_fresh_hosts(3 if MEASURING else 1, IMAGES)
     product.write_cluster_file(hosts)

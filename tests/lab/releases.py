@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tasks.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tests.lab.system import hold_file_lock
+from tests.lab.system import hold_file_lock, run_outside_lab
 
 VERSIONS = tuple(
     sorted(NEWEST_ETCD_VERSIONS.values(), key=lambda version: version != DEFAULT_ETCD_VERSION)
@@ -65,7 +65,7 @@ def ensure_mirror(versions: Sequence[str] = VERSIONS) -> Path:
     for version in versions:
         with hold_file_lock(cache_dir() / "lock"):
             if not _has_valid_tarball(top / f"v{version}", version):
-                _obtain(top, version)
+                run_outside_lab(functools.partial(_obtain, top, version))  # the lab has no route to the internet
     return top
 
 

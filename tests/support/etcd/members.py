@@ -22,7 +22,6 @@ from tasks.install.config import render_config_files
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tasks.timelines.record import StateFile
 from tests.lab import releases
-from tests.lab.system import run_outside_lab
 from tests.support.config import etcd_specs as specs
 from tests.support.etcd import pki
 from tests.support.ports import free_ports
@@ -31,7 +30,7 @@ from tests.support.ports import free_ports
 def require_binaries(version: str) -> Path:
     """Return the directory with etcd, etcdctl and etcdutl; report the test as not run if they are unavailable."""
     try:
-        return run_outside_lab(lambda: releases.ensure_binaries(version))
+        return releases.ensure_binaries(version)
     except releases.ReleaseUnavailable as error:
         pytest.skip(f"NOT RUN: {error}")
 

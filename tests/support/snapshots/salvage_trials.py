@@ -31,7 +31,6 @@ from tasks.snapshots.salvage.snapshot import salvage_database
 from tasks.snapshots.salvage.verdict import Risk, Salvage
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tests.lab import releases
-from tests.lab.system import run_outside_lab
 from tests.support.etcd import debian_etcd
 from tests.support.snapshots.real_databases import OLDER_FILES, RealDatabase, list_log_files, write_real_database
 
@@ -121,7 +120,7 @@ _OUTDATING_DAMAGES = ("an outdated page", "an outdated root or branch page", "ha
 @cache
 def get_release() -> ReleaseSpec:
     """Return the source of etcd for replays: the releases of the tests, and a cache that is kept like them."""
-    mirror, cache_dir = run_outside_lab(releases.ensure_mirror), releases.cache_dir() / "home/.cache/etcd-flows"
+    mirror, cache_dir = releases.ensure_mirror(), releases.cache_dir() / "home/.cache/etcd-flows"
     return ReleaseSpec(DEFAULT_ETCD_VERSION, str(mirror), None, cache_dir, version_set=False)
 
 
