@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
-import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-_BACKGROUND_SYNC_INTERVAL_SECONDS = 0.5
+_WRITE_BACK_BYTES = 32 << 20
 
 
 def rename_durably(source: Path, target: Path) -> None:
@@ -25,24 +21,18 @@ def rename_durably(source: Path, target: Path) -> None:
     fsync_directory(target.parent)
 
 
-@contextmanager
-def sync_in_background(file: BinaryIO) -> Iterator[Callable[[], None]]:
-    """Sync a large file while the block writes it, so that its final sync has little left to wait for.
+def write_back_early(file: BinaryIO, appended_bytes: int) -> None:
+    """Let the kernel start writing a growing file to the disk, so that its final sync has little left to wait for.
 
-    Yields:
-        A function to call after the block. It raises the error of a sync, which the kernel reports only once.
+    Args:
+        appended_bytes: How much was appended since the last call.
     """
-    has_ended = threading.Event()
-
-    def keep_syncing() -> None:
-        while not has_ended.wait(_BACKGROUND_SYNC_INTERVAL_SECONDS):
-            os.fsync(file.fileno())
-
-    with ThreadPoolExecutor(1, thread_name_prefix="sync") as pool:
-        try:
-            yield pool.submit(keep_syncing).result
-        finally:
-            has_ended.set()
+    size = file.tell()
+    previous_size = size - appended_bytes
+    block_start = previous_size - previous_size % _WRITE_BACK_BYTES
+    if size - block_start >= _WRITE_BACK_BYTES:
+        # For pages that are not on the disk yet, this only starts writing them (mm/fadvise.c) and does not wait.
+        os.posix_fadvise(file.fileno(), block_start, size - block_start, os.POSIX_FADV_DONTNEED)
 
 
 def remove_durably(path: Path) -> None:

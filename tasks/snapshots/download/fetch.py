@@ -31,7 +31,7 @@ from tasks.errors import (
     StoreMissing,
     StoreUnavailable,
 )
-from tasks.local.durable import rename_durably, sync_in_background
+from tasks.local.durable import rename_durably, write_back_early
 from tasks.messages import Message, Options
 from tasks.output.progress import ProgressMeter
 from tasks.parallel import ContextThreadPool
@@ -117,11 +117,9 @@ def download_snapshot(
             f"{destination.parent} can't be used: {error.strerror}", remedy="give a path in an existing directory"
         ) from error
     with _open_partial_file(destination) as file, ProgressMeter(f"downloading from {store.name}") as meter:
-        with sync_in_background(file) as check_synced:
-            digest = _decode_into_file(manifest, store, keys, file, meter, hashed=not entry.recovery_target)
+        digest = _decode_into_file(manifest, store, keys, file, meter, hashed=not entry.recovery_target)
         fetched = FetchedSnapshot(destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
         with _translate_disk_errors(destination):
-            check_synced()
             file.flush()
             if entry.recovery_target:
                 fetched = _rebuild_at_target(fetched, partial, entry, entry.recovery_target, store, keys)
@@ -300,6 +298,7 @@ def _decode_into_file(
             hashing = hash_thread.submit(hasher.feed, chunk)
         with _translate_disk_errors(Path(file.name)):
             file.write(chunk)
+            write_back_early(file, len(chunk))
 
     try:
         with hash_thread:

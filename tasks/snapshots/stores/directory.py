@@ -27,7 +27,7 @@ from pathlib import Path, PurePosixPath
 from typing import Concatenate, ParamSpec, TypeVar
 
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
-from tasks.local.durable import fsync_directory_fd
+from tasks.local.durable import fsync_directory_fd, write_back_early
 from tasks.local.no_links import ForeignLinkError, NoSymlinkTree, inherit_owner
 from tasks.local.state_dir import may_create_files_in
 from tasks.messages import Command, Message
@@ -76,12 +76,8 @@ def _describe_free_space(root: Path) -> str:
 
 
 FILE_CHUNK_BYTES = 1 << 20
-_WRITE_BACK_BYTES = (
-    32 << 20
-)  # bytes after which the kernel starts writing them: otherwise the last fsync writes everything
-_SYNC_INTERVAL_BYTES = (
-    256 << 20
-)  # bytes after which to wait for the disk: otherwise a hanging file server is noticed only at the end
+#: Bytes after which to wait for the disk: otherwise a hanging file server is noticed only at the end.
+_SYNC_INTERVAL_BYTES = 256 << 20
 
 
 class DirectoryUpload(ObjectUpload):
@@ -98,7 +94,6 @@ class DirectoryUpload(ObjectUpload):
         self._directory_fd = directory_fd
         self._partial_name = partial_name
         self._file = os.fdopen(descriptor, "wb", buffering=0)
-        self._flushed_bytes = 0
         self._is_closed = False
 
     def write(self, data: bytes) -> None:
@@ -109,18 +104,13 @@ class DirectoryUpload(ObjectUpload):
             view = memoryview(data)
             while view:
                 view = view[self._file.write(view) :]
+            write_back_early(self._file, len(data))
             if (self.sent + len(data)) // _SYNC_INTERVAL_BYTES > self.sent // _SYNC_INTERVAL_BYTES:
                 os.fdatasync(self._file.fileno())
         except OSError as error:
             self.abort()
             raise self._store.to_store_error(f"write {self._key} after {self.sent} bytes", error) from error
         self.sent += len(data)
-        if self.sent - self._flushed_bytes >= _WRITE_BACK_BYTES:
-            # For pages that are not on the disk yet, this only starts writing them (mm/fadvise.c) and does not wait.
-            os.posix_fadvise(
-                self._file.fileno(), self._flushed_bytes, self.sent - self._flushed_bytes, os.POSIX_FADV_DONTNEED
-            )
-            self._flushed_bytes = self.sent
 
     def commit(self, sha256: str) -> str:
         """Flush the file to the disk, verify it by reading it back, and give it its final name."""
