@@ -38,6 +38,8 @@ from tasks.snapshots.catalog.segments import (
     read_segment,
 )
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
+from tasks.snapshots.database.contents import append_checksum
+from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.encryption import KEYS, RECIPIENTS
@@ -478,3 +480,19 @@ def test_a_revision_without_a_time_is_newer_than_the_last_state_before_it(store:
     early_base, late_base = add_base_snapshot(store, NOW - 60 * MINUTE, 50), add_base_snapshot(store, NOW, 400)
     for text in ("at revision 130", f"{late_base}@130"):
         assert select(store, text).as_of == select(store, early_base).as_of
+
+
+def test_a_database_that_no_change_was_replayed_into_is_compared_with_its_manifest(
+    store: DirectoryStore, tmp_path: Path
+) -> None:
+    path = create_empty_database(tmp_path / "db")
+    with BoltEditor(path) as editor:
+        editor.replace(b"key", make_changes(90, 100, NOW).records)
+        editor.commit()
+    append_checksum(path)
+    add_base_snapshot(store, NOW - 25 * MINUTE, 100, data=path.read_bytes(), db_sha256="0" * 64)
+    add_segments(store, make_changes(100, 100, NOW - 25 * MINUTE, ended=NOW.timestamp()))
+    entry = select(store, at_time(NOW - 10 * MINUTE))
+    assert entry.recovery_target
+    with pytest.raises(SnapshotDamaged, match="differs from the database that was captured"):
+        download_snapshot(entry, store, None, tmp_path / "back.db")
