@@ -180,6 +180,7 @@ class RestoreReport(PlannedReport):
     missing: list[str] = Field(default_factory=list)
     """Hosts that stopped responding, and lack the data."""
     cluster_argument: RenderOnly[str]
+    left_out: RenderOnly[tuple[str, ...]] = ()  # hosts that were declared dead
     apply_command: RenderOnly[str | Message] = ""
     data_description: RenderOnly[str] = ""
     has_api_servers: RenderOnly[bool] = False
@@ -248,11 +249,16 @@ class RestoreReport(PlannedReport):
         yield from render_api_endpoint(self.api_endpoint)
         yield from render_failed_hooks(self.hooks_failed, self.cluster_argument)
         yield from self._render_failed_api_servers()
+        yield from self._render_hosts_without_data()
+
+    def _render_hosts_without_data(self) -> Iterator[Block]:
         if self.missing:
             yield Text(f"{', '.join(self.missing)} stopped responding, and lacks the restored data", "error")
-            yield CommandLine(
-                Command("check-cluster", cluster=self.cluster_argument), "when it is back, this says how to add it"
-            )
+        if self.left_out:
+            yield Text(f"restored without {', '.join(self.left_out)}, so it survives fewer failures", "warning")
+        if self.missing or self.left_out:
+            check = Command("check-cluster", cluster=self.cluster_argument)
+            yield CommandLine(check, "when a host is back or replaced, this says how to add it")
 
     def _describe_outage(self) -> str:
         if self.seconds_until_writable is None:
@@ -370,6 +376,7 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         api_endpoint=api_endpoint,
         has_api_servers=bool(find_api_servers(restore.cluster, restore.state.facts)),
         missing=list(outcome.lost_hosts),
+        left_out=restore.request.lost_hosts,
         cluster_argument=restore.cluster.cli_argument,
         data_description=describe_restored_data(restore),
     )

@@ -252,15 +252,18 @@ def _fetch_from_member(
 ) -> FetchedSource:
     """Store a snapshot of a running member, and fetch it."""
     cluster, timeline_number = state.cluster, state.member(member.name).etcd or state.member(member.name).runs
+    data_dir = state.facts[member.name].data_dir
+    # Without a leader, it may have received nothing for days. Like a stopped member, it is dated by its last write.
+    last_write_time = 0.0 if member.has_leader else data_dir.database_written
     source = RestoreSource(
-        name=f"{member.name}:{state.facts[member.name].data_dir.path}",
+        name=f"{member.name}:{data_dir.path}",
         path=None,
         bytes=member.db_bytes,
         sha256="",
         has_checksum=True,
         revision=member.revision,
         keys=None,
-        taken_at=time.time(),
+        taken_at=last_write_time or time.time(),
         timeline=timeline_number,
     )
     if plan_only:
@@ -271,7 +274,8 @@ def _fetch_from_member(
     if snapshot_id := _try_to_store(
         cluster, lambda: take_snapshot(only_member, timeline, "safety", "before a restore").manifest.id
     ):
-        return fetch_source(cluster, replace(choice, snapshot=snapshot_id, data_dir=""), accept, scratch)
+        fetched = fetch_source(cluster, replace(choice, snapshot=snapshot_id, data_dir=""), accept, scratch)
+        return replace(fetched, source=replace(fetched.source, taken_at=last_write_time or fetched.source.taken_at))
     path = scratch / f"member-{member.name}.db"
     save_snapshot(only_member, path)
     return read_unstored_source(cluster, path, replace(source, version=member.version))

@@ -189,3 +189,30 @@ def test_a_member_with_other_data_is_rebuilt_although_a_learner_is_listed(lab: L
     product.follow_advice()
     assert_healthy(hosts)
     assert {etcdctl(host, "get precious --print-value-only") for host in hosts} == {"good-value\n"}
+
+
+@pytest.mark.extended  # a cluster of its own
+def test_a_lost_host_is_left_out_of_a_restore_and_replaced_at_a_new_address(
+    lab: Lab, make_product: MakeProduct
+) -> None:
+    """The survivor runs without a leader, so its data is as old as its last write."""
+    survivor, emptied, lost, new = lab.boot_fresh_hosts(4)
+    product = bootstrap_with_store(make_product(), [survivor, emptied, lost], ssh={"connect_timeout": 3}).product
+    etcdctl(survivor, "put kept after-the-backup")
+    lost.reset()
+    lose_data(emptied)
+    wait_until("the survivor has no leader", lambda: "no leader" in etcdctl(survivor, "endpoint status"), 30)
+    survivor.exec(f"touch -d '2026-01-02 03:04:05 UTC' {data_dir(survivor)}/member/snap/db")
+    restore = ("disaster-restore", "--dead", lost.name)
+    assert "the state of 2026-01-02 03:04:05 UTC" in product.run_ok(*restore, "--plan", as_json=False).output
+    report = product.run_ok(*restore, *CONFIRM, as_json=False).stdout
+    assert "the state of 2026-01-02 03:04:05 UTC" in report
+    assert f"how to add it: etcd-flows check-cluster {product.file}" in report
+
+    content = yaml.safe_load(product.file.read_text())
+    content["hosts"][2] = new.ssh_spec() | {"name": lost.name}
+    product.write(content)
+    (command,) = product.follow_advice()
+    assert f"replace-member {product.file} {lost.name}" in command
+    assert sorted(member_ids(new)) == [survivor.name, emptied.name, lost.name]
+    assert etcdctl(new, "get kept --print-value-only") == "after-the-backup\n"
