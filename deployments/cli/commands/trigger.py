@@ -189,7 +189,7 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
     remedy = (
         f"did you mean {similar[0]}?"
         if similar
-        else Message("after adding a cluster file: ", Command("deploy", cluster=NO_CLUSTER))
+        else Message("after adding its file, or settings that this flow needs: ", Command("deploy", cluster=NO_CLUSTER))
     )
     raise InputError(f"{flow} is not deployed for {cluster_name}", remedy=remedy)
 
