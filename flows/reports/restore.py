@@ -255,7 +255,7 @@ class RestoreReport(PlannedReport):
         if self.missing:
             yield Text(f"{', '.join(self.missing)} stopped responding, and lacks the restored data", "error")
         if self.left_out:
-            yield Text(f"restored without {', '.join(self.left_out)}, so it survives fewer failures", "warning")
+            yield Text(f"without {', '.join(self.left_out)}, the cluster survives fewer failures", "warning")
         if self.missing or self.left_out:
             check = Command("check-cluster", cluster=self.cluster_argument)
             yield CommandLine(check, "when a host is back or replaced, this says how to add it")

@@ -33,7 +33,7 @@ from tasks.install.identity import find_cluster_uuid, timeline_to_sign
 from tasks.messages import Message, Options
 from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
-from tasks.output.units import plural
+from tasks.output.units import format_time, plural
 from tasks.overrides import Override
 from tasks.restore.comparison import compare_only_head
 from tasks.restore.fetch_source import (
@@ -58,6 +58,9 @@ from tasks.timelines.inventory import DataCopy, Inventory
 
 #: Number of copies from before earlier restores that are offered, too, if the operator has to choose.
 _MAX_GIVEN_UP_CHOICES = 3
+
+#: Seconds since the last write of a member without a leader, from which on the plan mentions that write.
+_MIN_NOTED_AGE_SECONDS = 60
 
 
 def select_restore_source(
@@ -252,33 +255,40 @@ def _fetch_from_member(
 ) -> FetchedSource:
     """Store a snapshot of a running member, and fetch it."""
     cluster, timeline_number = state.cluster, state.member(member.name).etcd or state.member(member.name).runs
-    data_dir = state.facts[member.name].data_dir
-    # Without a leader, it may have received nothing for days. Like a stopped member, it is dated by its last write.
-    last_write_time = 0.0 if member.has_leader else data_dir.database_written
     source = RestoreSource(
-        name=f"{member.name}:{data_dir.path}",
+        name=f"{member.name}:{state.facts[member.name].data_dir.path}",
         path=None,
         bytes=member.db_bytes,
         sha256="",
         has_checksum=True,
         revision=member.revision,
         keys=None,
-        taken_at=last_write_time or time.time(),
+        taken_at=time.time(),
         timeline=timeline_number,
     )
+    notes = _list_notes_on_age(state, member)
     if plan_only:
         planned = add_store_contents(cluster, replace(source, name=f"data of {member.name}"))
-        return replace(planned, planned_origin=source.name)
+        return replace(planned, notes=notes, planned_origin=source.name)
     timeline = timeline_to_sign(cluster, state.facts, state.find_timeline(timeline_number))
     only_member = cluster.with_only_hosts([member.name])
     if snapshot_id := _try_to_store(
         cluster, lambda: take_snapshot(only_member, timeline, "safety", "before a restore").manifest.id
     ):
         fetched = fetch_source(cluster, replace(choice, snapshot=snapshot_id, data_dir=""), accept, scratch)
-        return replace(fetched, source=replace(fetched.source, taken_at=last_write_time or fetched.source.taken_at))
-    path = scratch / f"member-{member.name}.db"
-    save_snapshot(only_member, path)
-    return read_unstored_source(cluster, path, replace(source, version=member.version))
+    else:
+        path = scratch / f"member-{member.name}.db"
+        save_snapshot(only_member, path)
+        fetched = read_unstored_source(cluster, path, replace(source, version=member.version))
+    return replace(fetched, notes=(*notes, *fetched.notes))
+
+
+def _list_notes_on_age(state: ClusterState, member: MemberStatus) -> tuple[str, ...]:
+    """A member's data is dated by when it is read. But without a leader, it may have received nothing for days."""
+    last_write_time = state.facts[member.name].data_dir.database_written
+    if member.has_leader or not last_write_time or time.time() - last_write_time < _MIN_NOTED_AGE_SECONDS:
+        return ()
+    return (f"{member.name} has no leader, and has written nothing since {format_time(last_write_time)}",)
 
 
 def _fetch_from_copy(

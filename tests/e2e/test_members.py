@@ -195,7 +195,7 @@ def test_a_member_with_other_data_is_rebuilt_although_a_learner_is_listed(lab: L
 def test_a_lost_host_is_left_out_of_a_restore_and_replaced_at_a_new_address(
     lab: Lab, make_product: MakeProduct
 ) -> None:
-    """The survivor runs without a leader, so its data is as old as its last write."""
+    """The survivor runs without a leader, so its data may be old."""
     survivor, emptied, lost, new = lab.boot_fresh_hosts(4)
     product = bootstrap_with_store(make_product(), [survivor, emptied, lost], ssh={"connect_timeout": 3}).product
     etcdctl(survivor, "put kept after-the-backup")
@@ -204,10 +204,11 @@ def test_a_lost_host_is_left_out_of_a_restore_and_replaced_at_a_new_address(
     wait_until("the survivor has no leader", lambda: "no leader" in etcdctl(survivor, "endpoint status"), 30)
     survivor.exec(f"touch -d '2026-01-02 03:04:05 UTC' {data_dir(survivor)}/member/snap/db")
     restore = ("disaster-restore", "--dead", lost.name)
-    assert "the state of 2026-01-02 03:04:05 UTC" in product.run_ok(*restore, "--plan", as_json=False).output
-    report = product.run_ok(*restore, *CONFIRM, as_json=False).stdout
-    assert "the state of 2026-01-02 03:04:05 UTC" in report
-    assert f"how to add it: etcd-flows check-cluster {product.file}" in report
+    age_note = "has written nothing since 2026-01-02 03:04:05 UTC"
+    assert age_note in product.run_ok(*restore, "--plan", as_json=False).output
+    restore_output = product.run_ok(*restore, *CONFIRM, as_json=False).output
+    assert age_note in restore_output
+    assert f"how to add it: etcd-flows check-cluster {product.file}" in restore_output
 
     content = yaml.safe_load(product.file.read_text())
     content["hosts"][2] = new.ssh_spec() | {"name": lost.name}
