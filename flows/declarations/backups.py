@@ -218,7 +218,7 @@ class DisasterRestore(FlowOptions):
     )
     from_data_dir: str = option(
         "Restore a data directory, or a copy of member/snap/db, instead of a snapshot: HOST:PATH, or a path on the "
-        "machine where the flow runs. Without a store, this is how a restore is undone.",
+        "machine where the flow runs. This undoes a restore whose previous data is in no snapshot.",
         "",
         metavar="HOST:PATH",
     )

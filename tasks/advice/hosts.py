@@ -247,7 +247,10 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
         first_step = list_rejoin_steps(state, names[0])[0]
         if_lost = Message(f"If {names[0]} is permanently lost: ", first_step.text)
         return advice.with_alternatives(replace(first_step, text=if_lost))
-    text = f"If {names[0]} is permanently lost, write a new machine's address into the cluster file, and rebuild it"
+    text = (
+        f"If {names[0]} is permanently lost, put a new machine in its place, update its entry in the cluster file, "
+        "and rebuild the member"
+    )
     command = cluster.member_change_command("replace-member", names[0])
     return advice.with_alternatives(NextStep("new-machine", text, command, names[:1]))
 

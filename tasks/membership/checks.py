@@ -40,7 +40,7 @@ def check_host_reachable(state: ClusterState, host: Host) -> None:
         Refused: It has not.
     """
     if error := state.host_errors.get(host.name):
-        if_lost = "write the address of a new machine into the cluster file; nothing has to be installed on it"
+        if_lost = "put a new machine in its place; if its address differs, update its entry in the cluster file"
         remedy = error.or_else(if_lost).remedy or if_lost
         raise Refused("its host is unavailable", host=host.name, remedy=remedy).caused_by(error)
 

@@ -455,6 +455,7 @@ def exercise_serve(site: ServeSite, etcd_release_dir: Path) -> None:
     invalid_run = site.run("trigger", "snapshot-backup", "alpha", "-p", "kind=odd")
     assert invalid_run.returncode == 2
     assert "'odd' is not one of" in invalid_run.stderr
+    assert "its cluster file lacks something" in site.run("trigger", "enable-monitoring", "alpha").stderr
 
     site.python(ADD_NEAR_SCHEDULE, "soon")
     until = time.monotonic() + 240

@@ -183,14 +183,14 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
     for deployment in read_registered_deployments(client, [cluster_name, SHARED_DEPLOYMENT_TAG], flow).values():
         if deployment.runs_for(cluster_name):
             return deployment
-    deployments = read_registered_deployments(client, None, flow).values()
+    deployments = read_registered_deployments(client, None).values()
     clusters = {name for deployment in deployments for name in (deployment.cluster_name, *deployment.shared_clusters)}
-    similar = difflib.get_close_matches(cluster_name, clusters, 1)
-    remedy = (
-        f"did you mean {similar[0]}?"
-        if similar
-        else Message("after adding its file, or settings that this flow needs: ", Command("deploy", cluster=NO_CLUSTER))
-    )
+    if cluster_name in clusters:
+        remedy = f"its cluster file lacks something that this flow needs; to see what, run {flow} in a terminal"
+    elif similar := difflib.get_close_matches(cluster_name, clusters, 1):
+        remedy = f"did you mean {similar[0]}?"
+    else:
+        remedy = Message("after adding a cluster file: ", Command("deploy", cluster=NO_CLUSTER))
     raise InputError(f"{flow} is not deployed for {cluster_name}", remedy=remedy)
 
 
