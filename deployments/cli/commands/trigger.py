@@ -185,12 +185,13 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
             return deployment
     deployments = read_registered_deployments(client, None).values()
     clusters = {name for deployment in deployments for name in (deployment.cluster_name, *deployment.shared_clusters)}
+    deploy = Command("deploy", cluster=NO_CLUSTER)
     if cluster_name in clusters:
-        remedy = f"its cluster file lacks something that this flow needs; to see what, run {flow} in a terminal"
+        remedy = Message("if its cluster file lacks something that this flow needs, add that; then run: ", deploy)
     elif similar := difflib.get_close_matches(cluster_name, clusters, 1):
         remedy = f"did you mean {similar[0]}?"
     else:
-        remedy = Message("after adding a cluster file: ", Command("deploy", cluster=NO_CLUSTER))
+        remedy = Message("after adding a cluster file: ", deploy)
     raise InputError(f"{flow} is not deployed for {cluster_name}", remedy=remedy)
 
 
