@@ -60,6 +60,8 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("new-address 1; empty 2", marks=pytest.mark.extended),
         pytest.param("take-port 1; freeze 2; copy-neighbor 2", marks=pytest.mark.extended),
         pytest.param("start-by-hand 1; add-stranger; empty 2", marks=pytest.mark.extended),
+        # Without a quorum, the copy is stopped by hand; after the partition, TCP needs a while to send again.
+        pytest.param("copy-neighbor 2; partition 1 2", marks=pytest.mark.extended),
         # Members differ whose databases are too large for a full hash.
         pytest.param("large; compactions; partition 3; reset 1 2", marks=pytest.mark.extended),
         # A large cluster has all data of the newest snapshot.

@@ -24,6 +24,8 @@ MAX_COMMANDS = 5
 _PATIENCE_SECONDS = 20
 #: How much longer to wait if that is the advice: for as long as it says that a lock can outlast its run.
 _LOCK_SECONDS = 120
+#: Members keep their connections during a partition, and TCP waits ever longer before it sends again (TCP_RTO_MAX).
+_RETRANSMISSION_SECONDS = 120
 #: Exit codes of a command that has changed nothing, because of its input or a safety check.
 REFUSED = (2, 3)
 #: A command in a sentence ends at a punctuation mark.
@@ -48,6 +50,7 @@ class ReportedAdvice:
         commands: The advised commands, of which the operator runs one.
         requests: The name of the diagnosis, and the kinds of its steps and alternatives.
         patience: For how many seconds the operator checks again if there is nothing to do.
+        copies_to_stop: The hosts on which etcd is to be stopped first, since it acts as another member.
     """
 
     is_healthy: bool
@@ -55,6 +58,7 @@ class ReportedAdvice:
     commands: list[Words]
     requests: frozenset[str] = frozenset()
     patience: int = _PATIENCE_SECONDS
+    copies_to_stop: tuple[str, ...] = ()
 
 
 class Operator:
@@ -73,6 +77,7 @@ class Operator:
         self._typed_count = 0
         self._failed_commands: list[Words] = []  # since the last one that has succeeded, or the last repair
         self._late_fault: Pause | None = None  # until it has occurred
+        self._connected_at = 0.0  # by when the members notice that the network was repaired; monotonic seconds
 
     def expect_fault(self, late_fault: Pause) -> None:
         """Let a fault occur at its point of the first advised command that gets that far; otherwise at the end."""
@@ -111,7 +116,7 @@ class Operator:
                 command, pending_fault = self._chance.choice(untried_commands or commands), self._late_fault
                 if not self._run_with_choices(command) and self._late_fault is pending_fault:
                     refused_command = command
-            elif time.monotonic() < idle_since + advice.patience:
+            elif time.monotonic() < max(idle_since + advice.patience, self._connected_at):
                 time.sleep(3)
                 continue
             else:
@@ -143,6 +148,8 @@ class Operator:
         if report["diagnosis"] == "locked":
             time.sleep(10)
             return ReportedAdvice(False, "", [], patience=_PATIENCE_SECONDS + _LOCK_SECONDS)
+        if report["diagnosis"] == "member-copied" and report["steps"][0]["kind"] == "stop":
+            return ReportedAdvice(False, "", [], copies_to_stop=tuple(report["steps"][0]["members"]))
         text = ""
         if not report["command"]:
             errors = [finding for finding in report["findings"] if finding["level"] == "error"]
@@ -160,6 +167,9 @@ class Operator:
 
     def _repair_or_give_up(self, advice: ReportedAdvice) -> list[Words] | None:
         """Apply the manual repairs in the advice, and return None; if there are none, return its commands."""
+        if advice.copies_to_stop:
+            self._stop_copies(advice.copies_to_stop)
+            return None
         repairs = self._find_repairs(advice.text, advice.requests)
         if not repairs:
             return advice.commands
@@ -184,7 +194,14 @@ class Operator:
             self._site.note(f"by hand: {repair.description}")
             self._recorder.apply_fault(OutsideChange(), repair.apply)
             self._site.repairs.remove(repair)
+            if "connect" in repair.asked_by:
+                self._connected_at = time.monotonic() + _RETRANSMISSION_SECONDS
             self._failed_commands = []
+
+    def _stop_copies(self, names: tuple[str, ...]) -> None:
+        self._site.note(f"by hand: stop etcd on {', '.join(names)}")
+        hosts = [host for host in self._site.hosts if host.name in names]
+        self._recorder.apply_fault(OutsideChange(), partial(self._site.stop_members, hosts))
 
     def _replace_unreachable_hosts(self) -> None:
         for host in self._site.hosts:
