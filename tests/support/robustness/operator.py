@@ -78,6 +78,7 @@ class Operator:
         self._failed_commands: list[Words] = []  # since the last one that has succeeded, or the last repair
         self._late_fault: Pause | None = None  # until it has occurred
         self._connected_at = 0.0  # by when the members notice that the network was repaired; monotonic seconds
+        self._stop_count = 0
 
     def expect_fault(self, late_fault: Pause) -> None:
         """Let a fault occur at its point of the first advised command that gets that far; otherwise at the end."""
@@ -148,7 +149,7 @@ class Operator:
         if report["diagnosis"] == "locked":
             time.sleep(10)
             return ReportedAdvice(False, "", [], patience=_PATIENCE_SECONDS + _LOCK_SECONDS)
-        if report["diagnosis"] == "member-copied" and report["steps"][0]["kind"] == "stop":
+        if report["diagnosis"] == "member-copied" and not report["command"]:  # the only step is to stop it
             return ReportedAdvice(False, "", [], copies_to_stop=tuple(report["steps"][0]["members"]))
         text = ""
         if not report["command"]:
@@ -199,6 +200,9 @@ class Operator:
             self._failed_commands = []
 
     def _stop_copies(self, names: tuple[str, ...]) -> None:
+        self._stop_count += 1
+        if self._stop_count > MAX_COMMANDS:
+            raise Violation(Rule.ADVICE_ENDS, f"etcd is to be stopped yet again on {', '.join(names)}")
         self._site.note(f"by hand: stop etcd on {', '.join(names)}")
         hosts = [host for host in self._site.hosts if host.name in names]
         self._recorder.apply_fault(OutsideChange(), partial(self._site.stop_members, hosts))
