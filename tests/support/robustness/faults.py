@@ -32,6 +32,8 @@ _DROP_IN = "/etc/systemd/system/etcd.service.d/by-hand.conf"
 _REMOVE_DROP_IN = f"rm -f {_DROP_IN}; systemctl daemon-reload"
 #: The phrases in errors that ask the operator to repair unreachable hosts.
 UNREACHABLE = r"unreachable|bring .* back|no host responds"
+#: The kinds of steps that do. A new machine is switched on and plugged in, too.
+_HOST_STEPS = ("bring-back", "new-machine")
 
 
 def _get_data_dir(site: Site) -> str:
@@ -64,7 +66,7 @@ def power_off(site: Site, hosts: list[LabHost]) -> None:
     """Cut the power; the hosts stay off."""
     run_on_hosts(hosts, LabHost.power_cut)
     site.repairs.append(
-        Repair("switch the hosts on", ("bring-back",), UNREACHABLE, partial(run_on_hosts, hosts, site.switch_on))
+        Repair("switch the hosts on", _HOST_STEPS, UNREACHABLE, partial(run_on_hosts, hosts, site.switch_on))
     )
 
 
@@ -119,7 +121,7 @@ def unplug(site: Site, hosts: list[LabHost]) -> None:
     """Disconnect the hosts from the network."""
     run_on_hosts(hosts, LabHost.disconnect)
     site.unplugged.update(host.name for host in hosts)
-    site.repairs.append(Repair("plug the hosts in", ("bring-back",), UNREACHABLE, partial(_reconnect, site, hosts)))
+    site.repairs.append(Repair("plug the hosts in", _HOST_STEPS, UNREACHABLE, partial(_reconnect, site, hosts)))
 
 
 def _reconnect(site: Site, hosts: list[LabHost]) -> None:

@@ -6,8 +6,10 @@ import random
 import re
 import shlex
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 from tests.support.cli.cluster_cli import CliResult, join_advice, list_alternatives
 from tests.support.robustness.client import RecordingClient
@@ -42,6 +44,14 @@ def find_commands(text: str) -> list[Words]:
 
 
 @dataclass(frozen=True)
+class ManualStep:
+    """An advised step that has no command, and that is not the repair of a lasting fault."""
+
+    description: str
+    apply: Callable[[], object]
+
+
+@dataclass(frozen=True)
 class ReportedAdvice:
     """The advice of ``check-cluster --json``.
 
@@ -50,7 +60,7 @@ class ReportedAdvice:
         commands: The advised commands, of which the operator runs one.
         requests: The name of the diagnosis, and the kinds of its steps and alternatives.
         patience: For how many seconds the operator checks again if there is nothing to do.
-        copies_to_stop: The hosts on which etcd is to be stopped first, since it acts as another member.
+        manual_step: What is to be done by hand before anything else.
     """
 
     is_healthy: bool
@@ -58,7 +68,7 @@ class ReportedAdvice:
     commands: list[Words]
     requests: frozenset[str] = frozenset()
     patience: int = _PATIENCE_SECONDS
-    copies_to_stop: tuple[str, ...] = ()
+    manual_step: ManualStep | None = None
 
 
 class Operator:
@@ -78,7 +88,7 @@ class Operator:
         self._failed_commands: list[Words] = []  # since the last one that has succeeded, or the last repair
         self._late_fault: Pause | None = None  # until it has occurred
         self._connected_at = 0.0  # by when the members notice that the network was repaired; monotonic seconds
-        self._stop_count = 0
+        self._manual_step_count = 0
 
     def expect_fault(self, late_fault: Pause) -> None:
         """Let a fault occur at its point of the first advised command that gets that far; otherwise at the end."""
@@ -149,10 +159,10 @@ class Operator:
         if report["diagnosis"] == "locked":
             time.sleep(10)
             return ReportedAdvice(False, "", [], patience=_PATIENCE_SECONDS + _LOCK_SECONDS)
-        if report["diagnosis"] == "member-copied" and not report["command"]:  # the only step is to stop it
-            return ReportedAdvice(False, "", [], copies_to_stop=tuple(report["steps"][0]["members"]))
         text = ""
         if not report["command"]:
+            if manual_step := self._find_manual_step(report):
+                return ReportedAdvice(False, "", [], manual_step=manual_step)
             errors = [finding for finding in report["findings"] if finding["level"] == "error"]
             text = "".join(f"{finding['text']}: {finding['remedy']}\n" for finding in errors)
             self._site.note(f"  {' | '.join(text.splitlines())}")
@@ -166,10 +176,21 @@ class Operator:
         commands = [words for words in commands if words[0] != "check-cluster"]
         return ReportedAdvice(report["ok"], text, commands, frozenset(requests))
 
+    def _find_manual_step(self, report: dict[str, Any]) -> ManualStep | None:
+        """Return what a report without a command asks the operator to do with the members' processes."""
+        site = self._site
+        if report["diagnosis"] == "member-copied":
+            names = report["steps"][0]["members"]
+            hosts = [host for host in site.hosts if host.name in names]
+            return ManualStep(f"stop etcd on {', '.join(names)}", partial(site.stop_members, hosts))
+        if report["diagnosis"] == "member-misnamed":
+            return ManualStep("restart the members one by one", site.restart_serving_members)
+        return None
+
     def _repair_or_give_up(self, advice: ReportedAdvice) -> list[Words] | None:
         """Apply the manual repairs in the advice, and return None; if there are none, return its commands."""
-        if advice.copies_to_stop:
-            self._stop_copies(advice.copies_to_stop)
+        if advice.manual_step:
+            self._take_manual_step(advice.manual_step)
             return None
         repairs = self._find_repairs(advice.text, advice.requests)
         if not repairs:
@@ -178,7 +199,7 @@ class Operator:
         if hosts_are_lost and (commands := [words for words in advice.commands if "--dead" in words]):
             self._apply([repair for repair in repairs if repair.cue != UNREACHABLE])
             return commands
-        if hosts_are_lost and "new-machine" in advice.requests:
+        if "new-machine" in advice.requests and (hosts_are_lost or "bring-back" not in advice.requests):
             self._replace_unreachable_hosts()
         self._apply(repairs)
         return None
@@ -199,13 +220,12 @@ class Operator:
                 self._connected_at = time.monotonic() + _RETRANSMISSION_SECONDS
             self._failed_commands = []
 
-    def _stop_copies(self, names: tuple[str, ...]) -> None:
-        self._stop_count += 1
-        if self._stop_count > MAX_COMMANDS:
-            raise Violation(Rule.ADVICE_ENDS, f"etcd is to be stopped yet again on {', '.join(names)}")
-        self._site.note(f"by hand: stop etcd on {', '.join(names)}")
-        hosts = [host for host in self._site.hosts if host.name in names]
-        self._recorder.apply_fault(OutsideChange(), partial(self._site.stop_members, hosts))
+    def _take_manual_step(self, step: ManualStep) -> None:
+        self._manual_step_count += 1
+        if self._manual_step_count > MAX_COMMANDS:
+            raise Violation(Rule.ADVICE_ENDS, f"the next step by hand would be: {step.description}")
+        self._site.note(f"by hand: {step.description}")
+        self._recorder.apply_fault(OutsideChange(), step.apply)
 
     def _replace_unreachable_hosts(self) -> None:
         for host in self._site.hosts:

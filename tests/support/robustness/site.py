@@ -223,6 +223,13 @@ class Site:
             self.try_script(host, "systemctl start --no-block etcd")
             wait_for_etcd(host)
 
+    def restart_serving_members(self) -> None:
+        """Restart each member that serves, and wait until it serves again before the next one."""
+        for host in [host for host in self.hosts if host.running and is_serving(host)]:
+            self.stop_members([host])
+            self.start_members([host])
+            wait_until(f"{host.name} serves again", partial(is_serving, host), 60)
+
     def take_images(self) -> None:
         """Take new images of all hosts, one after the other."""
         self.images = self._save_images(f"history/{len(self.log)}")
