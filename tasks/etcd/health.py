@@ -86,6 +86,9 @@ _SNAPSHOT_METRICS = ("etcd_network_snapshot_receive_inflights_total", "etcd_serv
 _COMPACTION_LABELS = {"op": "Compaction", "success": "true"}
 #: Minimum number of values in a histogram: a busy minute must not decide. Peers measure about 900 round trips an hour.
 MIN_HISTOGRAM_SAMPLES = 1000
+#: The quantile that shows the network's round-trip time. The slower half of etcd's probes opens a new connection each
+#: time, which takes three round trips with TLS (source: rafthttp/transport.go, transport.NewTimeoutTransport).
+ROUND_TRIP_QUANTILE = 0.25
 
 
 @dataclass(frozen=True)
@@ -94,7 +97,7 @@ class MemberMetrics:
 
     # Seconds within which 99% of the log's writes were on disk; None if there were too few.
     fsync_p99_seconds: float | None
-    # Seconds within which half of the messages to the slowest peer were answered; None if there were too few.
+    # Seconds within which the slowest peer usually answers on an open connection; None if there were too few probes.
     round_trip_seconds: float | None
     watchers: int
     slow_watchers: int  # watchers that have not received all events, even after a second
@@ -171,7 +174,7 @@ def _parse_samples(text: str) -> MemberMetrics:
     has_compaction_hash = applied_compactions > 0 and 0 < started_compactions <= finished_compactions
     return MemberMetrics(
         _highest_quantile(histograms[_FSYNC_METRIC], 0.99),
-        _highest_quantile(histograms[_ROUND_TRIP_METRIC], 0.5),
+        _highest_quantile(histograms[_ROUND_TRIP_METRIC], ROUND_TRIP_QUANTILE),
         count("mvcc_watcher"),
         int(values.get(_SLOW_WATCHERS_METRIC, 0)),
         max(0, leases),

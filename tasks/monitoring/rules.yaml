@@ -103,13 +103,14 @@ traffic:
     description: "{{ $value }} proposals of {{ $labels.instance }} are pending: the disk or the network is too slow for the
       load, or there is no leader."
   - alert: EtcdPeersSlow
-    expr: histogram_quantile(0.99, sum by (cluster, instance, To, le)
+    # The slower half of etcd's probes opens a new connection each time, which takes three round trips with TLS.
+    expr: histogram_quantile(0.25, sum by (cluster, instance, To, le)
       (rate(etcd_network_peer_round_trip_time_seconds_bucket{<etcd>}[5m]))) > <round_trip>
     for: 10m
     severity: warning
     summary: "{{ $labels.instance }} of <name> has slow round trips to a peer"
-    description: The slowest 1% of the round trips from {{ $labels.instance }} to member {{ $labels.To }} takes
-      {{ $value | humanizeDuration }} or longer; <round_trip> s is 1.5 times the heartbeat interval.
+    description: Round trips from {{ $labels.instance }} to member {{ $labels.To }} take about
+      {{ $value | humanizeDuration }}; <round_trip> s is 1.5 times the heartbeat interval.
   - alert: EtcdPeerDisconnected
     # etcd records a round trip for each of two probes every 30 s, and every 5 s while a probe fails
     # (rafthttp/probing_status.go). etcd_network_active_peers stays 1 when packets are dropped (seen for a minute on

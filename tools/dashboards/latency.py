@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from tasks.etcd.health import ROUND_TRIP_QUANTILE
 from tools.dashboards.panels import (
     Panel,
     Query,
@@ -32,10 +33,10 @@ def _disk(
     p99, p50 = (f"{quantile(share, histogram, chosen_members(), 'instance')} >= 0" for share in (0.99, 0.5))
     limit = Query(f"vector({threshold_seconds:g})", "good disk", dashed=True)
     queries = (Query(p99, "{{instance}} p99"), Query(p50, "{{instance}} p50"), limit)
-    return time_series_panel(title, description, "s", *queries, width=12), _quantile_queries(operation, histogram)
+    return time_series_panel(title, description, "s", *queries, width=12), _duration_heatmap(operation, histogram)
 
 
-def _quantile_queries(operation: str, histogram: str) -> Panel:
+def _duration_heatmap(operation: str, histogram: str) -> Panel:
     return heatmap_panel(
         f"How long {operation} took", "Counts by duration, of all chosen members.", histogram, chosen_members()
     )
@@ -107,16 +108,16 @@ def _network() -> Sequence[Panel]:
     return (
         time_series_panel(
             "Round trips between members",
-            "From each member to another (hexadecimal id), p99; the heartbeat interval should be 0.5 to 1.5 times as "
-            "long.",
+            "From each member to another (hexadecimal id), on an open connection; the heartbeat interval should be "
+            "0.5 to 1.5 times as long.",
             "s",
             Query(
-                f"{quantile(0.99, _ROUND_TRIP, chosen_members(), 'instance', 'To')} >= 0",
+                f"{quantile(ROUND_TRIP_QUANTILE, _ROUND_TRIP, chosen_members(), 'instance', 'To')} >= 0",
                 "{{instance}} to {{To}}",
             ),
             width=12,
         ),
-        _quantile_queries("round trips", _ROUND_TRIP),
+        _duration_heatmap("round trips", _ROUND_TRIP),
         time_series_panel(
             "Bytes sent to members",
             "Sent by each member to the others.",

@@ -98,7 +98,8 @@ def healthy_series() -> dict[str, str]:
             series[f'{_ROUNDS}{{{labels}, To="e{other}"}}'] = "0+4x400"
         series |= histogram("etcd_disk_wal_fsync_duration_seconds", labels, 1000, 1, "0.004")
         series |= histogram("etcd_disk_backend_commit_duration_seconds", labels, 1000, 1, "0.016")
-        series |= histogram("etcd_network_peer_round_trip_time_seconds", labels + ', To="9f3"', 1000, 1, "0.0128")
+        # Every second probe opens a new connection, and is slow.
+        series |= histogram("etcd_network_peer_round_trip_time_seconds", labels + ', To="9f3"', 500, 500, "0.0128")
     series |= _flow_metrics()
     calls = f'{FIRST_MEMBER_LABELS}, grpc_service="etcdserverpb.KV", grpc_method="Range", grpc_type="unary"'
     series |= histogram("grpc_server_handling_seconds", calls, 1000, 1, "0.02")
@@ -212,7 +213,7 @@ CASES = (
     AlertCase(
         "EtcdPeersSlow",
         "warning",
-        histogram("etcd_network_peer_round_trip_time_seconds", FIRST_MEMBER_LABELS + ', To="9f3"', 900, 100, "0.0128"),
+        histogram("etcd_network_peer_round_trip_time_seconds", FIRST_MEMBER_LABELS + ', To="9f3"', 100, 900, "0.0128"),
         firing_at=20,
     ),
     AlertCase(

@@ -18,7 +18,8 @@ etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="0.0004"} 1900
 etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="0.8192"} 2000
 etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="+Inf"} 2000
 etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.0004"} 200
-etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.0512"} 1000
+etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.0512"} 499
+etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.2048"} 1000
 etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="+Inf"} 1000
 etcd_network_peer_round_trip_time_seconds_bucket{To="c3",le="0.0004"} 2
 etcd_network_peer_round_trip_time_seconds_bucket{To="c3",le="0.8192"} 106
@@ -31,7 +32,7 @@ etcd_debugging_lease_revoked_total 2
 
 
 def test_latencies_watchers_and_leases_are_parsed_from_the_metrics() -> None:
-    """A few slow messages, or too few messages, say nothing about the timeouts that the network needs."""
+    """A few slow probes, those on new connections, or too few say nothing about the timeouts that the network needs."""
     assert parse_member_metrics("etcd-01", TEXT) == MemberMetrics(0.064, 0.0512, 1200, 3, 10)
     assert parse_member_metrics("etcd-01", "") == MemberMetrics(None, None, 0, 0, 0)
 
