@@ -63,8 +63,9 @@ def cluster(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     return running
 
 
-def compact(hosts: list[LabHost]) -> None:
-    etcdctl(hosts[0], f"compact {read_revision(hosts[0])} --physical")
+def compact(hosts: list[LabHost], revision: int | None = None) -> None:
+    """Compact at this revision, or the current one. On a busy machine, that takes longer than etcdctl's 5 s."""
+    etcdctl(hosts[0], f"--command-timeout=50s compact {revision or read_revision(hosts[0])} --physical")
 
 
 def list_levels(report: dict[str, Any], name: str) -> list[str]:
@@ -137,7 +138,7 @@ def test_a_restore_by_hand_of_the_newest_backup_is_recognized(cluster: RunningCl
     product.run_ok("fetch", backup, str(tmp_path / "backup.db"), program=SNAPSHOTS)
     restore_by_hand(hosts, tmp_path / "backup.db")
     write_keys(hosts[0], "by-hand", 5)
-    etcdctl(hosts[0], f"compact {earlier_revision} --physical")
+    compact(hosts, earlier_revision)
     assert f"has all data of {backup}" in str(check(cluster, "healthy")["findings"])
     product.run_ok("snapshot-backup")
     product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM)
