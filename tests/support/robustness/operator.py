@@ -183,7 +183,8 @@ class Operator:
             names = report["steps"][0]["members"]
             hosts = [host for host in site.hosts if host.name in names]
             return ManualStep(f"stop etcd on {', '.join(names)}", partial(site.stop_members, hosts))
-        if report["diagnosis"] == "member-misnamed":
+        # For our own clusters, the advice has to have a command.
+        if report["diagnosis"] == "member-misnamed" and site.is_existing and report["steps"][0]["kind"] == "fix":
             return ManualStep("restart the members one by one", site.restart_serving_members)
         return None
 
@@ -199,10 +200,12 @@ class Operator:
         if hosts_are_lost and (commands := [words for words in advice.commands if "--dead" in words]):
             self._apply([repair for repair in repairs if repair.cue != UNREACHABLE])
             return commands
-        if "new-machine" in advice.requests and (hosts_are_lost or "bring-back" not in advice.requests):
+        # After `--dead`, the advice is to keep those machines wiped, and to add new ones.
+        were_given_up = "new-machine" in advice.requests and "bring-back" not in advice.requests
+        if were_given_up or (hosts_are_lost and "new-machine" in advice.requests):
             self._replace_unreachable_hosts()
         self._apply(repairs)
-        return None
+        return advice.commands if were_given_up else None
 
     def _find_repairs(self, text: str, requests: frozenset[str] = frozenset()) -> list[Repair]:
         return [

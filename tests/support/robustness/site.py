@@ -22,7 +22,7 @@ import yaml
 
 from tasks.config.release import DEFAULT_ETCD_VERSION
 from tests.lab.hosts import DiskImage, LabHost
-from tests.lab.system import wait_until
+from tests.lab.system import LabError, wait_until
 from tests.support.cli.cluster_cli import CLI, PAUSED_CLI, TIMEOUT, CliResult, ClusterCli
 from tests.support.robustness.other_tool import install_with_other_tool
 from tests.support.robustness.rules import Rule, Violation
@@ -224,11 +224,18 @@ class Site:
             wait_for_etcd(host)
 
     def restart_serving_members(self) -> None:
-        """Restart each member that serves, and wait until it serves again before the next one."""
+        """Restart each member that serves, and wait until it serves again before the next one.
+
+        Raises:
+            Violation: One does not return, so that the advice to restart it has made things worse.
+        """
         for host in [host for host in self.hosts if host.running and is_serving(host)]:
             self.stop_members([host])
             self.start_members([host])
-            wait_until(f"{host.name} serves again", partial(is_serving, host), 60)
+            try:
+                wait_until(f"{host.name} serves again after the advised restart", partial(is_serving, host), 60)
+            except LabError as error:
+                raise Violation(Rule.ADVICE_ENDS, str(error)) from error
 
     def take_images(self) -> None:
         """Take new images of all hosts, one after the other."""
