@@ -28,7 +28,8 @@ def member_metrics_findings(cluster: Cluster, metrics_by_member: Mapping[str, Me
             remedy = "use a faster disk: the leader can't send heartbeats in time, so members may elect a new one"
             yield Finding("warning", "disk latency", text, name, remedy)
         round_trip = metrics.round_trip_seconds
-        if round_trip is not None and (round_trip > heartbeat or 10 * round_trip > election):
+        # It is the limit of a bucket of the histogram, which starts at half of that.
+        if round_trip is not None and round_trip / 2 > min(heartbeat, election / 10):
             is_healthy = False
             text = f"its messages to another member usually take up to {round_trip * 1000:.0f} ms"
             settings = (
@@ -47,5 +48,11 @@ def member_metrics_findings(cluster: Cluster, metrics_by_member: Mapping[str, Me
     if is_healthy and metrics_by_member:
         watchers = sum(metrics.watchers for metrics in metrics_by_member.values())
         leases = max(metrics.leases for metrics in metrics_by_member.values())
-        text = "disk and network have been fast enough for the heartbeat since etcd was started"
-        yield Finding("ok", "latency", f"{text}; watchers: {watchers}, leases: {leases}")
+        disks = _describe_speed([metrics.fsync_p99_seconds for metrics in metrics_by_member.values()])
+        network = _describe_speed([metrics.round_trip_seconds for metrics in metrics_by_member.values()])
+        text = f"since etcd was started, disks: {disks}, network: {network}; watchers: {watchers}, leases: {leases}"
+        yield Finding("ok", "latency", text)
+
+
+def _describe_speed(measurements: list[float | None]) -> str:
+    return "too few samples" if None in measurements else "fast enough"

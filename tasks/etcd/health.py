@@ -84,7 +84,7 @@ _SLOW_WATCHERS_METRIC = "etcd_debugging_mvcc_slow_watcher_total"
 _APPLIED_REQUESTS_METRIC = "etcd_server_apply_duration_seconds_count"
 _SNAPSHOT_METRICS = ("etcd_network_snapshot_receive_inflights_total", "etcd_server_snapshot_apply_in_progress_total")
 _COMPACTION_LABELS = {"op": "Compaction", "success": "true"}
-#: Minimum number of values in a histogram: a busy minute must not decide. Peers measure about 900 round trips an hour.
+#: Minimum number of values in a histogram: a busy minute must not decide. Peers measure 240 round trips an hour.
 MIN_HISTOGRAM_SAMPLES = 1000
 #: The quantile that shows the network's round-trip time. The slower half of etcd's probes opens a new connection each
 #: time, which takes three round trips with TLS (source: rafthttp/transport.go, transport.NewTimeoutTransport).

@@ -43,7 +43,8 @@ def test_latencies_watchers_and_leases_are_parsed_from_the_metrics() -> None:
         (MemberMetrics(0.016, 0.001, 5, 0, 1), ["latency"]),
         (MemberMetrics(None, None, 0, 0, 0), ["latency"]),
         (MemberMetrics(0.256, 0.001, 5, 0, 1), ["disk latency"]),
-        (MemberMetrics(0.004, 0.2, 5, 0, 1), ["network latency"]),
+        (MemberMetrics(0.004, 0.1024, 5, 0, 1), ["latency"]),  # between 51 and 102 ms
+        (MemberMetrics(0.004, 0.2048, 5, 0, 1), ["network latency"]),
         (MemberMetrics(0.004, 0.001, 5, 2, 1), ["watchers"]),
     ],
 )
@@ -51,3 +52,8 @@ def test_slow_disks_networks_and_watchers_are_reported_with_a_remedy(vitals: Mem
     findings = list(member_metrics_findings(specs.make_cluster(), {"etcd-01": vitals}))
     assert [finding.check for finding in findings] == checks
     assert all(finding.remedy for finding in findings if finding.level != "ok")
+
+
+def test_what_was_not_measured_is_not_called_fast_enough() -> None:
+    (finding,) = member_metrics_findings(specs.make_cluster(), {"etcd-01": MemberMetrics(0.004, None, 0, 0, 0)})
+    assert "disks: fast enough, network: too few samples" in str(finding.text)
