@@ -107,7 +107,8 @@ def test_a_full_quota_and_a_lost_quorum_are_noticed(scraped: ScrapedMembers) -> 
     with members[0].client() as client:
         with pytest.raises(EtcdFlowsError, match="space"):
             _fill(client)
-        server.wait_until(lambda: len(server.query('grpc_server_handled_total{grpc_code="ResourceExhausted"}')) > 0)
+        refusals = 'grpc_server_handled_total{instance="m1", grpc_code="ResourceExhausted"} > 0'
+        server.wait_until(lambda: bool(server.query(refusals)))
         # A counter that begins with 1 has no increase yet (Prometheus, functions, increase).
         with contextlib.suppress(EtcdFlowsError):
             client.put(b"again", b"x")

@@ -151,7 +151,7 @@ def test_the_remedy_defragments_a_database_of_free_pages(scraped: ScrapedCluster
     for _ in range(130):
         members.etcdctl(NAMES[0], f"put fill <{value}")
     revision = json.loads(members.etcdctl(NAMES[0], "get fill -w json --keys-only"))["header"]["revision"]
-    members.etcdctl(NAMES[0], f"compact --physical {revision}")
+    members.etcdctl(NAMES[0], f"--command-timeout=25s compact --physical {revision}")
     free_pages_query = f"etcd_mvcc_db_total_size_in_use_in_bytes < {10 * _MIB}"
 
     def is_compacted() -> bool:  # members compact at their own pace, and update the size at the next write
@@ -185,7 +185,7 @@ def test_a_drill_that_takes_too_long_fires_an_alert(scraped: ScrapedCluster) -> 
     wait_until_firing(scraped, "EtcdDrillSlow")
     members.etcdctl(NAMES[0], "del --prefix grown/")
     revision = json.loads(members.etcdctl(NAMES[0], "get grown -w json"))["header"]["revision"]
-    members.etcdctl(NAMES[0], f"compact --physical {revision}")
+    members.etcdctl(NAMES[0], f"--command-timeout=25s compact --physical {revision}")
     members.run("maintain-cluster", "--all")
     run_drill()
     wait_until_resolved(scraped, "EtcdDrillSlow")
