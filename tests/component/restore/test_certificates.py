@@ -33,13 +33,17 @@ def expire_certificates(members: LoopbackCluster) -> tuple[str, ...]:
     return NAMES
 
 
-def copy_first_certificates(members: LoopbackCluster) -> tuple[str, ...]:
-    """Give all members the certificates of the first."""
-    first, *others = (Path(host.paths.pki_dir) for host in members.cluster.hosts)
-    for folder in others:
-        for name in ("server.crt", "server.key", "peer.crt", "peer.key"):
-            (folder / name).write_bytes((first / name).read_bytes())
-    return NAMES[1:]
+def swap_certificates(members: LoopbackCluster) -> tuple[str, ...]:
+    """Give each member the certificates of another one.
+
+    One that kept its own would accept the others: on loopback, all connect from 127.0.0.1, which each certificate has.
+    """
+    directories = [Path(host.paths.pki_dir) for host in members.cluster.hosts]
+    for name in ("server.crt", "server.key", "peer.crt", "peer.key"):
+        contents = [(directory / name).read_bytes() for directory in directories]
+        for index, directory in enumerate(directories):
+            (directory / name).write_bytes(contents[index - 1])
+    return NAMES
 
 
 @pytest.mark.extended  # it needs a cluster of its own
@@ -47,7 +51,7 @@ def copy_first_certificates(members: LoopbackCluster) -> tuple[str, ...]:
     ("break_certificates", "headline", "finding"),
     [
         (expire_certificates, "have expired", "expired on "),
-        (copy_first_certificates, "are for other hosts", "is not valid for 127."),
+        (swap_certificates, "are for other hosts", "is not valid for 127."),
     ],
 )
 def test_unusable_certificates_are_reported_and_the_advice_repairs_them(
