@@ -13,7 +13,7 @@ import errno
 import hashlib
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import BinaryIO, NamedTuple
 
@@ -42,6 +42,9 @@ _PAGE_SIZE_SAMPLES = 4096
 _READ_BYTES = 1 << 20
 #: bbolt fills the rest of a page with zeros. If this many follow the last item, later garbage has not touched it.
 _CLEAN_MARGIN_BYTES = 16
+
+#: Reads a part of a page, given its start in the page and its size; returns fewer bytes if not all can be used.
+_ReadPart = Callable[[int, int], bytes]
 
 
 class KeyBounds(NamedTuple):
@@ -132,32 +135,37 @@ class DamagedFile:
         """Return the flags in a page's header; 0 if it has no valid header, or if there is no such page."""
         return self.page_types[page] if page < len(self.page_types) else 0
 
-    def _read_page(self, page: int) -> bytes:
-        """A page with its overflow pages."""
-        overflow = int.from_bytes(self.read(page * self.page_size + PAGE_HEADER.size - 4, 4), "little")
-        end = min(page + 1 + min(overflow, _MAX_PAGE_BYTES // self.page_size), len(self.page_types))
-        return self.read(page * self.page_size, (end - page) * self.page_size)
+    def _open_page(self, page: int) -> _ReadPart:
+        """Return a function that reads a part of a page with its overflow pages.
+
+        A part ends early at an overflow page that has a header: that page has the contents of another time.
+        """
+        offset = page * self.page_size
+        overflow = int.from_bytes(self.read(offset + PAGE_HEADER.size - 4, 4), "little")
+        page_bytes = min((1 + overflow) * self.page_size, _MAX_PAGE_BYTES, self.size - offset)
+
+        def read_part(start: int, size: int) -> bytes:
+            end = min(start + size, page_bytes)
+            for overflow_page in range(max(1, start // self.page_size), -(-end // self.page_size)):
+                if self.get_page_type(page + overflow_page):
+                    end = overflow_page * self.page_size
+                    break
+            return self.read(offset + start, end - start) if start < end else b""
+
+        return read_part
 
     def read_leaf(self, page: int) -> Leaf:
         """Read a leaf page without knowing its parent."""
-        items, is_whole = _parse_leaf(self._read_page(page), page * self.page_size)
-        for number, item in enumerate(items):
-            if self._touches_other_page(item, page):
-                items[number], is_whole = item._replace(is_intact=False), False
-        return Leaf(page, KeyBounds(), items, is_whole)
-
-    def _touches_other_page(self, item: Item, leaf_page: int) -> bool:
-        """Whether a part of an item is in an overflow page that has a header: it has the contents of another time."""
-        first_page = max(leaf_page + 1, (item.offset - len(item.key)) // self.page_size)
-        last_page = (item.offset + len(item.value) - 1) // self.page_size
-        return any(self.page_types[first_page : last_page + 1])
+        return Leaf(page, KeyBounds(), *_parse_leaf(self._open_page(page), page * self.page_size))
 
     def walk_bucket(self, bucket: Item, visited_pages: bytearray) -> Iterator[Leaf]:
         """Like :meth:`walk_tree`, for a bucket as its parent lists it."""
         root, _ = BUCKET_HEADER.unpack_from(bucket.value)
         if root:
             return self.walk_tree(root, visited_pages)
-        items, is_whole = _parse_leaf(bucket.value[BUCKET_HEADER.size :], bucket.offset + BUCKET_HEADER.size)
+        inline_page = bucket.value[BUCKET_HEADER.size :]
+        offset = bucket.offset + BUCKET_HEADER.size
+        items, is_whole = _parse_leaf(lambda start, size: inline_page[start : start + size], offset)
         return iter([Leaf(bucket.offset // self.page_size, KeyBounds(), items, is_whole)])
 
     def walk_tree(self, root: int, visited_pages: bytearray) -> Iterator[Leaf]:
@@ -171,7 +179,7 @@ class DamagedFile:
             page, keys = pending.pop()
             page_type = self.get_page_type(page)
             if page_type == BRANCH_PAGE and not visited_pages[page]:
-                children = _parse_branch(self._read_page(page))
+                children = _parse_branch(self._open_page(page))
                 first_keys = [key for key, _ in children]
                 if children and _fit_into(first_keys, keys):
                     visited_pages[page] = True
@@ -216,30 +224,35 @@ def _fit_into(page_keys: list[bytes], keys: KeyBounds) -> bool:
     return all(key < next_key for key, next_key in pairwise([*page_keys, keys.end]))
 
 
-def _read_elements(data: bytes) -> bytes | None:
+def _read_elements(read_part: _ReadPart) -> bytes | None:
     """The elements that follow a page's header; None if they don't fit into the page."""
-    if len(data) < PAGE_HEADER.size:
+    header = read_part(0, PAGE_HEADER.size)
+    if len(header) < PAGE_HEADER.size:
         return None
-    end = PAGE_HEADER.size + PAGE_HEADER.unpack_from(data)[2] * LEAF_ELEMENT.size
-    return data[PAGE_HEADER.size : end] if end <= len(data) else None
+    size = PAGE_HEADER.unpack(header)[2] * LEAF_ELEMENT.size
+    elements = read_part(PAGE_HEADER.size, size)
+    return elements if len(elements) == size else None
 
 
-def _parse_branch(data: bytes) -> list[tuple[bytes, int]]:
+def _parse_branch(read_part: _ReadPart) -> list[tuple[bytes, int]]:
     """The first key and the page number of each child; nothing if the page is damaged."""
-    elements = _read_elements(data) or b""
+    elements = _read_elements(read_part) or b""
     children, end = [], PAGE_HEADER.size + len(elements)
     for number, (position, key_size, child) in enumerate(BRANCH_ELEMENT.iter_unpack(elements)):
         start = PAGE_HEADER.size + number * BRANCH_ELEMENT.size + position
-        if start != end or not key_size or start + key_size > len(data):
+        if start != end:
+            return []
+        key = read_part(start, key_size)
+        if not key or len(key) < key_size:
             return []
         end = start + key_size
-        children.append((data[start:end], child))
+        children.append((key, child))
     return children
 
 
-def _parse_leaf(data: bytes, offset: int) -> tuple[list[Item], bool]:
+def _parse_leaf(read_part: _ReadPart, offset: int) -> tuple[list[Item], bool]:
     """The items of a leaf page that starts at an offset in the file, and whether they are all, and intact."""
-    elements = _read_elements(data)
+    elements = _read_elements(read_part)
     if elements is None:
         return [], False
     items, end = list[Item](), PAGE_HEADER.size + len(elements)
@@ -247,12 +260,12 @@ def _parse_leaf(data: bytes, offset: int) -> tuple[list[Item], bool]:
         start = PAGE_HEADER.size + number * LEAF_ELEMENT.size + position
         if start != end:
             break
-        value_start, end = start + key_size, start + key_size + value_size
-        items.append(Item(data[start:value_start], data[value_start:end], offset + value_start, end <= len(data)))
-        if end > len(data):
-            return items, False
+        end = start + key_size + value_size
+        content = read_part(start, end - start)
+        is_intact = len(content) == end - start
+        items.append(Item(content[:key_size], content[key_size:], offset + start + key_size, is_intact))
     else:
-        if not any(data[end : end + _CLEAN_MARGIN_BYTES]):
-            return items, True
+        if not any(read_part(end, _CLEAN_MARGIN_BYTES)):
+            return items, all(item.is_intact for item in items)
     # Garbage directly follows the last item, so it may have started in that item.
     return [*items[:-1], *(item._replace(is_intact=False) for item in items[-1:])], False

@@ -22,6 +22,7 @@ from tasks.snapshots.database.bolt_file import (
     BRANCH_ELEMENT,
     BRANCH_PAGE,
     BUCKET_HEADER,
+    LEAF_ELEMENT,
     LEAF_PAGE,
     PAGE_HEADER,
     BoltEditor,
@@ -31,6 +32,7 @@ from tasks.snapshots.database.bolt_file import (
 )
 from tasks.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, append_checksum, read_database_contents
 from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
+from tasks.snapshots.salvage.pages import DamagedFile
 from tasks.snapshots.salvage.snapshot import salvage_database
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH, TEMP_MEMBER_RESTORE_FLAGS
 from tests.support.cli.outputs import assert_matches_schema, invoke
@@ -393,6 +395,18 @@ def test_an_outdated_page_inside_a_large_value_costs_no_other_key(
     trial = Trial.run_on(truth, "database", bytes(disk.data), tmp_path / "trial")
     assert_honest(trial)
     assert trial.find_mistakes().keys() == {item.key for item in large_items} != set()
+
+
+def test_a_leaf_that_claims_to_be_huge_gets_no_bytes_of_other_pages(disk: Disk, tmp_path: Path) -> None:
+    """They would be reported as the name of a damaged key."""
+    leaf = next(page for page in disk.leaves if page + 1 in disk.leaves)
+    offset = leaf * PAGE_BYTES
+    PAGE_HEADER.pack_into(disk.data, offset, leaf, LEAF_PAGE, 1, 0xFFFF_FFFF)
+    LEAF_ELEMENT.pack_into(disk.data, offset + PAGE_HEADER.size, 0, LEAF_ELEMENT.size, 17, 0xFFFF_FFFF)
+    (tmp_path / "db").write_bytes(disk.data)
+    with (tmp_path / "db").open("rb") as file:
+        (item,) = DamagedFile(file).read_leaf(leaf).items
+    assert (item.is_intact, item.offset + len(item.value)) == (False, offset + PAGE_BYTES)
 
 
 def test_no_input_hangs_or_crashes_it(truth: RealDatabase, disk: Disk, tmp_path: Path) -> None:
