@@ -1,1 +1,1 @@
-"""Files and locks on the worker, the machine that runs the flows."""
+"""Files, locks and memory on the worker, the machine that runs the flows."""

@@ -37,7 +37,7 @@ from tasks.ssh.shell import ScriptOutput, Shell
 from tasks.untrusted_input import translate_parse_errors
 
 PUSH_RANGE_BYTES = 120 << 20  # bytes; three ranges on one connection stay below 512 MiB
-PULL_RANGE_BYTES = 16 << 20  # bytes; two ranges are kept in memory
+PULL_RANGE_BYTES = 16 << 20  # bytes; memory is needed for three ranges
 COMPRESSED_RANGE_BYTES = 128 << 20  # bytes before compression; at most PULL_RANGE_BYTES are sent
 PULL_CHUNK_BYTES = 1 << 20  # bytes
 

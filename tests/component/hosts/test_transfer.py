@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import os
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,6 +17,7 @@ from tasks.ssh import link_speed, pool, transfer
 from tasks.ssh.compression import TransferCodec, compress_for_transfer
 from tasks.ssh.shell import Shell, open_shell
 from tasks.ssh.transfer import pull_file, push_file
+from tests.support.cli.cluster_cli import ROOT
 from tests.support.cli.transfers import record_transfers
 from tests.support.ssh.sshd import Sshd, local_host
 
@@ -339,3 +342,28 @@ def test_a_transfer_fails_if_the_host_stays_unreachable(sshd: Sshd, source: Path
             list(pieces)
         with pytest.raises(HostUnreachable):
             push(shell, source, tmp_path / "there")
+
+
+# The idle threads stand for those of a run: they take the heaps that the downloads have left.
+DOWNLOAD_REPEATEDLY = """
+import sys, threading
+from tasks.local.memory import share_heap_among_threads
+from tasks.ssh.shell import Shell
+from tasks.ssh.transfer import pull_file
+from tests.support.bench.timed_run import peak_memory_mib
+from tests.support.ssh.sshd import local_host
+
+share_heap_among_threads()
+for _ in range(8):
+    sum(map(len, pull_file(Shell(local_host()), sys.argv[1], verify=False)))
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+    print(peak_memory_mib())
+"""
+
+
+def test_memory_does_not_grow_with_the_number_of_downloads(tmp_path: Path) -> None:
+    source = tmp_path / "source"
+    source.write_bytes(bytes(61 * MIB))
+    output = subprocess.check_output([sys.executable, "-c", DOWNLOAD_REPEATEDLY, source], cwd=ROOT)
+    first_peak_mib, *_, last_peak_mib = map(float, output.split())
+    assert last_peak_mib - first_peak_mib < 40
