@@ -23,7 +23,6 @@ from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
 from tasks.config.secrets import set_secret_block_reader
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.local.memory import share_heap_among_threads
 from tasks.output.artifacts import publish_blocks
 from tasks.output.progress import report_slow_steps
 from tasks.output.report import FlowFailed, Report
@@ -88,7 +87,6 @@ class DirectFlow(Generic[OptionsT, ReportT]):
     def run(self, cluster: str, options: OptionsT) -> ReportT:
         """Run the flow as part of the current run, publish its report as an artifact, and close its connections."""
         check_override_names(options)
-        share_heap_among_threads()
         with report_slow_steps():
             try:
                 loaded_cluster = load_flow_cluster(cluster, options)

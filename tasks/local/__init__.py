@@ -1,1 +1,1 @@
-"""Files, locks and memory on the worker, the machine that runs the flows."""
+"""Files and locks on the worker, the machine that runs the flows."""

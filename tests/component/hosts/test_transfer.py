@@ -347,13 +347,11 @@ def test_a_transfer_fails_if_the_host_stays_unreachable(sshd: Sshd, source: Path
 # The idle threads stand for those of a run: they take the heaps that the downloads have left.
 DOWNLOAD_REPEATEDLY = """
 import sys, threading
-from tasks.local.memory import share_heap_among_threads
 from tasks.ssh.shell import Shell
 from tasks.ssh.transfer import pull_file
 from tests.support.bench.timed_run import peak_memory_mib
 from tests.support.ssh.sshd import local_host
 
-share_heap_among_threads()
 for _ in range(8):
     sum(map(len, pull_file(Shell(local_host()), sys.argv[1], verify=False)))
     threading.Thread(target=threading.Event().wait, daemon=True).start()
