@@ -4,7 +4,7 @@
 # make test-all   both, and costly variants of their tests: before a release
 # make lint       style, types, imports, shell scripts        make bench       measurements
 # make audit      known vulnerabilities of the packages that constraints.txt pins; asks the network
-# make interruptions  every step of all flows killed, powered off and checked for unsynced data, and the services: three hours
+# make interruptions  flows that change members, killed, powered off and checked for unsynced data, and the services: three hours
 # make robustness  random histories of faults on real hosts, then the advice: SEED=1 COUNT=150, or HISTORY='empty 1 2'
 # make lab-up N=3 hosts to play with                          make lab-status, make lab-down
 #
