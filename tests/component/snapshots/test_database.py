@@ -26,7 +26,7 @@ from tasks.snapshots.verify.temporary_member import (
     serve_snapshot_temporarily,
 )
 from tests.support.etcd.members import Member, raw_client, write_random_changes
-from tests.support.snapshots.etcd_tools import etcd_tools, save_snapshot
+from tests.support.snapshots.etcd_tools import etcd_tools, save_snapshot, wait_for_storage_version
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
@@ -62,6 +62,7 @@ def test_etcd_agrees_with_the_database_as_read_and_as_edited(version: str, make_
     member.start()
     rng = random.Random(17)
     with member.client() as client:
+        wait_for_storage_version(client, version)
         short_lease, long_lease = (raw_client(client).lease(ttl) for ttl in (600, 90_000))
         write_random_changes(client, rng, 200)
         for number in range(150):

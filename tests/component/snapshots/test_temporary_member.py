@@ -25,7 +25,7 @@ from tests.lab.system import wait_until
 from tests.support.etcd.members import Member, raw_client
 from tests.support.processes import processes_using
 from tests.support.skips import NOT_RUN
-from tests.support.snapshots.etcd_tools import etcd_tools, save_snapshot
+from tests.support.snapshots.etcd_tools import etcd_tools, save_snapshot, wait_for_storage_version
 
 pytestmark = pytest.mark.component
 Make = Callable[..., list[Member]]
@@ -45,6 +45,7 @@ def test_an_inspection_reports_the_revision_and_hash_of_the_member(
     (member,) = make_members(version)
     member.start()
     with member.client() as client:
+        wait_for_storage_version(client, version)
         write_sample_keys(client)
         earlier = client.hash_kv()
         client.put(b"/more", b"x")

@@ -8,7 +8,9 @@ from pathlib import Path
 
 from tasks.etcd.client import EtcdClient
 from tasks.releases.etcd_tools import LocalEtcdBinaries
+from tasks.releases.etcd_versions import minor_version_of, parse_version
 from tasks.snapshots.database.bolt_file import create_empty_bolt_file
+from tests.lab.system import wait_until
 from tests.support.etcd.members import require_binaries
 
 
@@ -16,6 +18,13 @@ def etcd_tools(version: str) -> LocalEtcdBinaries:
     """Return the cached etcd programs of a version."""
     folder = require_binaries(version)
     return LocalEtcdBinaries(version, folder)
+
+
+def wait_for_storage_version(client: EtcdClient, version: str) -> None:
+    """Wait until a new member has recorded its version in its data; from 3.6 on, etcd does that in the background."""
+    if parse_version(version) >= (3, 6, 0):
+        recorded = f"{minor_version_of(version)}.0"  # until then, it reports 3.5.0
+        wait_until("etcd has recorded its data's version", lambda: client.status().storage_version == recorded, 120)
 
 
 def save_snapshot(client: EtcdClient, path: Path) -> Path:

@@ -14,7 +14,6 @@ from tasks.errors import HostError
 from tasks.etcd.client import EtcdClient, connect_etcd_socket
 from tasks.etcd.members import HashKV
 from tasks.etcd.rpc import KeyValue
-from tasks.releases.etcd_versions import minor_version_of, parse_version
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
     TEMP_MEMBER_CLIENT_SOCKET,
@@ -24,7 +23,7 @@ from tasks.snapshots.verify.temporary_member import (
 from tests.lab.system import wait_until
 from tests.support.etcd import debian_etcd
 from tests.support.etcd.members import raw_client, require_binaries
-from tests.support.snapshots.etcd_tools import save_snapshot
+from tests.support.snapshots.etcd_tools import save_snapshot, wait_for_storage_version
 
 #: Bytes. One value in twenty has several pages.
 _VALUE_SIZES = (0, *[40] * 6, *[300] * 8, *[1500] * 4, 14_000)
@@ -121,9 +120,7 @@ def write_real_database(
     truth, rng = RealDatabase(version, directory / "data", directory / "snapshot.db"), random.Random(seed)
     options = ("--backend-batch-limit=7", "--bcrypt-cost=4", f"--snapshot-count={changes // 5}")
     with run_etcd(version, truth.data_dir, *options) as client:
-        if parse_version(version) >= (3, 6, 0):  # etcd does that in the background, seconds after its start
-            recorded = f"{minor_version_of(version)}.0"  # until then, it reports 3.5.0
-            wait_until("etcd has recorded its data's version", lambda: client.status().storage_version == recorded, 120)
+        wait_for_storage_version(client, version)
         for command in ("role add reader", "role grant-permission reader read /a /b", "user add root:secret"):
             run_etcdctl(version, client, *command.split())
         writer = _RandomWriter(client, truth, rng, names=changes // 6)
