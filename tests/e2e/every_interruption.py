@@ -5,11 +5,13 @@ Too slow for every test run; :mod:`tests.e2e.test_interrupted` has a sample of i
 
 from __future__ import annotations
 
+from itertools import count
 from typing import NamedTuple
 
 import pytest
 
 from tests.lab.lab import Lab
+from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import RunningCluster, bootstrap_with_store
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.interruptions.injection import (
@@ -32,6 +34,8 @@ pytestmark = needs_real_power_cuts()
 
 #: Steps of each host in the order of the plan.
 STEPS = ("account", "release", "pki", "config", "directory", "state", "start", "gate")
+#: Whether a member is ready, or can't become so by itself.
+HAS_SETTLED = "systemctl is-active etcd || grep -q not-a-number /etc/etcd/etcd.env"
 
 
 class Reference(NamedTuple):
@@ -54,6 +58,8 @@ def reference(lab: Lab, make_product: MakeProduct) -> Reference:
 
 #: The interruptions of a change, and the member that each one hits, in the order of the plan: the leader last.
 CHANGES = [(0, KILLED), (2, KILLED), (2, SSH_CUT), (2, POWER_CUT)]
+#: A new value for each test, so that it has something to change even if the one before has failed.
+HEARTBEATS_MS = count(110)
 
 
 @pytest.mark.parametrize("is_invalid", [False, True], ids=["good", "undone"])
@@ -74,10 +80,7 @@ def test_an_interrupted_change_of_settings_converges_on_the_next_run(
     name = leader.name if member == 2 else running_cluster.others(leader)[member].name
     if is_invalid and (name == leader.name or kind is not KILLED):
         pytest.skip("a bad change ends at the first member")
-    valid_settings = {
-        "heartbeat_ms": 150 if "heartbeat_ms: 150" not in product.file.read_text() else 100,
-        "election_ms": 1500,
-    }
+    valid_settings = {"heartbeat_ms": next(HEARTBEATS_MS), "election_ms": 1500}
     running_cluster.update_etcd_settings(
         **valid_settings, extra={"ETCD_MAX_REQUEST_BYTES": "not-a-number"} if is_invalid else {}
     )
@@ -88,6 +91,11 @@ def test_an_interrupted_change_of_settings_converges_on_the_next_run(
     )
     run = interrupt(product, running_cluster.hosts, [(point, kind)])
     wait_until_hosts_are_clean(run, running_cluster.hosts)
+    if is_invalid:
+        # systemd starts the member on its previous settings. If that happened while the next run plans, the plan would
+        # gain the restart of a serving member, and be refused (rule 48).
+        rolled_back_host = run.faults[0].host
+        wait_until("the member has settled", lambda: not rolled_back_host.exec_result(HAS_SETTLED).returncode, 60)
     running_cluster.update_etcd_settings(**valid_settings, extra={})
     result = rerun_to_success(run, product, record_property, phase=point.partition("|")[0])
     for host in running_cluster.hosts:
