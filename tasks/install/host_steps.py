@@ -156,12 +156,17 @@ def plan_system_user(cluster: Cluster, host: Host, facts: HostFacts) -> Step | N
     return Step(host.name, "account", f"create the system user {user}", action, why="user or group is missing")
 
 
-def plan_write_config(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
-    """Write the files that differ in content, owner or mode."""
+def plan_write_config(cluster: Cluster, host: Host, facts: HostFacts, *, replaces_data: bool = False) -> Step | None:
+    """Write the files that differ in content, owner or mode.
+
+    Args:
+        replaces_data: Whether the member gets new data, and with it the cluster's version of etcd instead of its own.
+    """
     kind = get_host_kind(host)
     if not kind.permits_setup_changes:
         return None
-    changed_files = tuple(file for file in desired_config_files(cluster, host, facts) if _reason_to_write(file, facts))
+    desired_files = render_config_files(cluster, host) if replaces_data else desired_config_files(cluster, host, facts)
+    changed_files = tuple(file for file in desired_files if _reason_to_write(file, facts))
     missing_dirs = tuple(entry for entry in kind.config_dirs if not _is_dir_usable(entry, facts.file(entry.path)))
     if not changed_files and not missing_dirs:
         return None

@@ -238,7 +238,7 @@ def _plan_preparation_steps(cluster: Cluster, host: Host, facts: HostFacts, pki:
     install = plan_install_etcd(cluster, host, facts, replaces_data=True)
     if isinstance(install, Refused):
         raise install
-    write_config = host_steps.plan_write_config(cluster, host, facts)
+    write_config = host_steps.plan_write_config(cluster, host, facts, replaces_data=True)
     return tuple(step for step in (create_user, install, *pki.steps, write_config) if step)
 
 

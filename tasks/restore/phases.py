@@ -50,7 +50,7 @@ def install_and_configure(restore: Restore) -> Phase:
         steps.append(plan_system_user(cluster, host, facts))
         steps.append(install if isinstance(install, Step) else None)
         steps += [step for step in restore.certificates.steps if step.host == host.name]
-        steps.append(plan_write_config(cluster, host, facts))
+        steps.append(plan_write_config(cluster, host, facts, replaces_data=True))
     return host_phase("install-etcd", "prepare the hosts", steps)
 
 

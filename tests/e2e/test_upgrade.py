@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+import yaml
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
@@ -219,3 +220,23 @@ def test_without_a_quorum_the_last_member_is_left_with_a_version_that_opens_its_
     assert error["state"].startswith(f"all members have etcd {NEXT}. Nothing was rolled back"), error
     product.follow_advice()
     assert running_versions(old) == [NEXT] * size
+
+
+@pytest.mark.extended  # a cluster of its own
+def test_a_host_from_an_old_image_gets_the_settings_of_its_new_version(lab: Lab, make_product: MakeProduct) -> None:
+    """etcd 3.7 ignores the settings with which 3.5 turns on its corruption checks."""
+    cluster = bootstrap_with_store(make_product(), lab.boot_fresh_hosts(3), version=OLD)
+    product, host = cluster.product, cluster.hosts[2]
+    paths = "/opt/bin /etc/etcd /var/lib/etcd /var/lib/etcd-flows"
+    host.exec(f"systemctl stop etcd; tar -cPf /root/image.tar {paths}; systemctl start etcd")
+    cluster.update_etcd_settings(version=NEW)
+    product.run_ok("upgrade-cluster", "--accept", "no-rehearsal")
+    content = yaml.safe_load(product.file.read_text())
+    del content["etcd"]["version"]
+    product.write(content)
+    product.run_ok("snapshot-backup")
+    for repair in (("replace-member", host.name), ("disaster-restore", "--snapshot", "latest")):
+        host.exec(f"systemctl stop etcd; rm -rf {paths}; tar -xpPf /root/image.tar")
+        product.run_ok(*repair, "--confirm", "prod-a")
+        assert running_versions(cluster) == [NEW] * 3
+        assert product.bootstrap("--plan").json["plan"]["phases"] == [], repair
