@@ -303,6 +303,11 @@ class KeysWrittenReport(KeysReport):
             yield Text(f"the previous state is snapshot {self.safety_snapshot}", indent=2)
         if RESTART_CONTROLLERS_WARNING in self.warnings and self.done["add"]:
             yield Text(RESTART_CONTROLLERS_WARNING, "warning", indent=2)
+        if conflict_count := self.counts["conflict"].key_count:
+            conflicts = f"not restored, as planned: {plural(conflict_count, 'key')} with later changes"
+            overwrite = Options("--on-conflict", "overwrite")
+            text = Message(conflicts, "; to discard those changes, create a new plan with ", overwrite)
+            yield Text(text, "warning", indent=2)
         if taken_count := self.counts["taken"].key_count:
             yield Text(f"left out, as accepted: {plural(taken_count, 'key')}; the plan lists why", "warning", indent=2)
         yield from self.render_omitted()

@@ -402,6 +402,8 @@ def test_the_flow_compares_applies_and_reports(seeded: SeededCluster, snapshot: 
         assert safety.kind == "safety"
         second_run = run(*apply_arguments, code=1)
         assert (second_run["done"]["add"], second_run["already"], second_run["left"]) == (0, 1, 1)
+        output = invoke(["restore-keys", str(seeded.file), *apply_arguments]).output
+        assert "not restored, as planned: 1 key with later changes" in output
         run(*apply_arguments, "--key", "/x", code=2)
 
 
