@@ -1,4 +1,4 @@
-"""When the members' certificates expire, and whether they are valid for their hosts."""
+"""When certificates expire, and whether those of the members are valid for their hosts."""
 
 from __future__ import annotations
 
@@ -12,21 +12,58 @@ from tasks.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
 from tasks.kubernetes.certificates import KUBELET_CONFIG
+from tasks.pki.client import read_configured_cert_expiry
 from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
 from tasks.run import task
 
 
 @task("check-certificates")
 def certificate_findings(inspection: HealthInspection) -> list[Finding]:
-    """Check the certificates of all members; of those that another tool manages, only when they expire."""
+    """Check the certificates of this machine and of all members; of another tool's, only when they expire."""
     if inspection.state is None or inspection.cluster.is_externally_managed:
-        return list(endpoint_expiry_findings(_list_external_expiries(inspection)))
-    return list(host_certificate_findings(inspection.cluster, inspection.facts))
+        member_findings = endpoint_expiry_findings(_list_external_expiries(inspection))
+    else:
+        member_findings = host_certificate_findings(inspection.cluster, inspection.facts)
+    return [*member_findings, *client_certificate_findings(inspection.cluster)]
+
+
+def client_certificate_findings(cluster: Cluster) -> Iterator[Finding]:
+    """Yield when the cluster file's ``client_certificate`` expires, if it has one; no flow renews it."""
+    if cluster.client_certificate is None or cluster.client_certificate.cert is None:
+        return
+    subject = f"the client certificate {cluster.client_certificate.cert}"
+    expiry = read_configured_cert_expiry(cluster)
+    if expiry is None:
+        remedy = "check that file and its permissions, or correct client_certificate in the cluster file"
+        yield Finding("warning", "certificates", f"{subject} can't be read", None, remedy)
+        return
+    level = _rate_expiry(expiry)
+    if level == "ok":
+        remedy = ""
+    elif cluster.is_externally_managed:
+        remedy = "copy the current one and its key from a member's host; if that expires, too, renew it there first"
+    else:
+        remedy = "replace it and its key; with the CA's key on this machine, you can remove client_certificate instead"
+    yield Finding(level, "certificates", f"{subject} {_describe_expiry(expiry)}", None, remedy)
+
+
+def _rate_expiry(expiry: datetime) -> FindingLevel:
+    days_left = (expiry - datetime.now(UTC)) / timedelta(days=1)
+    if days_left >= CERTIFICATE_WARNING_DAYS:
+        return "ok"
+    return "error" if days_left < CERTIFICATE_ERROR_DAYS else "warning"
+
+
+def _describe_expiry(expiry: datetime) -> str:
+    verb = "expires" if expiry > datetime.now(UTC) else "expired"
+    return f"{verb} on {expiry:%Y-%m-%d}"
 
 
 def _list_external_expiries(inspection: HealthInspection) -> dict[str, dict[str, datetime]]:
     """With kubeadm, also those of Kubernetes, except that of the kubelet, which renews it."""
     expiries = inspection.readable_cert_expiries
+    for member_expiries in expiries.values():
+        member_expiries.pop("client", None)  # it is on this machine, and has a finding of its own
     for name, node in inspection.evidence.kubernetes_certificates.items():
         expiries[name] |= {file: expiry for file, expiry in node.expiries.items() if file != KUBELET_CONFIG}
     return expiries
@@ -61,15 +98,10 @@ def first_expiry_finding(
     """
     # No certificate is valid longer than its CA: if both expire at the same time, report the CA.
     cert_name = min(expiries, key=lambda name: (expiries[name], name != "ca"))
-    expiry = expiries[cert_name]
-    days_left = (expiry - datetime.now(UTC)) / timedelta(days=1)
-    if days_left > 0:
-        text = f"{cert_name}.crt expires on {expiry:%Y-%m-%d}"
-    else:
-        text = f"{cert_name}.crt expired on {expiry:%Y-%m-%d}"
-    if days_left >= CERTIFICATE_WARNING_DAYS:
+    text = f"{cert_name}.crt {_describe_expiry(expiries[cert_name])}"
+    level = _rate_expiry(expiries[cert_name])
+    if level == "ok":
         return Finding("ok", "certificates", f"the first to expire: {text}", host_name)
-    level: FindingLevel = "error" if days_left < CERTIFICATE_ERROR_DAYS else "warning"
     return Finding(level, "certificates", text, host_name, advise_renewal(cluster, cert_name, rotation_stage).remedy)
 
 
@@ -79,18 +111,14 @@ def endpoint_expiry_findings(expiries: Mapping[str, Mapping[str, datetime]]) -> 
     Args:
         expiries: From :func:`tasks.etcd.endpoints.read_endpoint_cert_expiries`, by member.
     """
-    now = datetime.now(UTC)
     certificates = [(expiry, kind, member) for member, by_kind in expiries.items() for kind, expiry in by_kind.items()]
     if not certificates:
         return
     expiry, kind, member = min(certificates)
-    days = (expiry - now).total_seconds() / 86400
-    text = f"the first to expire: {kind} certificate, {'on' if days > 0 else 'expired on'} {expiry:%Y-%m-%d}"
-    if days >= CERTIFICATE_WARNING_DAYS:
+    text = f"the first to expire on the members: {kind} certificate, {_describe_expiry(expiry)}"
+    level = _rate_expiry(expiry)
+    if level == "ok":
         yield Finding("ok", "certificates", text, member)
         return
-    level: FindingLevel = "error" if days < CERTIFICATE_ERROR_DAYS else "warning"
     remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`), and check again"
-    if kind == "client":
-        remedy = "copy the current one from a control-plane node; if that one expires, too, renew it there first"
     yield Finding(level, "certificates", text, member, remedy)

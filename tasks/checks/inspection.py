@@ -25,7 +25,7 @@ from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.output.progress import report_phase
 from tasks.parallel import run_on_hosts
-from tasks.pki.renewal import host_cert_expiries
+from tasks.pki.renewal import member_cert_expiries
 from tasks.restore.previous_data import add_unfinished_restore
 from tasks.run import task
 
@@ -37,6 +37,7 @@ class HealthInspection:
     Args:
         evidence: All that the diagnosis rests on, as far as the checks have come.
         cert_expiries: When each certificate expires, by its file name without ``.crt``; None if it can't be read.
+            ``client`` is the cluster file's ``client_certificate``, with which this machine logs in at that member.
         restart_hook_findings: Read together with the facts, since a run that is restarting members may end soon.
     """
 
@@ -113,6 +114,6 @@ def _inspect_hosts(cluster: Cluster) -> HealthInspection:
     cluster, facts, host_errors = gather_facts(cluster)
     hook_findings = tuple(restart_hook_findings(cluster, facts))
     state = inspect_members(cluster, facts, host_errors, get_member_reports(cluster, facts))
-    expiries = {name: host_cert_expiries(cluster.host(name), host_facts) for name, host_facts in facts.items()}
+    expiries = {name: member_cert_expiries(cluster, host_facts) for name, host_facts in facts.items()}
     evidence = add_unfinished_restore(Evidence(state, unfinished_nodes=tuple(find_unfinished_nodes(state))))
     return HealthInspection(look_closer(evidence), expiries, hook_findings)

@@ -20,7 +20,7 @@ from tasks.monitoring.flow_metrics import (
     unreadable_store_metrics,
 )
 from tasks.output.progress import emit
-from tasks.pki.renewal import host_cert_expiries
+from tasks.pki.renewal import member_cert_expiries
 from tasks.snapshots.catalog.repository import open_repository, read_repository
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
@@ -72,7 +72,7 @@ def publish_host_metrics(cluster: Cluster, names: Collection[str]) -> None:
         )
         return
     updates = (
-        member_host_metrics(host.name, now, host_cert_expiries(host, facts[host.name]), facts[host.name])
+        member_host_metrics(host.name, now, member_cert_expiries(cluster, facts[host.name]), facts[host.name])
         for host in changed_cluster.hosts
     )
     publish_metrics(cluster, *updates, read_stores=False)

@@ -297,7 +297,9 @@ hosts:
     severity: {warning: <certificate_warning>, critical: <certificate_critical>}
     summary: certificate {{ $labels.certificate }} of {{ $labels.member }} of <name> expires soon or has expired
     description: "{{ $labels.certificate }}.crt of {{ $labels.member }} {{ if gt $value 0.0 }}expires in {{ $value |
-      humanizeDuration }}{{ else }}has expired{{ end }}. Connections that use an expired certificate fail. <renewal>"
+      humanizeDuration }}{{ else }}has expired{{ end }}. Connections that use an expired certificate fail.
+      {{ if eq $labels.certificate `client` }}It is the worker's client_certificate: check-cluster <name> says how to
+      replace it.{{ else }}<renewal>{{ end }}"
   - alert: EtcdCaEnds
     expr: min by (cluster) (etcd_flows_certificate_not_after_timestamp_seconds{<flows>, certificate="ca"}) - time()
       < <limit>

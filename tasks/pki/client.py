@@ -141,3 +141,14 @@ def get_operator_client_files(cluster: Cluster) -> ClientCertificate:
         emit("warning", Message("the operator's client certificate could not be renewed: ", error.message))
     files = client_cert_paths(cluster.pki)
     return ClientCertificate(ca=files.ca, cert=files.cert, key=files.key)
+
+
+def read_configured_cert_expiry(cluster: Cluster) -> datetime | None:
+    """Read when the cluster file's ``client_certificate`` expires; None if there is none, or if it can't be read."""
+    if cluster.client_certificate is None or cluster.client_certificate.cert is None:
+        return None
+    try:
+        chain = parse_pem_certificates(cluster.client_certificate.cert.read_bytes())
+    except (OSError, ValueError):
+        return None
+    return min(certificate.not_valid_after_utc for certificate in chain)

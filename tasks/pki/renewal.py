@@ -44,6 +44,7 @@ from tasks.pki.certificates import (
     parse_pem_certificates,
     required_sans,
 )
+from tasks.pki.client import read_configured_cert_expiry
 
 #: Every flow renews certificates that expire within this time; renew-certificates renews them much earlier.
 URGENT_RENEWAL_WINDOW = timedelta(days=7)
@@ -419,4 +420,12 @@ def host_cert_expiries(host: Host, facts: HostFacts) -> dict[str, datetime | Non
                 expiries[name] = min(cert.not_valid_after_utc for cert in parse_pem_certificates(fact.content or b""))
             except ValueError:
                 expiries[name] = None
+    return expiries
+
+
+def member_cert_expiries(cluster: Cluster, facts: HostFacts) -> dict[str, datetime | None]:
+    """Like :func:`host_cert_expiries`, with the cluster file's ``client_certificate`` as ``client``."""
+    expiries = host_cert_expiries(cluster.host(facts.host), facts)
+    if client_expiry := read_configured_cert_expiry(cluster):
+        expiries["client"] = client_expiry
     return expiries

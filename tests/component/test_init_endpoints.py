@@ -112,7 +112,7 @@ def test_behind_a_forwarded_port_the_certificate_is_verified_for_the_given_name(
         output = operator.run("check-cluster", "prod-a", "--json", code=1)
     report, _ = json.JSONDecoder().raw_decode(output)
     errors = [finding["check"] for finding in report["findings"] if finding["level"] == "error"]
-    assert errors == ["certificates"], output  # they are valid for a day
+    assert set(errors) == {"certificates"}, output  # they are valid for a day
 
 
 def test_behind_a_forwarded_port_prometheus_scrapes_with_the_exported_files(

@@ -10,21 +10,24 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.checks.backups import newest_backup_finding
-from tasks.checks.certificates import first_expiry_finding
+from tasks.checks.certificates import certificate_findings, first_expiry_finding
 from tasks.checks.data import check_data, has_uncompared_data
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.member_health import member_health_findings
 from tasks.cluster.member_status import get_member_reports, get_member_statuses
 from tasks.cluster.state import build_cluster_state
+from tasks.config.hosts import ClientCertificate
 from tasks.errors import AccessDenied, Refused, StoreError
 from tasks.etcd.errors import QuorumMissing, auth_remedy
 from tasks.etcd.etcdctl import EtcdctlConnection
 from tasks.etcd.members import ClusterView, MemberStatus
 from tasks.output.units import format_time
+from tasks.pki.certificates import certificate_to_pem, create_ca_certificate
 from tasks.ssh.shell import ScriptOutput
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.local_cluster import make_local_cluster
@@ -86,6 +89,22 @@ def test_certificates_that_expire_with_their_ca_are_advised_a_ca_rotation() -> N
     expiry = datetime.now(UTC) - timedelta(days=1)
     finding = first_expiry_finding(CLUSTER, "etcd-01", {"apiserver-etcd-client": expiry, "ca": expiry}, "trust")
     assert finding.remedy == "replace it: etcd-flows rotate-ca prod-a --stage trust --plan"
+
+
+@pytest.mark.parametrize(
+    ("days_left", "levels"), [(40, ["ok"]), (20, ["warning"]), (3, ["error"]), (-1, ["error"]), (None, ["warning"])]
+)
+def test_a_copied_client_certificate_is_reported_if_it_expires_soon_or_is_missing(
+    days_left: int | None, levels: list[str], tmp_path: Path
+) -> None:
+    path = tmp_path / "client.crt"
+    if days_left is not None:
+        issued = datetime.now(UTC) - timedelta(days=365 - days_left)
+        certificate = create_ca_certificate(ec.generate_private_key(ec.SECP256R1()), "client", 365, issued)
+        path.write_bytes(certificate_to_pem(certificate))
+    cluster = replace(CLUSTER, client_certificate=ClientCertificate(ca=path, cert=path, key=path))
+    findings = certificate_findings(HealthInspection(Evidence.from_client_ports(cluster, {}, {})))
+    assert [finding.level for finding in findings if str(path) in str(finding.text)] == levels
 
 
 def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -> None:
