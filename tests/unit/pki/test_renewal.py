@@ -6,18 +6,21 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import build_common_name
+from tasks.config.hosts import ClientCertificate
 from tasks.errors import MultipleErrors, PkiError, Refused
 from tasks.hosts.facts import FileFact
 from tasks.pki.authority import CertificateAuthority, create_ca, parse_ca
 from tasks.pki.certificates import (
     HOST_CERT_NAMES,
     certificate_sans,
+    create_ca_certificate,
     host_cert_specs,
     host_sans,
     new_certificate_builder,
@@ -39,6 +42,7 @@ from tasks.pki.renewal import (
     host_cert_path,
     host_key_path,
     is_due_for_renewal,
+    member_cert_expiries,
     pki_write_marker_path,
 )
 from tests.support.pki.factory import NOW, InMemoryDisk, make_cluster, make_host, make_pki
@@ -495,6 +499,17 @@ def test_expiries_leave_out_absent_files_and_are_none_for_unreadable_ones(ready_
     assert list(expiries) == ["ca", "server", "peer", "etcdctl-etcd-client", "apiserver-etcd-client"]
     assert expiries["server"] == NOW + timedelta(days=365)
     assert expiries["peer"] is None
+
+
+def test_a_members_expiries_include_the_client_certificate_of_the_cluster_file(
+    ready_hosts: InMemoryHosts, tmp_path: Path
+) -> None:
+    path = tmp_path / "client.crt"
+    certificate = create_ca_certificate(ec.generate_private_key(ec.SECP256R1()), "client", 3, NOW)
+    path.write_bytes(certificate.public_bytes(Encoding.PEM))
+    cluster = replace(ready_hosts.cluster, client_certificate=ClientCertificate(ca=path, cert=path, key=path))
+    expiries = member_cert_expiries(cluster, ready_hosts.disks["etcd-01"].facts())
+    assert expiries["client"] == NOW + timedelta(days=3)
 
 
 def test_the_operator_certificate_is_reissued_only_if_expiring_or_mismatched(tmp_path: Path) -> None:
