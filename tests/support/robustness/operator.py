@@ -61,6 +61,7 @@ class ReportedAdvice:
         requests: The name of the diagnosis, and the kinds of its steps and alternatives.
         patience: For how many seconds the operator checks again if there is nothing to do.
         manual_step: What is to be done by hand before anything else.
+        diagnosis: The name of the diagnosis that the commands are advised for.
     """
 
     is_healthy: bool
@@ -69,6 +70,7 @@ class ReportedAdvice:
     requests: frozenset[str] = frozenset()
     patience: int = _PATIENCE_SECONDS
     manual_step: ManualStep | None = None
+    diagnosis: str = ""
 
 
 class Operator:
@@ -113,10 +115,12 @@ class Operator:
 
     def _follow_until_healthy(self) -> None:
         refused_command: Words = ()
+        refused_diagnosis = ""
         idle_since = time.monotonic()
         while not (advice := self.check()).is_healthy:
             # A refusal is acceptable if the cluster, and so the advice, has changed since the check.
-            if refused_command in advice.commands:
+            # The command can stay the same: if etcd raises CORRUPT meanwhile, replace-member only has another plan.
+            if refused_command in advice.commands and advice.diagnosis == refused_diagnosis:
                 raise Violation(Rule.NO_REFUSAL, shlex.join(refused_command))
             refused_command = ()
             commands = self._repair_or_give_up(advice)
@@ -126,7 +130,7 @@ class Operator:
                 untried_commands = [words for words in commands if words not in self._failed_commands]
                 command, pending_fault = self._chance.choice(untried_commands or commands), self._late_fault
                 if not self._run_with_choices(command) and self._late_fault is pending_fault:
-                    refused_command = command
+                    refused_command, refused_diagnosis = command, advice.diagnosis
             elif time.monotonic() < max(idle_since + advice.patience, self._connected_at):
                 time.sleep(3)
                 continue
@@ -174,7 +178,7 @@ class Operator:
         commands = find_commands("\n".join([report["command"], *list_alternatives(report)])) or find_commands(text)
         requests = {report["diagnosis"], *(step["kind"] for step in (*report["steps"], *report["alternatives"]))}
         commands = [words for words in commands if words[0] != "check-cluster"]
-        return ReportedAdvice(report["ok"], text, commands, frozenset(requests))
+        return ReportedAdvice(report["ok"], text, commands, frozenset(requests), diagnosis=report["diagnosis"])
 
     def _find_manual_step(self, report: dict[str, Any]) -> ManualStep | None:
         """Return what a report without a command asks the operator to do with the members' processes."""
