@@ -39,6 +39,7 @@ from tests.support.robustness.simulated_histories import (
     rebuild_a_member,
     rebuild_one_side,
     rebuild_without_comparison,
+    refuse_once,
     restore_after_a_crash,
     restore_by_hand,
     restore_by_hand_and_compact,
@@ -56,7 +57,11 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
         "the advice goes in circles": partial(follow_advice, needed_commands=6),
         "a command is advised that keeps failing": partial(follow_advice, exit_code=1),
     },
-    Rule.NO_REFUSAL: {"the advised command is refused": partial(follow_advice, exit_code=3)},
+    Rule.NO_REFUSAL: {
+        "the advised command is refused": partial(follow_advice, exit_code=3),
+        "it is refused once, and no alarm is raised": partial(refuse_once, after="member-misnamed"),
+        "it is refused once, and the alarm is not new": partial(refuse_once, before="member-corrupt"),
+    },
     Rule.NO_CRASH: {
         "a traceback": partial(print_error, message="Traceback (most recent call last)"),
         "a bug that is printed as an error": partial(print_error, message="unexpected error, KeyError: 'etcd-01'"),

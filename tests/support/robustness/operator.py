@@ -120,7 +120,8 @@ class Operator:
         while not (advice := self.check()).is_healthy:
             # A refusal is acceptable if the cluster, and so the advice, has changed since the check.
             # The command can stay the same: if etcd raises CORRUPT meanwhile, replace-member only has another plan.
-            if refused_command in advice.commands and advice.diagnosis == refused_diagnosis:
+            is_new_alarm = advice.diagnosis == "member-corrupt" and advice.diagnosis != refused_diagnosis
+            if refused_command in advice.commands and not is_new_alarm:
                 raise Violation(Rule.NO_REFUSAL, shlex.join(refused_command))
             refused_command = ()
             commands = self._repair_or_give_up(advice)

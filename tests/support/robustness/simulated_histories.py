@@ -345,23 +345,31 @@ def print_error(site: Simulation, *, message: str = "etcd-01 does not respond") 
 
 def follow_advice(site: Simulation, *, needed_commands: int = 5, exit_code: int = 0) -> None:
     """check-cluster advises bootstrap-cluster until that has run often enough."""
-    commands = []
+    _follow_rounds([("member-stopped", exit_code)] * needed_commands)
+
+
+def refuse_once(site: Simulation, *, before: str = "member-stopped", after: str = "member-corrupt") -> None:
+    """The advised command is refused, is advised again, and succeeds; the diagnosis can change in between."""
+    _follow_rounds([(before, 3), (after, 0)])
+
+
+def _follow_rounds(rounds: list[tuple[str, int]]) -> None:
+    """Each round has a diagnosis, and the exit code of the advised command. After the last, the cluster is healthy."""
 
     def run(command: Sequence[str], *_interruptions: object) -> CliResult:
+        diagnosis, exit_code = rounds[0] if rounds else ("healthy", 0)
         if command[0] != "check-cluster":
-            commands.append(command)
+            rounds.pop(0)
             return CliResult(exit_code, "", "")
         step = {"kind": "run", "text": "Start", "command": "etcd-flows bootstrap-cluster /a.yaml", "members": []}
         report = {
-            "diagnosis": "member-stopped",
+            "diagnosis": diagnosis,
             "headline": "",
             "details": [],
             "steps": [step],
             "alternatives": [],
             "findings": [],
         }
-        return CliResult(
-            0, json.dumps(report | {"command": step["command"], "ok": len(commands) >= needed_commands}), ""
-        )
+        return CliResult(0, json.dumps(report | {"command": step["command"], "ok": not rounds}), "")
 
     Operator(Mock(repairs=[]), Mock(), Mock(run=run), seed=1).follow_advice()
