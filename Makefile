@@ -22,7 +22,7 @@ BIN := $(VENV)/bin
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --disable-pip-version-check -c constraints.txt
 PYTEST := $(BIN)/python -m pytest
 # Files in the order in which they are named, the long ones first: at the end many short ones keep all workers busy.
-PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 SHELL_SCRIPTS = $(shell find flows tasks deployments tests tools -name '*.sh') $(wildcard .ci/*) docs/units/etcd-flows
 TEST_PACKAGES := openssh-server strace csh tcsh fish zsh age zstd postgresql nginx-light curl jq
 S3_PACKAGES := debian-archive-keyring
@@ -98,6 +98,8 @@ README_TESTS := tests/e2e/test_tutorial.py
 test: SELECTED = -m 'not extended' $(README_TESTS) tests/component tests/unit
 test-hosts: SELECTED = -m 'not extended' --ignore $(README_TESTS) tests/e2e tests/bench
 test-all: SELECTED = --hypothesis-profile=thorough tests/e2e tests/component tests/bench tests/unit
+# Several files in a row each run a Kubernetes control plane; on two cores, commands time out with more workers.
+test-all: WORKERS = 2
 test test-hosts test-all: $(VENV)/.dev test-tools lab-tools releases s3-server azurite prometheus
 	$(PYTEST) $(PARALLEL) --durations=15 $(SELECTED)
 
