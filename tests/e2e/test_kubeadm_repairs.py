@@ -132,9 +132,10 @@ def test_a_member_is_rebuilt_without_waiting_for_the_api_server_of_its_node(node
     second.exec(LOSE_DATA)
     command = check(nodes, "member-without-data")["command"]
     assert "replace-member" in shlex.split(command)
-    since = second.exec("date +%s").strip()
     run_advised(nodes, command)
-    log = second.exec(f"journalctl -u kubelet --since @{since} | grep -F 'pod=\"kube-system/etcd-'", check=False)
+    # Only the last kubelet starts etcd. A request of an earlier one, while etcd is held, delays nothing.
+    kubelet_pid = second.exec("systemctl show --property MainPID --value kubelet").strip()
+    log = second.exec(f"journalctl _PID={kubelet_pid} | grep -F 'pod=\"kube-system/etcd-'", check=False)
     assert "mirror pod" in log
     assert not re.search('mirror pod" err="Timeout', log), log
     assert_repaired(nodes, "before-the-repair")
