@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.commands import demo
+from tasks.hosts.kinds.supervisor import SupervisorHost
 from tests.support.etcd.loopback import NAMES
 from tests.support.monitoring.scraped_cluster import (
     ScrapedCluster,
@@ -93,7 +94,8 @@ def test_the_remedy_repairs_a_member_with_different_data(scraped: ScrapedCluster
     content = database.read_bytes()
     assert b"good-value" in content
     database.write_bytes(content.replace(b"good-value", b"evil-value"))
-    members.run("bootstrap-cluster")
+    # Not with bootstrap-cluster: its test write would succeed only if it came before the alarm.
+    subprocess.run(["sh", "-ec", SupervisorHost(members.cluster.host(damaged)).start_script()], check=True)
 
     def refused() -> bool:
         with contextlib.suppress(subprocess.CalledProcessError):
