@@ -53,11 +53,15 @@ def count_full_hashes(member: Member) -> int:
 
 def restart_with_edit(member: Member, edit: Callable[[bytes], bytes]) -> None:
     """Stop a member in an orderly way, edit its database, and start it."""
+    with member.client() as client:
+        raw_client(client).get(b"precious")  # linearizable: waits until this member has applied all writes
     assert member.process
     member.process.terminate()
     member.process.wait()
     database = Path(member.host.paths.data_dir) / "member/snap/db"
-    database.write_bytes(edit(database.read_bytes()))
+    content = database.read_bytes()
+    assert edit(content) != content
+    database.write_bytes(edit(content))
     member.start()
 
 
