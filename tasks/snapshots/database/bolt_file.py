@@ -1,4 +1,6 @@
-"""Read and edit a bbolt file, the format of etcd's database, without etcd. No other process may have the file open.
+"""Read and edit a bbolt file, the format of etcd's database, without etcd.
+
+No other process may have the file open, unless a reader checks :meth:`BoltFile.is_newest_transaction` afterwards.
 
 Format (go.etcd.io/bbolt, internal/common: page.go, meta.go, bucket.go), little-endian: a page begins with id u64,
 flags u16, count u16, overflow u32. A leaf's element is flags u32, pos u32, ksize u32, vsize u32; a branch's is pos u32,
@@ -100,6 +102,14 @@ class BoltFile:
     def damage_error(self, problem: str) -> SnapshotDamaged:
         """Build the error for a damaged file; ``problem`` follows the file's name in the message ("is empty")."""
         return SnapshotDamaged(f"{self._name} {problem}", state="the file was only read", remedy="use another snapshot")
+
+    def is_newest_transaction(self) -> bool:
+        """Whether nothing was committed since the file was opened.
+
+        If so, all that was read is valid, even while etcd has the file: bbolt reuses the pages of a transaction only
+        after it has committed the next one.
+        """
+        return self._read_newest_meta() == self.meta
 
     def buckets(self) -> dict[bytes, bytes]:
         """Return the raw value of each bucket (root page and sequence), by name."""
