@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.lab import kubernetes
+from tests.lab.hosts import LabHost
 from tests.lab.kubernetes import IGNORED_PREFLIGHT_CHECKS, Release, run_kubectl
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import CLI, list_alternatives
@@ -28,6 +29,7 @@ MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 STOP_ETCD = f"mv {MANIFEST} /root/; while kill -9 $(pidof etcd); do sleep 1; done"
 START_ETCD = f"mv /root/etcd.yaml {MANIFEST}; systemctl restart kubelet"
 VERSION = "1.34.3"
+API_TIMEOUT_SECONDS = 34  # after which an API server without etcd gives up a request
 EXPIRED_CONFIG = f"""apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 kubernetesVersion: {VERSION}
@@ -57,6 +59,11 @@ def check(nodes: ExternalCluster, diagnosis: str) -> dict[str, Any]:
 def run_advised(nodes: ExternalCluster, command: str) -> None:
     result = nodes.product.run_printed_command(command)
     assert result.code == 0, result.output
+
+
+def read_kubelet_log_about_etcd(host: LabHost, since: int) -> str:
+    """Return the lines about etcd's pod, of all kubelets that ran on a node since a Unix time."""
+    return host.exec(f"journalctl -u kubelet --since @{since} | grep -F 'pod=\"kube-system/etcd-'", check=False)
 
 
 def find_shell_commands(step: dict[str, Any]) -> list[str]:
@@ -133,11 +140,11 @@ def test_a_member_is_rebuilt_without_waiting_for_the_api_server_of_its_node(node
     command = check(nodes, "member-without-data")["command"]
     assert "replace-member" in shlex.split(command)
     run_advised(nodes, command)
-    # Only the last kubelet starts etcd. A request of an earlier one, while etcd is held, delays nothing.
-    kubelet_pid = second.exec("systemctl show --property MainPID --value kubelet").strip()
-    log = second.exec(f"journalctl _PID={kubelet_pid} | grep -F 'pod=\"kube-system/etcd-'", check=False)
-    assert "mirror pod" in log
-    assert not re.search('mirror pod" err="Timeout', log), log
+    # Requests from before the manifest was moved back may time out, too; etcd could not start then anyway.
+    manifest_returned_at = int(second.exec(f"stat -c %Z {MANIFEST}"))
+    assert "mirror pod" in read_kubelet_log_about_etcd(second, since=manifest_returned_at)
+    log = read_kubelet_log_about_etcd(second, since=manifest_returned_at + API_TIMEOUT_SECONDS)
+    assert 'mirror pod" err="Timeout' not in log, log
     assert_repaired(nodes, "before-the-repair")
 
 
