@@ -412,7 +412,7 @@ def _build_undo_command(restore: Restore, comparison: DataComparison) -> Command
     previous_data = comparison.previous_data
     unread_dirs = [copy.name for copy in comparison.unread if copy.reason == "not-read"]
     may_be_outdated = bool(unread_dirs) or comparison.may_have_newer_previous_data
-    is_newest_known = restore.state.quorum is not None or not may_be_outdated
+    is_newest_known = restore.state.has_serving_majority or not may_be_outdated
     if previous_data and is_newest_known and previous_data.snapshot:
         source = ("--snapshot", previous_data.snapshot)
     elif previous_data and is_newest_known and restore.request.choice.is_explicit:

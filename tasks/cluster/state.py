@@ -90,6 +90,11 @@ class ClusterState:
         return self.quorum.healthy if self.quorum else tuple(self.views)
 
     @property
+    def has_serving_majority(self) -> bool:
+        """Whether most hosts serve as one cluster. A quorum is less: after ``--force-new-cluster``, one host has it."""
+        return self.quorum is not None and len(self.quorum.healthy) >= self.cluster.quorum
+
+    @property
     def facts_of_listed_members(self) -> dict[str, HostFacts]:
         """Facts of the reachable hosts that are in the member list; without a quorum, of all that are reachable."""
         names = self.quorum.membership_by_host if self.quorum else self.facts

@@ -243,11 +243,10 @@ def _build_comparison(
 ) -> DataComparison:
     """Add to the compared copies which ones there should be. Pure."""
     names = tuple(host.name for host in state.cluster.hosts)
-    has_majority = state.quorum is not None and len(state.quorum.healthy) >= state.cluster.quorum
     return DataComparison(
         compared=tuple(compared),
         unread=(*(UnreadCopy(name, "unreachable") for name in names if name not in state.facts), *unread),
-        required_hosts=() if has_majority else names,
+        required_hosts=() if state.has_serving_majority else names,
         timeline=state.current_timeline_number,
         backups=tuple(backups),
         tolerated_failures=state.cluster.tolerated_failures,

@@ -238,12 +238,15 @@ class DataComparison:
 
     @property
     def may_have_newer_previous_data(self) -> bool:
-        """Whether a member may have had all of :attr:`previous_data` and more, which a compaction hides."""
+        """Whether a member may have had all of :attr:`previous_data` and more.
+
+        Two histories do not prove different writes: a compaction also hides that one copy contains another.
+        """
         previous_data = self.previous_data
         if previous_data is None:
             return False
         member_copies = [copy for copy in self.compared if copy.host and copy.timeline == previous_data.timeline]
-        return any(copy.is_assumed and copy.revision > previous_data.revision for copy in member_copies)
+        return any(copy.revision > previous_data.revision for copy in member_copies)
 
 
 def _sort_newest_first(copies: Iterable[ComparedCopy]) -> tuple[ComparedCopy, ...]:

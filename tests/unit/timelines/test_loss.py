@@ -191,10 +191,10 @@ def test_the_previous_data_is_that_of_most_members_and_not_the_highest_revision(
     assert comparison.previous_data == member("b", 30)
 
 
-@pytest.mark.parametrize("is_assumed", [False, True])
-def test_a_single_member_that_is_ahead_may_have_newer_data_unless_it_was_compared(is_assumed: bool) -> None:
-    comparison = compare(member("a", 29), member("b", 30), member("c", 60, history="other", is_assumed=is_assumed))
-    assert comparison.may_have_newer_previous_data == is_assumed
+@pytest.mark.parametrize(("revision", "may_be_newer"), [(30, False), (31, True)])
+def test_a_single_member_may_have_newer_data_if_it_is_ahead(revision: int, may_be_newer: bool) -> None:
+    comparison = compare(member("a", 29), member("b", 30), member("c", revision, history="other"))
+    assert comparison.may_have_newer_previous_data == may_be_newer
 
 
 def test_of_two_equally_large_sides_the_previous_data_is_the_one_that_was_given_up() -> None:
