@@ -31,6 +31,8 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("kill 1 2 3; partition 2", marks=pytest.mark.extended),
         # Two members have to be added, and one is a learner already.
         pytest.param("force-new-cluster 1; add 2 @catch-up", marks=pytest.mark.extended),
+        # One member has served alone, so the data of most members would not undo the restore.
+        pytest.param("compactions; kill 1 2; force-new-cluster 3; backup; restore-backup", marks=pytest.mark.extended),
         # Three clusters have the same ids.
         pytest.param("restore-each-alone 1 2 3", marks=pytest.mark.extended),
         # The last copy of the newest writes would be on the host of a removed member.
