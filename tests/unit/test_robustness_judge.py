@@ -188,7 +188,10 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     },
     Rule.LOST_IS_TRUE: {
         "the snapshot that was restored by hand is called missing": partial(restore_by_hand, offered=["backup"]),
-        "what can't be compared is called missing": partial(restore_by_hand_and_compact, text="it lacks writes"),
+        "what can't be compared is called missing": partial(restore_by_hand_and_compact, text="it lacks backup"),
+        "only another copy is called uncertain": partial(
+            restore_by_hand_and_compact, text="it lacks backup, and may lack other"
+        ),
         "what can be compared is called uncertain": partial(restore_by_hand_and_compact, compacted=0),
         "revisions are called lost that were restored": partial(
             restore_one_side, loss=describe_loss(name_lost(FIRST, 11, 15, "others"), name_lost(THIRD, 11, 20, "third"))

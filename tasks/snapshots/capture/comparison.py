@@ -65,17 +65,20 @@ def describe_missing_heads(heads: Sequence[DataCopy], current: DataCopy | None =
     """Say that the cluster lacks the writes of these copies.
 
     Args:
-        current: The cluster's data. If it may have been restored from these copies by hand, the text is less certain.
+        current: The cluster's data. If it may have been restored from a copy by hand, it only may lack those writes.
     """
-    if current and all(may_continue(current, head) for head in heads):
+    unverified_heads = [head for head in heads if current and may_continue(current, head)]
+    missing_heads = [head for head in heads if head not in unverified_heads]
+    if not missing_heads:
         return (
             f"the cluster may lack writes that are in {describe_copies(heads)}: it was emptied or restored without "
             "etcd-flows, and could not be verified to have them"
         )
-    return (
-        f"the cluster lacks writes that are in {describe_copies(heads)}: it was emptied, reset or restored without "
-        "etcd-flows, or some members have served on their own"
-    )
+    statement = f"the cluster lacks writes that are in {describe_copies(missing_heads)}"
+    if unverified_heads:
+        statement += f", and may lack writes that are in {describe_copies(unverified_heads)}"
+    causes = "it was emptied, reset or restored without etcd-flows, or some members have served on their own"
+    return f"{statement}: {causes}"
 
 
 def compare_new_backup(

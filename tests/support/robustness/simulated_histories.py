@@ -242,7 +242,7 @@ def restore_by_hand(site: Simulation, *, offered: Sequence[str] = ()) -> None:
     site.end()
 
 
-def restore_by_hand_and_compact(site: Simulation, *, compacted: int = 12, text: str = "it may lack writes") -> None:
+def restore_by_hand_and_compact(site: Simulation, *, compacted: int = 12, text: str = "it may lack backup") -> None:
     with site.fault(is_traceless=True):
         site.switch("backup", "/1")
     site.write(3)

@@ -146,10 +146,10 @@ def check_missing_data(report: Document, truth: Truth) -> None:
     errors = [finding for finding in report["findings"] if (finding["check"], finding["level"]) == ("backups", "error")]
     if not errors:
         return
-    is_uncertain = all("may lack" in error["text"] for error in errors)
     member_copies = truth.start.member_copies.values()
     for snapshot in truth.start.snapshots:
         is_offered = snapshot.name in list_offered_sources(report)
+        is_uncertain = all(snapshot.name in error["text"].partition("may lack")[2] for error in errors)
         # After a restore by hand, only hashes show that the cluster has the data, and only until a compaction.
         if is_uncertain and any(copy.compacted != snapshot.compacted for copy in truth.member_copies):
             continue

@@ -1,0 +1,28 @@
+"""What is said about the copies whose writes a cluster lacks, or may lack."""
+
+from __future__ import annotations
+
+import pytest
+
+from tasks.snapshots.capture.comparison import describe_missing_heads
+from tasks.timelines.inventory import DataCopy
+
+RESTORED_BY_HAND = DataCopy("current", "backup", "new-cluster", 1, 50, 0.0)
+OLDER = DataCopy("older", "backup", "old-cluster", 1, 20, 0.0)
+NEWER = DataCopy("newer", "backup", "other-cluster", 1, 80, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("heads", "statement"),
+    [
+        ([OLDER], f"may lack writes that are in {OLDER.description}"),
+        ([NEWER], f"lacks writes that are in {NEWER.description}"),
+        (
+            [OLDER, NEWER],
+            f"lacks writes that are in {NEWER.description}, and may lack writes that are in {OLDER.description}",
+        ),
+    ],
+    ids=["older", "newer", "both"],
+)
+def test_a_copy_that_may_have_been_restored_is_not_called_missing(heads: list[DataCopy], statement: str) -> None:
+    assert describe_missing_heads(heads, RESTORED_BY_HAND).startswith(f"the cluster {statement}: ")
