@@ -12,6 +12,7 @@ from tasks.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
 from tasks.kubernetes.certificates import KUBELET_CONFIG
+from tasks.monitoring.prometheus import scrape_tls_dir_name
 from tasks.pki.client import read_configured_cert_expiry
 from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
 from tasks.run import task
@@ -38,13 +39,19 @@ def client_certificate_findings(cluster: Cluster) -> Iterator[Finding]:
         yield Finding("warning", "certificates", f"{subject} can't be read", None, remedy)
         return
     level = _rate_expiry(expiry)
-    if level == "ok":
-        remedy = ""
-    elif cluster.is_externally_managed:
+    remedy = "" if level == "ok" else _advise_on_client_certificate(cluster)
+    yield Finding(level, "certificates", f"{subject} {_describe_expiry(expiry)}", None, remedy)
+
+
+def _advise_on_client_certificate(cluster: Cluster) -> str:
+    if cluster.is_externally_managed:
         remedy = "copy the current one and its key from a member's host; if that expires, too, renew it there first"
     else:
         remedy = "replace it and its key; with the CA's key on this machine, you can remove client_certificate instead"
-    yield Finding(level, "certificates", f"{subject} {_describe_expiry(expiry)}", None, remedy)
+    # Not as a command: only the operator knows the directory and the options of that export.
+    if cluster.monitoring and scrape_tls_dir_name(cluster):
+        remedy += "; if you have exported files for your own Prometheus, they contain a copy: then export them again"
+    return remedy
 
 
 def _rate_expiry(expiry: datetime) -> FindingLevel:

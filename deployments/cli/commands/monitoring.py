@@ -29,7 +29,7 @@ from deployments.cli.output import print_report
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.config.ownership import describe_foreign_control
-from tasks.errors import InputError
+from tasks.errors import EtcdFlowsError, InputError
 from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.local import state_dir
 from tasks.monitoring.alertmanager import render_inhibit_rules
@@ -188,27 +188,45 @@ def _get_scrape_interval(cluster: Cluster) -> str:
 def write_changed_files(directory: Path, contents: Mapping[str, str]) -> list[str]:
     """Write the files that differ, each atomically, since Prometheus may be reading them; returns their names.
 
-    Only the owner can read a file that contains a private key.
+    Only the owner can read a file that contains a private key. All files are compared before the first is written,
+    since a new certificate is useless next to the old key.
 
     Raises:
-        InputError: The directory can't be written to.
+        InputError: A file can't be read or written; its state names those that were written.
     """
-    changed = []
+    changed_names = [name for name, text in contents.items() if not _is_up_to_date(directory / name, text)]
+    written_names: list[str] = []
+    for name in changed_names:
+        try:
+            _write_file(directory / name, contents[name])
+        except EtcdFlowsError as error:
+            state = f"only these files were written: {', '.join(written_names)}" if written_names else None
+            remedy = f"check the permissions and the free space of {directory}, and run the same command again"
+            raise InputError.from_cause(error, state=state, remedy=remedy) from error
+        written_names.append(name)
+    return written_names
+
+
+def _has_private_key(text: str) -> bool:
+    return "PRIVATE KEY" in text
+
+
+def _is_up_to_date(path: Path, text: str) -> bool:
     try:
-        for name, text in contents.items():
-            path = directory / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            mode = 0o600 if "PRIVATE KEY" in text else 0o644
-            if path.is_file() and path.read_text() == text and (mode == 0o644 or path.stat().st_mode & 0o077 == 0):
-                continue
-            state_dir.write_file_atomically(path, text.encode(), mode)
-            changed.append(name)
+        if not path.is_file() or path.read_bytes() != text.encode():
+            return False
+        return not _has_private_key(text) or path.stat().st_mode & 0o077 == 0
     except OSError as error:
-        raise InputError(
-            f"could not write to {directory}: {error.strerror or error}",
-            remedy="choose a directory that you can write to",
-        ) from error
-    return changed
+        remedy = "run the same command as root, which keeps the file's owner; or name another directory"
+        raise InputError(f"{path} can't be read: {error.strerror}", remedy=remedy) from error
+
+
+def _write_file(path: Path, text: str) -> None:
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise InputError(f"could not create {path.parent}: {error.strerror}") from error
+    state_dir.write_file_atomically(path, text.encode(), 0o600 if _has_private_key(text) else 0o644)
 
 
 def _render_instructions(request: MonitoringExportRequest, directory: Path) -> Iterator[Block]:
@@ -245,9 +263,13 @@ def _render_client_instructions(
         end = format_utc_minute(parse_pem_certificates(client_files["client.crt"].encode())[0].not_valid_after_utc)
         key_file = _SECRET_FILE.format(cluster.name) if on_kubernetes else f"{tls_dir}/client.key"
         yield Text(f"{directory / key_file} contains a private key: do not commit it.", "warning")
-        yield Text(f"Its certificate expires on {end}. Run this command weekly to renew it in time.", indent=2)
+        if cluster.client_certificate:
+            renewal = "It is a copy of client_certificate: run this command again whenever you replace that."
+        else:
+            renewal = "Run this command weekly to renew it in time."
+        yield Text(f"Its certificate expires on {end}. {renewal}", indent=2)
         if not on_kubernetes:
-            yield Text("Change the file's owner to the user of Prometheus.", indent=2)
+            yield Text("Change the file's owner to the user of Prometheus; from then on, run this as root.", indent=2)
         return
     cert, key = "metrics-etcd-client.crt", "metrics-etcd-client.key"
     yield Text(f"The members require a client certificate, and the CA's key is not in {cluster.pki.state_dir}.")

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 import yaml
 from click.testing import Result
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from tasks.checks.certificates import client_certificate_findings
 from tasks.config.etcd import PkiSettings
+from tasks.config.load import load_cluster
 from tasks.pki.authority import create_ca
+from tasks.pki.certificates import certificate_to_pem, create_ca_certificate
 from tests.support.cli.outputs import assert_matches_schema, invoke
+from tests.support.cli.subprocess_runner import CLI
 from tests.support.config.cluster_files import MINIMAL
 
 OVER_TLS = "monitoring: {metrics: {scheme: https}, runbooks: https://wiki.example.com/alerts}\n"
@@ -136,3 +144,42 @@ def test_the_client_key_is_in_one_file_that_others_cannot_read(tmp_path: Path, t
     second_result = run(tmp_path, text, "--for", target, "--json")
     assert assert_matches_schema("monitoring", second_result.output)["changed"] == [secret], "the certificate is kept"
     assert find_key_files(tmp_path / "out") == {secret: 0o600}
+
+
+def write_client_certificate(directory: Path) -> str:
+    """Write a new certificate that expires tomorrow, and its key; returns a cluster file that uses them."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    certificate = create_ca_certificate(key, "client", 1, datetime.now(UTC))
+    (directory / "client.crt").write_bytes(certificate_to_pem(certificate))
+    (directory / "client.key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    (directory / "client.key").chmod(0o600)
+    files = "client_certificate: {ca: client.crt, cert: client.crt, key: client.key}"
+    return f"name: prod-a\nendpoints: [https://10.0.0.11:2379]\n{files}\nmonitoring: {{}}\n"
+
+
+def test_the_operator_is_told_to_export_again_after_replacing_a_client_certificate(tmp_path: Path) -> None:
+    output = " ".join(run(tmp_path, write_client_certificate(tmp_path)).output.split())
+    assert "run this command again whenever you replace" in output
+    (finding,) = client_certificate_findings(load_cluster(str(tmp_path / "cluster.yaml")).cluster)
+    assert "export them again" in str(finding.remedy)
+
+
+def test_the_certificate_is_kept_if_its_key_cannot_be_read(tmp_path: Path) -> None:
+    assert run(tmp_path, write_client_certificate(tmp_path)).exit_code == 0
+    tls_dir = tmp_path / "out/etcd-prod-a.tls"
+    previous_certificate = (tls_dir / "client.crt").read_text()
+    (tls_dir / "client.key").chmod(0)
+    write_client_certificate(tmp_path)
+    launcher = ["setpriv", "--bounding-set=-dac_override,-dac_read_search"] if os.geteuid() == 0 else []
+    command = [*launcher, *CLI, "monitoring", str(tmp_path / "cluster.yaml"), str(tmp_path / "out"), "--json"]
+    (error,) = json.loads(subprocess.run(command, capture_output=True, text=True).stdout)["errors"]
+    assert (tls_dir / "client.crt").read_text() == previous_certificate
+    assert error["message"] == f"{tls_dir}/client.key can't be read: Permission denied"
+
+
+def test_a_failed_export_names_the_files_that_it_has_written(tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    out.mkdir()
+    (out / "alertmanager").write_text("not a directory")
+    (error,) = json.loads(run(tmp_path, MINIMAL + "monitoring: {}\n", "--json").stdout)["errors"]
+    assert set(error["state"].partition(": ")[2].split(", ")) == {path.name for path in out.glob("*.yml")}
