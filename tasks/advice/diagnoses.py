@@ -231,6 +231,12 @@ _PROCESSES = (
         processes.advise_on_missing_installation,
     ),
     Diagnosis(
+        "programs-too-old",
+        "Each member that has data ends with `invalid downgrade`, or since the version of its data `is not supported`.",
+        "Set the next minor version in the cluster file, and run `bootstrap-cluster`.",
+        processes.advise_on_old_programs,
+    ),
+    Diagnosis(
         "setup-differs",
         "A member exits or does not answer, and its user, programs, settings or certificates differ from the file.",
         "`bootstrap-cluster`.",
@@ -357,7 +363,7 @@ _MEMBERS = (
     Diagnosis(
         "member-without-data",
         "The others have a quorum, and a member's data is gone, outdated, of another cluster, or seen to be damaged; "
-        "or it is still a learner.",
+        "or it has missed more upgrades than it can make up for in one step; or it is still a learner.",
         "`replace-member`.",
         membership.advise_on_member_without_data,
     ),

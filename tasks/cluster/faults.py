@@ -16,9 +16,11 @@ from tasks.errors import EtcdFlowsError
 from tasks.etcd.members import MemberListEntry, count_voters, match_hosts_to_members
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.service_logs import is_too_old_error
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import plan_install_etcd, with_installed_version, with_member_version
 from tasks.pki.plan import plan_certificates
+from tasks.releases.etcd_versions import direct_upgrade_error, parse_version
 from tasks.snapshots.database.bolt_file import parse_meta_pages
 from tasks.timelines import rules
 
@@ -175,7 +177,7 @@ def find_disk_faults(state: ClusterState) -> dict[str, str]:
 
 
 def find_damaged_members(state: ClusterState) -> dict[str, str]:
-    """Return the members whose current data is seen to be gone or damaged, each with what shows that."""
+    """Return the members whose current data is seen to be gone, damaged or too old, each with what shows that."""
     reasons = {}
     for name, facts in state.facts.items():
         if facts.service.running or not _may_start(state, name) or has_never_served(state.cluster.host(name), facts):
@@ -186,12 +188,43 @@ def find_damaged_members(state: ClusterState) -> dict[str, str]:
             reasons[name] = "the start of its log is damaged"
         elif damage := describe_database_damage(facts):
             reasons[name] = damage
+        elif version_gap := _describe_version_gap(state, name):
+            reasons[name] = version_gap
     # If a read has succeeded without a quorum that we see, those that did not answer us serve the others.
     if state.quorum or not state.views:
         reasons |= {
             name: "its directory was deleted" for name in find_silent_members(state) if state.member(name).unsaved
         }
     return reasons
+
+
+def find_too_old_members(state: ClusterState) -> dict[str, str]:
+    """Return the installed version of each member that etcd has called too old; none if another tool installs etcd."""
+    if state.cluster.is_externally_managed:
+        return {}
+    return {
+        name: facts.etcd_version
+        for name, facts in state.facts.items()
+        if facts.etcd_version and is_too_old_error(facts.service.failure)
+    }
+
+
+def _describe_version_gap(state: ClusterState, name: str) -> str:
+    """Say why a member can run neither with its own version nor with that of the others; empty if it may (rule 58)."""
+    too_old_versions = find_too_old_members(state)
+    if name not in too_old_versions:
+        return ""
+    other_versions = [
+        facts.etcd_version
+        for other_name, facts in state.facts.items()
+        if facts.etcd_version and facts.data_dir.has_wal and other_name not in too_old_versions
+    ]
+    own_version = too_old_versions[name]
+    cluster_version = min(other_versions, key=parse_version, default=own_version)
+    obstacle = direct_upgrade_error(own_version, cluster_version)
+    if not obstacle:
+        return ""
+    return f"its etcd {own_version} is too old for the cluster, which has {cluster_version}, and {obstacle}"
 
 
 def describe_database_damage(facts: HostFacts) -> str:

@@ -26,8 +26,7 @@ from tasks.etcd.members import (
 )
 from tasks.hosts.kinds import describe_log_location, get_host_kind
 from tasks.hosts.kinds.base import MAX_SERVICE_RESTARTS, DirectorySpec
-from tasks.hosts.service_logs import explain_service_failure, is_too_old_error
-from tasks.messages import Command, Message
+from tasks.hosts.service_logs import explain_service_failure
 from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
@@ -319,15 +318,7 @@ def wait_until_ready(
 
 def _not_ready_error(host: Host, output: ScriptOutput, seconds: float) -> HealthCheckFailed:
     reason = not_ready_reason(output.stderr)
-    remedy: str | Message = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
-    if is_too_old_error(reason):
-        show_command = Command("snapshots show", "latest")
-        remedy = Message(
-            "the data is from a newer version of etcd (",
-            show_command.in_backticks,
-            f" shows it): replace the programs in {host.paths.install_dir} with that version, then run the same "
-            "command again",
-        )
+    remedy = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
     if output.code == EXIT_MEMBER_FAILS:
         message = f"etcd does not stay up: {reason}"
     else:

@@ -89,7 +89,8 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
     If another tool has set up etcd, the user that owns the data directories is also determined.
 
     If the cluster file sets no version, an existing cluster keeps its own: the most frequent minor version on hosts
-    that have data, or programs installed by etcd-flows. Programs that were only copied to a host don't count.
+    that have data, or programs installed by etcd-flows. Programs that were only copied to a host don't count, and
+    those that are too old to run only if there are no others.
 
     Args:
         facts: Of all reachable hosts, with the paths of :func:`install_fact_paths`.
@@ -105,7 +106,7 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
     running_minors = [
         minor_version_of(version)
         for name, version in version_by_host.items()
-        if version and not facts[name].service.exe_replaced
+        if version and not facts[name].service.exe_replaced and not is_too_old_error(facts[name].service.failure)
     ]
     versions = list(version_by_host.values())
     if not any(versions) and not otherwise:  # if all systems were reinstalled, only the data shows the version
@@ -195,7 +196,8 @@ def plan_install_etcd(
     Args:
         facts: Of the host, with the paths of :func:`install_fact_paths`.
         replaces_data: Whether the member gets new data, so that it can get the same version as the others. If the
-            cluster file sets another version, that must also be able to open the previous data, for a rollback.
+            cluster file sets another version, that must also be able to open the previous data, for a rollback;
+            except on a member that is too old to run.
 
     Returns:
         A step if a program is missing, has another version, or differs from the installed file; a refusal if it would
@@ -207,7 +209,8 @@ def plan_install_etcd(
         replaces_data = replaces_data and minor_version_of(installed) in NEWEST_ETCD_VERSIONS
         is_older = replaces_data and parse_version(installed) < parse_version(expected_version)
         unreadable = not is_older or direct_upgrade_error(installed, expected_version)
-        if not replaces_data or (cluster.release.version_set and unreadable):
+        needs_rollback = cluster.release.version_set and not is_too_old_error(facts.service.failure)
+        if not replaces_data or (needs_rollback and unreadable):
             return _version_mismatch_error(host, installed, expected_version, restores=is_older)
     reason = _reason_to_install(host, facts, expected_version)
     if reason is None:

@@ -157,6 +157,15 @@ def direct_upgrade_error(before: str, after: str) -> str:
     return next((reason for versions, reason in _UPGRADE_RESTRICTIONS if old in versions), "")
 
 
+def find_next_minor_version(version: str) -> str | None:
+    """The newest release of the next minor version; None if there is none, or if it can't open this version's data."""
+    major, minor, _ = parse_version(version)
+    next_version = NEWEST_ETCD_VERSIONS.get(f"{major}.{minor + 1}")
+    if next_version is None or direct_upgrade_error(version, next_version):
+        return None
+    return next_version
+
+
 def compute_upgrade_path(before: str, after: str) -> tuple[str, ...]:
     """The versions that members run one after the other in an upgrade: each can open the data of the one before.
 

@@ -200,3 +200,18 @@ def make_cluster_state(
     return build_cluster_state(
         cluster, facts, errors, make_cluster_views(conditions, alarms, member_count, cluster), lost_hosts=lost_hosts
     )
+
+
+def make_state_with_versions(members: str) -> ClusterState:
+    """Return the state of members such as ``runs 3.7.4, too-old 3.5.36``: each with its condition and its version."""
+    descriptions = [member.split() for member in members.split(", ")]
+    conditions: list[Any] = ["exits" if condition == "too-old" else condition for condition, _ in descriptions]
+    state = make_cluster_state(*conditions)
+    facts = {}
+    for (name, host_facts), (condition, version) in zip(state.facts.items(), descriptions, strict=True):
+        service = host_facts.service
+        if condition == "too-old":
+            failure = "invalid downgrade; server version is lower than determined cluster version"
+            service = replace(service, failure=failure)
+        facts[name] = replace(host_facts, service=service, etcd_version=version)
+    return replace(state, facts=facts)

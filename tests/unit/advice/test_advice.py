@@ -34,6 +34,7 @@ from tests.support.members.member_facts import (
     make_cluster_state,
     make_cluster_views,
     make_member_facts,
+    make_state_with_versions,
 )
 
 BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
@@ -87,6 +88,27 @@ def test_each_cluster_state_gets_the_expected_diagnosis_and_command(
 ) -> None:
     advice = advise(make_cluster_state(*conditions.split()), backup)  # type: ignore[arg-type]
     assert (advice.diagnosis, str(advice.command)) == (diagnosis, f"etcd-flows {command}" if command else "")
+
+
+@pytest.mark.parametrize(
+    ("members", "diagnosis", "instruction"),
+    [
+        ("runs 3.7.4, runs 3.7.4, too-old 3.5.36", "member-without-data", REPLACE),
+        ("stalled 3.7.4, too-old 3.5.36, too-old 3.5.36", "majority-without-data", RESTORE),
+        ("runs 3.6.17, runs 3.6.17, too-old 3.5.7", "member-without-data", REPLACE),  # it lacks a patch release
+        ("runs 3.7.4, runs 3.7.4, exits 3.5.36", "member-exits", BOOTSTRAP),
+        ("runs 3.6.17, runs 3.6.17, too-old 3.6.17", "member-exits", REPLACE),
+        ("too-old 3.5.36, too-old 3.5.36, too-old 3.5.36", "programs-too-old", 'version: "3.6.'),
+        ("too-old 3.6.17, too-old 3.6.17, too-old 3.6.17", "programs-too-old", 'version: "3.7.'),
+        ("too-old 3.7.4, too-old 3.7.4, too-old 3.7.4", "member-exits", "invalid downgrade"),
+    ],
+)
+def test_a_member_that_is_too_old_is_never_advised_to_skip_a_version(
+    members: str, diagnosis: str, instruction: str
+) -> None:
+    advice = advise(make_state_with_versions(members), BACKUP)
+    assert advice.diagnosis == diagnosis
+    assert instruction in str(advice.text)
 
 
 def list_step_kinds(advice: Advice) -> list[str]:

@@ -28,7 +28,7 @@ from tasks.kubernetes.certificates import NodeCertificates
 from tasks.next_steps import NextStep
 from tasks.preflight.probe import ListeningSocket
 from tasks.timelines.inventory import DataCopy
-from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state
+from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_state_with_versions
 
 BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
 THIRD = HOSTS[2]
@@ -149,6 +149,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "not-installed": observe("reinstalled, reinstalled, reinstalled"),
     "setup-differs": with_state("runs, runs, exits", hosts_with_drift=frozenset({THIRD.name})),
     "member-stopped": observe("runs, stopped, emptied"),
+    "programs-too-old": Evidence(make_state_with_versions("too-old 3.6.17, too-old 3.6.17, too-old 3.6.17")),
     "member-exits": probe_third("exits"),
     "voter-missing": observe("runs, runs, stalled", wrong_voters=Membership(ENTRIES, frozenset({"a0", "a1"}))),
     "client-port-blocked": probe_third("stalled", process=OLD_PROCESS, loopback_port="serves", client_port="none"),

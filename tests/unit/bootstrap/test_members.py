@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -26,7 +25,6 @@ from tasks.etcd.etcdctl import etcdctl_command_line
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import FileFact, ServiceFact
 from tasks.hosts.lock import new_lock_owner
-from tasks.install import actions
 from tasks.install.actions import StartMember, WaitUntilReady
 from tasks.install.host_steps import drained_marker_path
 from tasks.install.liveness import WaitUntilLive
@@ -37,8 +35,7 @@ from tasks.pki.plan import WriteCertificates, plan_certificates
 from tasks.plans.model import HostAction, Step
 from tasks.shared_steps.member_list import DisarmAlarm, MoveLeadership, UpdatePeerUrl
 from tasks.shared_steps.rolling import plan_pending_restart_hooks, plan_rolling_restart
-from tasks.ssh.shell import ScriptOutput, Shell
-from tests.support.config import etcd_specs as specs
+from tasks.ssh.shell import Shell
 from tests.support.hosts.simulation import NOW, SimulatedHosts, bare_host_facts
 from tests.support.hosts.stub_member import install_program, member_started_with_port
 from tests.support.members.bootstrap_plans import apply_bootstrap, new_hosts, plan_heartbeat_change
@@ -164,21 +161,6 @@ def test_exchanged_addresses_are_never_used_twice(new_hosts: Callable[..., Simul
         assert update.peer_url not in urls.values()
         urls[update.member_id] = update.peer_url
     assert urls == {host.name: host.peer_url for host in hosts.cluster.hosts}
-
-
-@pytest.mark.parametrize(
-    "log_entry",
-    [
-        {
-            "msg": "invalid downgrade; server version is lower than determined cluster version"
-        },  # 3.5.36 on data of 3.7.4
-        {"msg": "discovery failed", "error": 'version "3.7.0" is not supported'},  # 3.6.17
-    ],
-)
-def test_a_member_with_data_of_a_newer_version_is_refused_with_a_remedy(log_entry: dict[str, str]) -> None:
-    report = f"{actions.SERVICE_LOG_SEPARATOR}\n\n{json.dumps({'level': 'fatal', **log_entry})}\n"
-    error = actions._not_ready_error(specs.make_host(), ScriptOutput(actions.EXIT_MEMBER_FAILS, b"", report, 1.0), 1.0)
-    assert "replace the programs in /opt/bin" in str(error.remedy)
 
 
 def test_a_disk_that_was_attached_to_the_wrong_host_is_refused(new_hosts: Callable[..., SimulatedHosts]) -> None:

@@ -227,6 +227,19 @@ def test_a_member_that_is_too_old_to_run_gets_the_version_of_its_cluster(
         assert result.action == InstallRelease(new_version, "arm64")
 
 
+@pytest.mark.parametrize("is_version_set", [False, True])
+def test_a_restore_gives_a_majority_that_is_too_old_the_version_of_the_last_member(is_version_set: bool) -> None:
+    cluster = cluster_without_version("3.7.4")
+    cluster = replace(cluster, release=replace(cluster.release, version_set=is_version_set))
+    hosts = [make_too_old("3.5.36"), make_too_old("3.5.36"), make_facts("3.7.4", data="etcd")]
+    cluster = resolve_etcd_version(
+        cluster, {host.name: facts for host, facts in zip(cluster.hosts, hosts, strict=True)}
+    )
+    result = plan_install_etcd(cluster, HOST, hosts[0], replaces_data=True)
+    assert isinstance(result, Step)
+    assert result.action == InstallRelease("3.7.4", "arm64")
+
+
 def test_members_of_a_half_finished_upgrade_keep_their_versions() -> None:
     for others, member_version in (("3.7.4", "3.6.16"), ("3.6.16", "3.7.4")):
         cluster, host_facts = cluster_without_version(others), make_facts(member_version, data="etcd")
