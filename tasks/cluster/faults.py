@@ -20,7 +20,7 @@ from tasks.hosts.service_logs import is_too_old_error
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import plan_install_etcd, with_installed_version, with_member_version
 from tasks.pki.plan import plan_certificates
-from tasks.releases.etcd_versions import direct_upgrade_error, parse_version
+from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, direct_upgrade_error, minor_version_of, parse_version
 from tasks.snapshots.database.bolt_file import parse_meta_pages
 from tasks.timelines import rules
 
@@ -199,13 +199,14 @@ def find_damaged_members(state: ClusterState) -> dict[str, str]:
 
 
 def find_too_old_members(state: ClusterState) -> dict[str, str]:
-    """Return the installed version of each member that etcd has called too old; none if another tool installs etcd."""
+    """Return the installed version of each member that etcd has called too old, if we can replace its programs."""
     if state.cluster.is_externally_managed:
         return {}
     return {
         name: facts.etcd_version
         for name, facts in state.facts.items()
         if facts.etcd_version and is_too_old_error(facts.service.failure)
+        if minor_version_of(facts.etcd_version) in NEWEST_ETCD_VERSIONS
     }
 
 

@@ -89,8 +89,8 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
     If another tool has set up etcd, the user that owns the data directories is also determined.
 
     If the cluster file sets no version, an existing cluster keeps its own: the most frequent minor version on hosts
-    that have data, or programs installed by etcd-flows. Programs that were only copied to a host don't count, and
-    those that are too old to run only if there are no others.
+    that have data, or programs installed by etcd-flows. Programs that were only copied to a host don't count. If a
+    member is too old to run, a newer minor version than its own is preferred.
 
     Args:
         facts: Of all reachable hosts, with the paths of :func:`install_fact_paths`.
@@ -106,7 +106,7 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
     running_minors = [
         minor_version_of(version)
         for name, version in version_by_host.items()
-        if version and not facts[name].service.exe_replaced and not is_too_old_error(facts[name].service.failure)
+        if version and not facts[name].service.exe_replaced
     ]
     versions = list(version_by_host.values())
     if not any(versions) and not otherwise:  # if all systems were reinstalled, only the data shows the version
@@ -114,9 +114,17 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
     supported_versions = [
         version for version in versions if version and minor_version_of(version) in NEWEST_ETCD_VERSIONS
     ]
+    too_old_minors = [
+        parse_version(version)[:2]
+        for name, version in version_by_host.items()
+        if version in supported_versions and is_too_old_error(facts[name].service.failure)
+    ]
+    newer_versions = [
+        version for version in supported_versions if all(parse_version(version)[:2] > minor for minor in too_old_minors)
+    ]
     default = otherwise or cluster.release.version
     version = max(
-        supported_versions,
+        newer_versions or supported_versions,
         key=lambda candidate: (running_minors.count(minor_version_of(candidate)), parse_version(candidate)),
         default=default,
     )
@@ -209,7 +217,8 @@ def plan_install_etcd(
         replaces_data = replaces_data and minor_version_of(installed) in NEWEST_ETCD_VERSIONS
         is_older = replaces_data and parse_version(installed) < parse_version(expected_version)
         unreadable = not is_older or direct_upgrade_error(installed, expected_version)
-        needs_rollback = cluster.release.version_set and not is_too_old_error(facts.service.failure)
+        needs_newer_version = is_older and is_too_old_error(facts.service.failure)
+        needs_rollback = cluster.release.version_set and not needs_newer_version
         if not replaces_data or (needs_rollback and unreadable):
             return _version_mismatch_error(host, installed, expected_version, restores=is_older)
     reason = _reason_to_install(host, facts, expected_version)

@@ -217,7 +217,7 @@ def _is_up_to_date(path: Path, text: str) -> bool:
             return False
         return not _has_private_key(text) or path.stat().st_mode & 0o077 == 0
     except OSError as error:
-        remedy = "run the same command as root, which keeps the file's owner; or name another directory"
+        remedy = "run the same command as root; if you have the CA, first set pki.state_dir, or root won't find it"
         raise InputError(f"{path} can't be read: {error.strerror}", remedy=remedy) from error
 
 
@@ -270,6 +270,8 @@ def _render_client_instructions(
         yield Text(f"Its certificate expires on {end}. {renewal}", indent=2)
         if not on_kubernetes:
             yield Text("Change the file's owner to the user of Prometheus; from then on, run this as root.", indent=2)
+        if not on_kubernetes and not cluster.client_certificate:
+            yield Text(f"For root to find the CA, set pki.state_dir to {cluster.pki.state_dir}.", indent=2)
         return
     cert, key = "metrics-etcd-client.crt", "metrics-etcd-client.key"
     yield Text(f"The members require a client certificate, and the CA's key is not in {cluster.pki.state_dir}.")

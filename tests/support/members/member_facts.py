@@ -203,7 +203,7 @@ def make_cluster_state(
 
 
 def make_state_with_versions(members: str) -> ClusterState:
-    """Return the state of members such as ``runs 3.7.4, too-old 3.5.36``: each with its condition and its version."""
+    """Return the state of members such as ``runs 3.7.4, too-old 3.5.36``; the cluster has the first version."""
     descriptions = [member.split() for member in members.split(", ")]
     conditions: list[Any] = ["exits" if condition == "too-old" else condition for condition, _ in descriptions]
     state = make_cluster_state(*conditions)
@@ -214,4 +214,5 @@ def make_state_with_versions(members: str) -> ClusterState:
             failure = "invalid downgrade; server version is lower than determined cluster version"
             service = replace(service, failure=failure)
         facts[name] = replace(host_facts, service=service, etcd_version=version)
-    return replace(state, facts=facts)
+    release = replace(state.cluster.release, version=descriptions[0][1])
+    return replace(state, facts=facts, cluster=replace(state.cluster, release=release))

@@ -100,6 +100,7 @@ def test_each_cluster_state_gets_the_expected_diagnosis_and_command(
         ("runs 3.6.17, runs 3.6.17, too-old 3.6.17", "member-exits", REPLACE),
         ("too-old 3.5.36, too-old 3.5.36, too-old 3.5.36", "programs-too-old", 'version: "3.6.'),
         ("too-old 3.6.17, too-old 3.6.17, too-old 3.6.17", "programs-too-old", 'version: "3.7.'),
+        ("too-old 3.4.30, too-old 3.4.30, too-old 3.4.30", "member-exits", "invalid downgrade"),
         ("too-old 3.7.4, too-old 3.7.4, too-old 3.7.4", "member-exits", "invalid downgrade"),
     ],
 )

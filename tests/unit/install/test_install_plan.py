@@ -240,6 +240,14 @@ def test_a_restore_gives_a_majority_that_is_too_old_the_version_of_the_last_memb
     assert result.action == InstallRelease("3.7.4", "arm64")
 
 
+def test_a_restore_does_not_downgrade_a_member_that_is_too_old() -> None:
+    cluster, too_old = cluster_without_version("3.5.36"), make_too_old("3.6.17")
+    facts = {cluster.hosts[0].name: too_old, cluster.hosts[1].name: make_facts("3.5.36", data="etcd")}
+    assert resolve_etcd_version(cluster, facts).release.version == "3.6.17"
+    cluster = replace(cluster, release=replace(cluster.release, version_set=True))
+    assert isinstance(plan_install_etcd(cluster, HOST, too_old, replaces_data=True), Refused)
+
+
 def test_members_of_a_half_finished_upgrade_keep_their_versions() -> None:
     for others, member_version in (("3.7.4", "3.6.16"), ("3.6.16", "3.7.4")):
         cluster, host_facts = cluster_without_version(others), make_facts(member_version, data="etcd")
