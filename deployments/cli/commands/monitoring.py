@@ -225,7 +225,7 @@ def _write_file(path: Path, text: str) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise InputError(f"could not create {path.parent}: {error.strerror}") from error
+        raise InputError(f"could not create {path.parent}: {error.strerror}", remedy="check that path") from error
     state_dir.write_file_atomically(path, text.encode(), 0o600 if _has_private_key(text) else 0o644)
 
 
