@@ -167,8 +167,9 @@ def test_a_copy_with_authentication_has_no_rejected_write_and_still_requires_a_l
     member.stop()
     older_file = database.read_bytes()
     member.start()
-    assert member.etcdctl("--user=guest:pw", "put", "/rejected", "x").returncode != 0
-    assert member.etcdctl("--user=root:pw", "put", "/last", "x").returncode == 0
+    login_timeout = "--dial-timeout=20s"  # on a busy machine, etcd needs seconds to check a password
+    assert "permission denied" in member.etcdctl(login_timeout, "--user=guest:pw", "put", "/rejected", "x").stderr
+    assert member.etcdctl(login_timeout, "--user=root:pw", "put", "/last", "x").returncode == 0
     member.stop()
     database.write_bytes(older_file)
 
