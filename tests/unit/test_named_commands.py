@@ -67,7 +67,7 @@ OPTIONS = {
 }
 ALL_OPTIONS = {option for options in OPTIONS.values() for option in options} | {"--help", "--version"}
 _NOUNS = "|".join({name.rpartition("-")[2] for name in COMMANDS if "-" in name and " " not in name})
-_NAMED = re.compile(rf"(?<![\w./:=_-])((?:[a-z]+-)+(?:{_NOUNS}))(?![\w/=-]|\.\w)")
+_NAMED = re.compile(rf"(?<![\w./:=#_-])((?:[a-z]+-)+(?:{_NOUNS}))(?![\w/=-]|\.\w)")
 _TYPED = re.compile(r"(`|^\$ |)(?<![\w./-])etcd-flows ([a-z][a-z-]*)([^`\n;|&#()]*)", re.MULTILINE)
 _OPTION = re.compile(r"(?<![\w-])--?[a-z][a-z-]*")
 
