@@ -28,6 +28,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(1500)]
 MANIFEST = "/etc/kubernetes/manifests/etcd.yaml"
 STOP_ETCD = f"mv {MANIFEST} /root/; while kill -9 $(pidof etcd); do sleep 1; done"
 START_ETCD = f"mv /root/etcd.yaml {MANIFEST}; systemctl restart kubelet"
+WAIT_FOR_ETCD = "until pidof etcd; do sleep 1; done; sleep 10"
 VERSION = "1.34.3"
 API_TIMEOUT_SECONDS = 34  # after which an API server without etcd gives up a request
 EXPIRED_CONFIG = f"""apiVersion: kubeadm.k8s.io/v1beta4
@@ -95,8 +96,10 @@ def test_the_survivor_of_two_emptied_nodes_is_restored_and_not_added_to_an_empty
     third.exec("kill -STOP $(pidof etcd)")  # or the first node would follow it in half of the runs
     for host in (first, second):
         host.exec(LOSE_DATA)
-    first.exec("until pidof etcd; do sleep 1; done; sleep 10", timeout=300)
-    third.exec("kill -CONT $(pidof etcd); until pidof etcd; do sleep 1; done; sleep 10", timeout=300)
+    first.exec(WAIT_FOR_ETCD, timeout=300)
+    third.exec(f"kill -CONT $(pidof etcd); {WAIT_FOR_ETCD}", timeout=300)
+    # If the survivor was the leader, its last heartbeat has ended the first etcd with "tocommit is out of range".
+    first.exec(WAIT_FOR_ETCD, timeout=300)
 
     restore = list_alternatives(check(nodes, "newer-data-elsewhere"))[0]
     assert f"--from-data-dir {third.name}:" in restore
