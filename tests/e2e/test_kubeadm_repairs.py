@@ -93,8 +93,9 @@ def test_the_survivor_of_two_emptied_nodes_is_restored_and_not_added_to_an_empty
     first, second, third = nodes.hosts
     nodes.product.run_ok("snapshot-backup")
     run_kubectl(third, "create configmap not-in-a-backup")
-    third.exec("kill -STOP $(pidof etcd)")  # or the first node would follow it in half of the runs
-    for host in (first, second):
+    # No member with data may run when the first node starts, or that might follow it and not form its own cluster.
+    third.exec("kill -STOP $(pidof etcd)")
+    for host in (second, first):
         host.exec(LOSE_DATA)
     first.exec(WAIT_FOR_ETCD, timeout=300)
     third.exec(f"kill -CONT $(pidof etcd); {WAIT_FOR_ETCD}", timeout=300)
