@@ -21,6 +21,8 @@ from tasks.snapshots.capture.importing import check_database_file
 from tasks.snapshots.database.bolt_file import META_PAGES_BYTES
 from tasks.snapshots.database.contents import SECTOR_BYTES, read_database_contents
 from tasks.snapshots.replay import records
+from tasks.snapshots.salvage.index import Doubt
+from tasks.snapshots.salvage.snapshot import salvage_database
 from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.ssh.shell import ScriptOutput
 from tests.lab.system import wait_until
@@ -275,10 +277,14 @@ def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_reporte
     level, text = emit.call_args.args
     assert (level, "1 request" in text) == ("warning", True)
 
+    # The files of a member that was killed before it flushed its database: only a salvage names the key.
     (data_dir / MEMBER_DB_PATH).parent.mkdir()
     shutil.copyfile(copy.database, data_dir / MEMBER_DB_PATH)
-    assert read_directory(reader, data_dir).has_whole_log, "an intact database shows that it was not applied"
+    assert read_directory(reader, data_dir).has_whole_log
     assert emit.call_args.args[0] == "detail"
+    doubts = dict[bytes, Doubt]()
+    salvage_database(data_dir, reader.scratch / "salvaged.db", get_release(), doubts.__setitem__)
+    assert doubts == {b"/last": "log"}
 
 
 def test_a_database_from_the_leader_that_was_not_renamed_yet_is_used(
