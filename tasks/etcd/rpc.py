@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from urllib.parse import urlsplit
 
 import grpc
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
@@ -169,16 +170,17 @@ def error_from_grpc_status(
     what: str, endpoint: str, host: str | None, timeout: float, code: Any, details: str
 ) -> EtcdFlowsError:
     """The error for a gRPC status (grpc.io/docs/guides/status-codes, etcd's rpctypes)."""
-    message, lower_details = f"{what} on {endpoint} failed: {defuse_foreign_text(details)}", details.lower()
+    message = f"{what} on {endpoint} failed: {defuse_foreign_text(details)}"
     if refusal := error_from_refusal(message, details, host):
         return refusal
+    cause = _remove_addresses(details, endpoint).lower()
     unavailable = code is grpc.StatusCode.UNAVAILABLE
     error_type: type[EtcdFlowsError] = HostError
     remedy: str | Message
     check_command = Command("check-cluster")
-    if unavailable and ("ssl" in lower_details or "tls" in lower_details or "certificate" in lower_details):
+    if unavailable and ("ssl" in cause or "tls" in cause or "certificate" in cause):
         error_type, remedy = PkiError, "check that CA, server and client certificate belong together"
-    elif unavailable and "etcdserver" in details:
+    elif unavailable and "etcdserver" in cause:
         error_type, remedy = TransientHostError, Message("wait for a leader; if none is elected, run: ", check_command)
     elif unavailable:
         error_type, remedy = HostUnreachable, "check that etcd is running there and that no firewall blocks the port"
@@ -193,6 +195,14 @@ def error_from_grpc_status(
     else:
         remedy = "see the log of etcd on that host"
     return error_type(message, host=host, remedy=remedy)
+
+
+def _remove_addresses(details: str, endpoint: str) -> str:
+    """The details quote the socket or the host, whose name may look like a cause, as ``etcd-tls-1`` does."""
+    details = re.sub(r"unix:\S+", "", details)
+    if hostname := urlsplit(endpoint).hostname:
+        details = re.sub(rf"{re.escape(hostname)}:\d+", "", details)
+    return details
 
 
 class SnapshotStream:
