@@ -91,7 +91,7 @@ def advise_on_missing_data(evidence: Evidence) -> Advice | None:
     missing = evidence.missing_data
     if missing is None or not (restores := list_missing_data_restores(evidence, missing)):
         return None
-    cluster, (heads, serving) = evidence.cluster, missing
+    cluster, heads, serving = evidence.cluster, missing.heads, missing.serving
     confirmation = run_step("If the cluster's data is right, confirm that", build_confirmation_command(cluster))
     is_certain = serving is None or not all(may_continue(serving, head) for head in heads)
     headline = f"{'DATA MISSING' if is_certain else 'DATA NOT VERIFIED'}: {describe_missing_heads(heads, serving)}."

@@ -94,10 +94,15 @@ class DataDifference(NamedTuple):
 
 
 class MissingData(NamedTuple):
-    """The copies with writes that the serving cluster lacks, and its own data."""
+    """The copies with writes that the serving cluster lacks, and its own data.
+
+    Args:
+        compared_members: Names of those that have reported their revision; the others may have any writes.
+    """
 
     heads: tuple[DataCopy, ...]
     serving: DataCopy | None = None
+    compared_members: tuple[str, ...] = ()
 
 
 class Membership(NamedTuple):
@@ -220,7 +225,7 @@ class Evidence:
 
         Other missing writes need no decision before a member is rebuilt, which loses nothing.
         """
-        heads, serving = self.missing_data or MissingData(())
+        heads, serving, _ = self.missing_data or MissingData(())
         if serving is None:
             return ()
         newer_heads = [head for head in heads if head.revision > serving.revision and not head.has_corrupt_alarm]

@@ -142,7 +142,8 @@ def compare_with_heads(evidence: Evidence, catalogs: Sequence[Catalog], *, deep:
     # The advice would be to replace the cluster's data, so a hash is required at any size.
     continued = find_continued_heads(cluster, stored, heads, serving, partial(members.read_hash, serving.host))
     missing_heads = tuple(head for head in heads if head not in continued)
-    return HeadComparison(MissingData(missing_heads, serving) if missing_heads else None, continued, findings)
+    missing = MissingData(missing_heads, serving, tuple(members.copies)) if missing_heads else None
+    return HeadComparison(missing, continued, findings)
 
 
 def _follows(members: RunningMembers, copy: DataCopy, serving: DataCopy) -> bool:

@@ -114,10 +114,27 @@ def advise_on_newer_data(evidence: Evidence) -> Advice | None:
         run_step(f"To keep revision {copy.revision}, restore it", build_restore_command(state, copy)) for copy in copies
     ]
     sources = [name for name in left_out if name in _list_restorable_members(state)]
-    advice = Advice(headline, members=state.serving_members, details=tuple(details)).with_alternatives(*restores)
+    advice = Advice(headline, members=state.serving_members, details=tuple(details))
+    advice = _add_uncompared_members(advice, evidence, sources).with_alternatives(*restores)
     advice = advice.with_alternatives(*(member_restore_step(state, name) for name in sources))
     advice = advice.with_steps(CHOOSE_DATA_STEP) if advice.alternatives else advice.with_steps(*bring_back_steps(state))
     return advice.with_alternatives(_keep_served_data_step(evidence, has_left_out_hosts=bool(left_out)))
+
+
+def _add_uncompared_members(advice: Advice, evidence: Evidence, sources: list[str]) -> Advice:
+    """Name the sources whose revision is unknown, such as a survivor that was restarted without a quorum.
+
+    If the newest known copy is a snapshot, they are offered before it: the plan of their restore compares the two.
+    """
+    missing = evidence.missing_data
+    if missing is None:
+        return advice
+    names = [name for name in sources if name not in missing.compared_members]
+    advice = advice.with_details(*(f"not compared: {name} gave no revision, and may be the newest" for name in names))
+    if evidence.newer_copies and evidence.newer_copies[0].host:
+        return advice
+    undamaged_names = [name for name in names if name not in evidence.damaged_members]
+    return advice.with_alternatives(*(member_restore_step(evidence.state, name) for name in undamaged_names))
 
 
 def _keep_served_data_step(evidence: Evidence, *, has_left_out_hosts: bool) -> NextStep:

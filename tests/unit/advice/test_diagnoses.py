@@ -282,6 +282,28 @@ def test_no_member_joins_a_cluster_that_may_lack_newer_data_before_a_person_has_
     assert (restored in first, last) == (True, f"etcd-flows {keeping}")
 
 
+@pytest.mark.parametrize(
+    ("heads", "compared_members", "first_source", "unknown_members"),
+    [
+        ((HEAD,), ("etcd-01", "etcd-02"), "etcd-03:", ["etcd-03"]),
+        ((HEAD,), ("etcd-01", "etcd-02", "etcd-03"), HEAD.name, []),
+        ((SURVIVOR,), ("etcd-01", "etcd-03"), SURVIVOR.name, ["etcd-02"]),
+        ((HEAD, replace(SURVIVOR, revision=7)), ("etcd-01", "etcd-03"), "etcd-02:", ["etcd-02"]),
+    ],
+)
+def test_a_survivor_whose_revision_is_unknown_is_named_and_offered_before_a_backup(
+    heads: tuple[DataCopy, ...], compared_members: tuple[str, ...], first_source: str, unknown_members: list[str]
+) -> None:
+    advice = diagnose(observe("alone, stalled, stalled", missing_data=MissingData(heads, SERVED, compared_members)))
+    assert first_source in str(advice.alternatives[0].command)
+    assert re.findall(r"not compared: (\S+)", " ".join(map(str, advice.details))) == unknown_members
+
+
+def test_a_damaged_survivor_is_not_offered_before_a_backup() -> None:
+    advice = diagnose(observe("alone, emptied, damaged", missing_data=MissingData((HEAD,), SERVED, ("etcd-01",))))
+    assert HEAD.name in str(advice.alternatives[0].command)
+
+
 def test_writes_of_a_cluster_with_a_lower_revision_do_not_delay_a_repair() -> None:
     missing_data = MissingData((replace(HEAD, revision=SERVED.revision - 1),), SERVED)
     assert diagnose(observe("runs, runs, emptied", missing_data=missing_data)).flow == "replace-member"
