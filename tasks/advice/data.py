@@ -34,6 +34,8 @@ def advise_on_corrupt_alarm(evidence: Evidence) -> Advice | None:
     state, quorum = evidence.state, evidence.state.quorum
     if quorum is None or not quorum.has_any_corrupt_alarm or evidence.member_to_rebuild:
         return None
+    if quorum.agrees_despite_alarm:
+        return None
     if quorum.corrupt_members and set(quorum.corrupt_members) <= set(state.unreachable_hosts):
         return None
     names = quorum.healthy
@@ -41,6 +43,21 @@ def advise_on_corrupt_alarm(evidence: Evidence) -> Advice | None:
     comparison = NextStep("fix", COMPARE_KEYS.capitalize(), members=names)
     restore = member_restore_step(state, source, "--accept", Override.CORRUPT)
     return Advice("no majority of its members agrees.", (comparison, restore), names)
+
+
+def advise_on_left_over_alarm(evidence: Evidence) -> Advice | None:
+    """Advise to clear a CORRUPT alarm, but only if no member is left that may have other data."""
+    quorum = evidence.state.quorum
+    if quorum is None or not quorum.agrees_despite_alarm or evidence.member_to_rebuild:
+        return None
+    if len(quorum.healthy) < len(quorum.members):
+        return None
+    disarm = run_step("Clear the alarm", Command("etcdctl", "--", "alarm", "disarm", cluster=evidence.cluster))
+    rebuilds = tuple(
+        rebuild_step(evidence.cluster, name, f"If the alarm returns, rebuild {name}, which it names")
+        for name in quorum.blamed_members
+    )
+    return Advice("all members have the same data now.", (disarm,), quorum.healthy, rebuilds)
 
 
 def advise_on_full_database(evidence: Evidence) -> Advice | None:

@@ -299,7 +299,7 @@ _PROCESSES = (
 _MEMBERS = (
     Diagnosis(
         "member-corrupt",
-        "etcd has raised a CORRUPT alarm, and a majority agrees against one member.",
+        "etcd has raised a CORRUPT alarm, and a majority agrees against one member, whichever the alarm names.",
         "`replace-member`.",
         membership.advise_on_corrupt_members,
     ),
@@ -308,6 +308,12 @@ _MEMBERS = (
         "etcd has raised a CORRUPT alarm, no majority of the members agrees, and none has to be rebuilt.",
         "Find the member with the right data, and restore that with `disaster-restore`.",
         data.advise_on_corrupt_alarm,
+    ),
+    Diagnosis(
+        "alarm-left-over",
+        "etcd has raised a CORRUPT alarm, but all members agree now, as after one was repaired by hand.",
+        "Clear the alarm with `etcdctl`. If it returns, `replace-member`.",
+        data.advise_on_left_over_alarm,
     ),
     Diagnosis(
         "database-full",

@@ -177,7 +177,7 @@ def advise_on_unlisted_voters(evidence: Evidence) -> Advice | None:
 
 
 def advise_on_corrupt_members(evidence: Evidence) -> Advice | None:
-    """Advise to rebuild a member that a CORRUPT alarm is about, unless a learner has to be finished first."""
+    """Advise to rebuild a member that causes a CORRUPT alarm, unless a learner has to be finished first."""
     state, quorum = evidence.state, evidence.state.quorum
     if quorum is None or not evidence.member_to_rebuild or any(entry.learner for entry in quorum.members):
         return None
@@ -187,7 +187,11 @@ def advise_on_corrupt_members(evidence: Evidence) -> Advice | None:
         return None
     result = "which clears the alarm" if len(quorum.corrupt_members) == 1 else "and check again"
     rebuild = rebuild_step(state.cluster, names[0], f"Rebuild {names[0]}, {result}; its data is kept")
-    return Advice(f"the data on {join_names(names)} differs from the majority.", (rebuild,), (names[0],))
+    advice = Advice(f"the data on {join_names(names)} differs from the majority.", (rebuild,), (names[0],))
+    wrongly_blamed = [name for name in quorum.blamed_members if name not in quorum.corrupt_members]
+    return advice.with_details(
+        *(f"etcd's alarm names {name}, but that has the same data as the majority" for name in wrongly_blamed)
+    )
 
 
 def advise_on_unknown_learner(evidence: Evidence) -> Advice | None:

@@ -9,14 +9,17 @@ from datetime import UTC, datetime
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.faults import find_hosts_with_drift
 from tasks.cluster.fencing import find_responding_urls
+from tasks.cluster.hashes import HashesByMember, get_compaction_hashes, get_full_hashes, has_equal_hashes
 from tasks.cluster.member_status import MemberReports, get_member_list, get_member_reports
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.connect import check_password_readable
 from tasks.etcd.errors import EtcdctlUnusable, check_login_accepted
+from tasks.etcd.members import cluster_with_running_settings
 from tasks.hosts.facts import HostFacts
-from tasks.output.progress import report_phase
+from tasks.messages import Message
+from tasks.output.progress import emit, report_phase
 from tasks.pki.client import client_cert_paths
 from tasks.polling import poll_for
 from tasks.run import task
@@ -87,12 +90,36 @@ def inspect_members(
         check_login_accepted(member_errors.values())
     member_list = () if views else get_member_list(cluster, facts)
     state = build_cluster_state(cluster, facts, errors, views, member_list, lost_hosts)
+    if hashes := _get_alarm_hashes(state):
+        state = build_cluster_state(cluster, facts, errors, views, member_list, lost_hosts, alarm_hashes=hashes)
     # Nothing may be concluded about a member that could not be asked, least of all that it needs a restore.
     unasked = {name: error for name, error in member_errors.items() if isinstance(error, EtcdctlUnusable)}
     state = replace(state, blocking_errors={**unasked, **state.blocking_errors})
     started_in_vain = [name for name in facts.keys() - views.keys() if facts[name].service.active != "inactive"]
     hosts_with_drift = find_hosts_with_drift(cluster, facts, started_in_vain, datetime.now(UTC))
     return replace(state, hosts_with_drift=hosts_with_drift, member_errors=member_errors)
+
+
+def _get_alarm_hashes(state: ClusterState) -> HashesByMember | None:
+    """Compare the members if there is a CORRUPT alarm. That stalls no client at any size: etcd refuses them all.
+
+    The last compaction may have removed the values that differed. Its hashes then count, since etcd compares those
+    again after the alarm is cleared.
+    """
+    quorum = state.quorum
+    if quorum is None or not quorum.has_any_corrupt_alarm or len(quorum.healthy) < 2:
+        return None
+    hosts = cluster_with_running_settings(state.cluster, state.facts).with_only_hosts(quorum.healthy).hosts
+    try:
+        hashes = get_full_hashes(hosts)
+        if hashes and has_equal_hashes(hashes):
+            compaction_hashes = get_compaction_hashes(hosts)
+            if compaction_hashes and not has_equal_hashes(compaction_hashes):
+                return compaction_hashes
+    except EtcdFlowsError as error:
+        emit("warning", Message("can't find out which member the CORRUPT alarm is about: ", error.message))
+        return None
+    return hashes
 
 
 def check_not_running_elsewhere(state: ClusterState, names: Iterable[str]) -> None:

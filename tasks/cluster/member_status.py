@@ -5,11 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from tasks.cluster.hashes import find_diverged_members, get_full_hashes
-from tasks.cluster.quorum import (
-    add_corrupt_alarms,
-    corruption_suspects,
-)
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, HealthCheckFailed
 from tasks.etcd.connection import REQUEST_TIMEOUT_SECONDS
@@ -19,7 +14,6 @@ from tasks.etcd.members import (
     MemberListEntry,
     MemberStatus,
     cluster_with_running_settings,
-    count_voters,
 )
 from tasks.etcd.ranking import group_by_cluster
 from tasks.etcd.tasks import get_cluster_view, get_cluster_view_if_leader_known, get_member_status
@@ -27,7 +21,6 @@ from tasks.hosts.facts import HostFacts
 from tasks.messages import Command, Message
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Notes, Table
-from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.parallel import run_on_hosts
 from tasks.pki.renewal import host_cert_expiries
@@ -139,27 +132,7 @@ def get_member_reports(
         return get_cluster_view_if_leader_known.submit(host, timeout)
 
     views, errors = run_on_hosts(hosts_with_running_member(cluster, facts), submit)
-    return MemberReports(attribute_corrupt_alarms(cluster_with_running_settings(cluster, facts), views), errors)
-
-
-def attribute_corrupt_alarms(cluster: Cluster, views: Mapping[str, ClusterView]) -> dict[str, ClusterView]:
-    """Add which member a CORRUPT alarm is about, if etcd does not say so: the one whose data differs from the majority.
-
-    Without a majority, as with two members, it is unknown which one is right; then no member is named.
-
-    Args:
-        cluster: With the addresses that its members use now, see
-            :func:`tasks.etcd.members.cluster_with_running_settings`.
-    """
-    if not (names := corruption_suspects(views)):
-        return dict(views)
-    try:
-        hashes = get_full_hashes([cluster.host(name) for name in names])
-    except EtcdFlowsError as error:
-        emit("warning", Message("can't find out which member the CORRUPT alarm is about: ", error.message))
-        return dict(views)
-    voters = count_voters(views[names[0]].members)
-    return add_corrupt_alarms(views, find_diverged_members(hashes, voters) if hashes else ())
+    return MemberReports(views, errors)
 
 
 def get_member_list(cluster: Cluster, facts: Mapping[str, HostFacts]) -> tuple[MemberListEntry, ...]:

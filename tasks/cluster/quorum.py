@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from tasks.cluster.hashes import HashesByMember, find_diverged_members, has_equal_hashes
 from tasks.config.cluster import Cluster, Host
 from tasks.etcd.members import ClusterView, MemberListEntry, match_hosts_to_members, parse_alarms
-
-#: A CORRUPT alarm that does not name a member: 3.5 never names one.
-_UNATTRIBUTED_CORRUPT_ALARM = ("CORRUPT", "0")
 
 
 @dataclass(frozen=True)
@@ -23,6 +21,7 @@ class Quorum:
         alarms: Kind and hexadecimal member id of each alarm; the id is ``0`` if etcd did not name the member.
         membership_by_host: Each host's entry in the member list, by host name (see
             :func:`tasks.etcd.members.match_hosts_to_members`).
+        alarm_hashes: During a CORRUPT alarm, those of the healthy members; empty if they were not compared.
     """
 
     members: tuple[MemberListEntry, ...]
@@ -32,6 +31,7 @@ class Quorum:
     db_bytes: int
     membership_by_host: Mapping[str, MemberListEntry] = field(default_factory=dict)
     cluster_id: str = ""
+    alarm_hashes: HashesByMember = field(default_factory=dict)
 
     @property
     def voters(self) -> tuple[MemberListEntry, ...]:
@@ -72,14 +72,28 @@ class Quorum:
         }
         return member_id in full_ids or bool(full_ids and not responding_full_ids)
 
-    def has_corrupt_alarm(self, member_id: str) -> bool:
-        """Whether a CORRUPT alarm is about this member."""
-        return ("CORRUPT", member_id) in self.alarms
+    @property
+    def blamed_members(self) -> tuple[str, ...]:
+        """Names of the members that etcd names in a CORRUPT alarm, rightly or not."""
+        entries = self.membership_by_host
+        return tuple(name for name, entry in entries.items() if ("CORRUPT", entry.member_id) in self.alarms)
 
     @property
     def corrupt_members(self) -> tuple[str, ...]:
-        """Names of the members that a CORRUPT alarm is about."""
-        return tuple(name for name, entry in self.membership_by_host.items() if self.has_corrupt_alarm(entry.member_id))
+        """During a CORRUPT alarm, the names of the members whose data differs from that of a majority.
+
+        etcd is believed only about members that were not compared. Its periodic check blames whoever differs from the
+        leader, even if the leader's data is the damaged one (rule 73).
+        """
+        if not self.alarm_hashes:
+            return self.blamed_members
+        uncompared_names = [name for name in self.blamed_members if name not in self.alarm_hashes]
+        return (*find_diverged_members(self.alarm_hashes, len(self.voters)), *uncompared_names)
+
+    @property
+    def agrees_despite_alarm(self) -> bool:
+        """Whether the healthy members were compared during a CORRUPT alarm, and all have the same data."""
+        return has_equal_hashes(self.alarm_hashes)
 
     @property
     def has_any_corrupt_alarm(self) -> bool:
@@ -87,7 +101,9 @@ class Quorum:
         return any(kind == "CORRUPT" for kind, _ in self.alarms)
 
 
-def find_quorum(cluster: Cluster, views: Mapping[str, ClusterView]) -> Quorum | None:
+def find_quorum(
+    cluster: Cluster, views: Mapping[str, ClusterView], alarm_hashes: HashesByMember | None = None
+) -> Quorum | None:
     """Combine the members' reports; None if no group of them has a quorum.
 
     Members that run as a separate cluster (for example after a restore left them out) report their own member list. A
@@ -96,13 +112,14 @@ def find_quorum(cluster: Cluster, views: Mapping[str, ClusterView]) -> Quorum | 
 
     Args:
         views: Of the members that responded; only a member that has a quorum gives one.
+        alarm_hashes: See :class:`Quorum`.
     """
     groups = [_build_group(cluster, view, views) for view in views.values()]
     quorums = [group for group in groups if len(group.healthy) >= group.majority]
     if not quorums:
         return None
     largest = max(quorums, key=lambda quorum: len(quorum.healthy))
-    return replace(largest, membership_by_host=_match_entries(cluster, largest, views))
+    return replace(largest, membership_by_host=_match_entries(cluster, largest, views), alarm_hashes=alarm_hashes or {})
 
 
 def _match_entries(cluster: Cluster, quorum: Quorum, views: Mapping[str, ClusterView]) -> dict[str, MemberListEntry]:
@@ -131,18 +148,3 @@ def _build_group(cluster: Cluster, view: ClusterView, views: Mapping[str, Cluste
         db_bytes=max((status.db_bytes for status in agreeing_statuses.values()), default=0),
         cluster_id=view.status.cluster_id,
     )
-
-
-def corruption_suspects(views: Mapping[str, ClusterView]) -> tuple[str, ...]:
-    """Voters of a cluster with a CORRUPT alarm that does not name a member; empty if there is no such alarm."""
-    return tuple(
-        name
-        for name, view in views.items()
-        if _UNATTRIBUTED_CORRUPT_ALARM in parse_alarms(view.alarms) and not view.status.learner
-    )
-
-
-def add_corrupt_alarms(views: Mapping[str, ClusterView], names: Sequence[str]) -> dict[str, ClusterView]:
-    """The same views, with a CORRUPT alarm added for each of these members."""
-    alarms = tuple(f"memberID:{int(views[name].status.member_id, 16)} alarm:CORRUPT" for name in names)
-    return {name: replace(view, alarms=(*view.alarms, *alarms)) for name, view in views.items()}

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from statistics import multimode
 
+from tasks.cluster.hashes import HashesByMember
 from tasks.cluster.member_ids import find_copied_members, find_members_with_other_ids
 from tasks.cluster.quorum import Quorum, find_quorum
 from tasks.config.cluster import Cluster, Host
@@ -125,6 +126,8 @@ def build_cluster_state(
     views: Mapping[str, ClusterView] | None = None,
     listed: Iterable[MemberListEntry] = (),
     lost_hosts: Collection[str] = (),
+    *,
+    alarm_hashes: HashesByMember | None = None,
 ) -> ClusterState:
     """Combine what hosts and members report.
 
@@ -133,13 +136,14 @@ def build_cluster_state(
         views: Of the members that have a quorum.
         listed: The member list, if it is known without a quorum.
         lost_hosts: Names of the hosts that the operator has declared permanently lost.
+        alarm_hashes: See :class:`tasks.cluster.quorum.Quorum`.
     """
     errors, views, member_list = errors or {}, views or {}, tuple(listed)
     copies = find_copied_members(
         cluster, facts, member_list or [entry for view in views.values() for entry in view.members]
     )
     views = {name: view for name, view in views.items() if name not in copies}  # they would count twice
-    quorum = find_quorum(cluster, views)
+    quorum = find_quorum(cluster, views, alarm_hashes)
     # A host that is only slow must not be offered as lost: its member may be running.
     blocking_errors: dict[str, EtcdFlowsError] = {
         name: error for name, error in errors.items() if isinstance(error, AccessDenied | CommandTimeout | Refused)
@@ -188,7 +192,7 @@ def _find_blocking_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> d
 
 
 def _find_corrupt_members(quorum: Quorum | None) -> dict[str, str]:
-    """The members that a CORRUPT alarm is about, each with that as a reason."""
+    """The members with other data during a CORRUPT alarm, each with that as a reason."""
     if quorum is None:
         return {}
     return dict.fromkeys(quorum.corrupt_members, "it differs from that of the others (alarm CORRUPT)")

@@ -221,7 +221,7 @@ def _rank_choices(members: ReachableMembers) -> tuple[int, int]:
 def _explain_ssh(direct: ReachableMembers) -> str | Message:
     if direct.choices:
         return f"{direct.choices[0].name}, which could be read through its client port, is not in the largest cluster"
-    reason = next((error.message for error in direct.member_errors.values()), "each is a learner or corrupt")
+    reason = next((error.message for error in direct.member_errors.values()), "each is a learner")
     return Message("no member could be read from here through its client port (", reason, ")")
 
 
@@ -235,7 +235,7 @@ def _no_member_error(cluster: Cluster, direct: ReachableMembers, over_ssh: Reach
         if error := over_ssh.member_errors.get(name):
             causes.append(SnapshotError(f"{name} over SSH").caused_by(error))
     for status in direct.statuses or over_ssh.statuses:
-        causes.append(SnapshotError(f"{status.name}: a learner, or corrupt according to etcd", remedy=remedy))
+        causes.append(SnapshotError(f"{status.name}: a learner, which may lack data", remedy=remedy))
     title = f"no member of {cluster.name} can be read"
     return SnapshotError(title, state="nothing was changed", remedy=remedy).caused_by(*causes)
 

@@ -2,7 +2,8 @@
 
 A healthy follower that is up to date is the first choice: it costs the cluster least. The leader is next, then a
 follower that is behind. Without quorum there is no leader; then the member with the newest log (raft term, then index)
-has the most data. Learners may lack data and are never used; nor are members with a CORRUPT alarm.
+has the most data. Learners may lack data and are never used. A member that a CORRUPT alarm names is the last choice:
+etcd may have blamed the wrong one, and each snapshot from during that alarm is marked.
 
 Members may run as separate clusters: lost ones have come back after a restore, or one was restored by hand. Only the
 cluster that most members serve is read. Whether its data is the newest is for the inventory to say, afterwards.
@@ -32,13 +33,10 @@ def rank_members_to_read(statuses: Sequence[MemberStatus]) -> tuple[RankedMember
     """Rank the members to read from, best first. Pure."""
     statuses = select_largest_cluster(statuses)
     newest_index = max((status.raft_index for status in statuses), default=0)
-    corrupt_ids = {alarm.member_id for status in statuses for alarm in status.alarms if alarm.kind == "CORRUPT"}
-    voters = [status for status in statuses if not status.learner and status.member_id not in corrupt_ids]
-    ranked = [(_sort_key(status, newest_index), status.name, status) for status in voters]
-    return tuple(
-        RankedMember(name, _explain_rank(status, newest_index))
-        for _, name, status in sorted(ranked, key=lambda item: item[:2])
-    )
+    blamed_ids = {alarm.member_id for status in statuses for alarm in status.alarms if alarm.kind == "CORRUPT"}
+    voters = [status for status in statuses if not status.learner]
+    voters.sort(key=lambda status: (status.member_id in blamed_ids, _sort_key(status, newest_index), status.name))
+    return tuple(RankedMember(status.name, _explain_rank(status, newest_index)) for status in voters)
 
 
 def group_by_cluster(statuses: Sequence[MemberStatus]) -> list[list[MemberStatus]]:

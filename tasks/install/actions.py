@@ -27,6 +27,7 @@ from tasks.etcd.members import (
 from tasks.hosts.kinds import describe_log_location, get_host_kind
 from tasks.hosts.kinds.base import MAX_SERVICE_RESTARTS, DirectorySpec
 from tasks.hosts.service_logs import explain_service_failure
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
@@ -221,6 +222,7 @@ SERVICE_LOG_SEPARATOR = "==log=="
 EXIT_MEMBER_FAILS = 71  # exit codes of wait_for_member.sh
 _EXIT_TIMED_OUT = 72
 _EXIT_STILL_LOADING = 73
+_EXIT_CORRUPT_ALARM = 74  # of check_readiness.sh
 
 #: A shell function: the work that process $1 has done, in seconds of CPU time plus MiB read from and written to disks.
 PROCESS_WORK_SCRIPT = """
@@ -260,14 +262,15 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
     """Run a script that starts with :func:`member_wait_script`, and repeat it while the member is loading its data.
 
     Returns:
-        The output; exit code 0 if the member is ready, 71 if it does not stay up, 72 if time is up.
+        The output; exit code 0 if the member is ready, 71 if it does not stay up, 72 if time is up, 74 if a CORRUPT
+        alarm has refused its test write.
 
     Raises:
         CommandFailed: The script could not run.
     """
     while (output := shell.run(script, timeout=2 * seconds + 20, check=False)).code == _EXIT_STILL_LOADING:
         emit("progress", "etcd is still loading its data", host=shell.host.name)
-    if output.code not in (0, EXIT_MEMBER_FAILS, _EXIT_TIMED_OUT):
+    if output.code not in (0, EXIT_MEMBER_FAILS, _EXIT_TIMED_OUT, _EXIT_CORRUPT_ALARM):
         raise CommandFailed(
             f"the health check could not run: {last_error_line(output.stderr)}",
             host=shell.host.name,
@@ -318,8 +321,11 @@ def wait_until_ready(
 
 def _not_ready_error(host: Host, output: ScriptOutput, seconds: float) -> HealthCheckFailed:
     reason = not_ready_reason(output.stderr)
-    remedy = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
-    if output.code == EXIT_MEMBER_FAILS:
+    remedy: str | Message = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
+    if output.code == _EXIT_CORRUPT_ALARM:
+        message = "etcd runs, but the cluster refuses writes (alarm CORRUPT)"
+        remedy = Message("to see whose data differs, run: ", Command("check-cluster"))
+    elif output.code == EXIT_MEMBER_FAILS:
         message = f"etcd does not stay up: {reason}"
     else:
         message = f"could not read and write through {host.client_url} within {seconds:.0f} s: {reason}"

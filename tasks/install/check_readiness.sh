@@ -1,7 +1,8 @@
 # shellcheck shell=sh
 # Writes $nonce to $key, reads it back (linearizable), deletes it, and prints the member's status. Runs after
 # wait_for_member.sh, with a deadline of its own. Needs the function run_etcdctl.
-# If the write fails with $accepted_error, a deletion has to be committed instead.
+# If the write fails with $accepted_error, a deletion has to be committed instead. Exit code 74: there is a CORRUPT alarm,
+# which does not end by waiting.
 : "${key?}" "${nonce?}" "${accepted_error?}" "${centiseconds?}"
 
 end=$(( $(now) + centiseconds ))  # loading a large database may have used up most of the first one
@@ -11,6 +12,7 @@ while :; do
   case $response in
     OK) expected=$nonce ;;
     *"$accepted_error"*) expected=; run_etcdctl del "$key" >/dev/null 2>&1 || expected=refused ;;
+    *"etcdserver: corrupt cluster"*) exit 74 ;;
     *) expected=refused ;;
   esac
   if [ "$expected" != refused ] && value=$(run_etcdctl get "$key" --print-value-only 2>&1) &&

@@ -50,7 +50,7 @@ def membership_change_errors(
 ) -> list[EtcdFlowsError]:
     """Return the reasons in the member list not to add, replace or remove this member.
 
-    They are: another learner, another member with its peer URL, and a CORRUPT alarm that is only about other members.
+    They are: another learner, another member with its peer URL, and a CORRUPT alarm that only other members cause.
 
     Args:
         moved_peers: The members whose addresses are updated first.
@@ -67,10 +67,10 @@ def membership_change_errors(
                 f"update the address of {name} first: ", Command("bootstrap-cluster", cluster=cluster)
             )
             errors.append(Refused(message, host=host.name, remedy=remedy))
-    corrupt_names = [name for name, member in other_entries.items() if quorum.has_corrupt_alarm(member.member_id)]
+    corrupt_names = quorum.corrupt_members
     # A learner is finished first, since etcd allows only one.
-    if corrupt_names and not (entry and (entry.learner or quorum.has_corrupt_alarm(entry.member_id))):
-        message = f"the CORRUPT alarm is about {corrupt_names[0]}, not about {host.name}"
+    if corrupt_names and host.name not in corrupt_names and not (entry and entry.learner):
+        message = f"there is a CORRUPT alarm, and the data that differs is on {corrupt_names[0]}, not on {host.name}"
         remedy = Message("first run: ", cluster.member_change_command("replace-member", corrupt_names[0]))
         errors.append(Refused(message, remedy=remedy))
     return errors

@@ -58,8 +58,7 @@ class MemberJoin:
         preparation: The steps that bootstrap-cluster would run on the host: user, programs, certificates, settings.
         first_timeline_phases: If etcd-flows did not create the cluster, the phases that record its first timeline on
             the other hosts, without a restart.
-        diverged_members: Names of the members whose data is known to differ from that of the majority, by a CORRUPT
-            alarm or by their hashes.
+        diverged_members: Names of the members whose data is known to differ from that of the majority.
     """
 
     flow: str
@@ -100,7 +99,7 @@ class MemberJoin:
 
     @property
     def corrupt_peers(self) -> tuple[str, ...]:
-        """Names of the other members that have a CORRUPT alarm."""
+        """Names of the other members that cause a CORRUPT alarm."""
         return tuple(name for name in self.quorum.corrupt_members if name != self.host.name)
 
     @property

@@ -235,7 +235,7 @@ def _fetch_named_data_dir(
     """Fetch the data of ``--from-data-dir``. A member that runs on it is asked for a snapshot, since it may write."""
     members = read_running_members(state.cluster, state, state.views)
     for name, copy in members.copies.items():
-        if copy.name == choice.data_dir and not any("CORRUPT" in error for error in members.statuses[name].errors):
+        if copy.name == choice.data_dir:
             with suppress(SnapshotError):
                 return _fetch_from_member(state, members.statuses[name], choice, accept, scratch, plan_only=plan_only)
     reader = DataDirReader(state.cluster, state.facts, scratch, "for a restore of this data")

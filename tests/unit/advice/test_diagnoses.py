@@ -17,7 +17,7 @@ from tasks.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable
 from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
-from tasks.etcd.members import MemberListEntry
+from tasks.etcd.members import HashKV, MemberListEntry
 from tasks.findings import Finding
 from tasks.hosts.facts import EtcdIds
 from tasks.hosts.static_pods import StaticPod
@@ -49,6 +49,19 @@ def observe(conditions: str, **evidence: Any) -> Evidence:
 
 def with_state(conditions: str, **changes: Any) -> Evidence:
     return Evidence(replace(make_state(conditions), **changes))
+
+
+def compare_during_alarm(conditions: str, blamed: str, data: str) -> Evidence:
+    """Return the evidence during a CORRUPT alarm.
+
+    Args:
+        blamed: Name of the member that the alarm names; empty if it names none.
+        data: One letter for each member, equal for equal data; ``-`` if it was not compared.
+    """
+    member_id = next((int(entry.member_id, 16) for entry in ENTRIES if entry.name == blamed), 0)
+    state = make_state(conditions, alarms=[f"memberID:{member_id} alarm:CORRUPT"])
+    hashes = {host.name: HashKV(9, -1, ord(letter)) for host, letter in zip(HOSTS, data, strict=True) if letter != "-"}
+    return Evidence(build_cluster_state(CLUSTER, state.facts, state.host_errors, state.views, alarm_hashes=hashes))
 
 
 def probe_third(condition: str, **probe: Any) -> Evidence:
@@ -159,6 +172,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "no-leader": ask_client_ports("0"),
     "member-corrupt": observe("runs, runs, corrupt"),
     "corrupt-without-majority": Evidence(make_state("runs, runs, runs", alarms=["alarm:CORRUPT"])),
+    "alarm-left-over": compare_during_alarm("runs, runs, runs", THIRD.name, "aaa"),
     "database-full": Evidence(make_state("runs, runs, runs", alarms=[f"memberID:{0xA0} alarm:NOSPACE"])),
     "data-differs": observe("runs, runs, runs", data_difference=DataDifference(Finding("error", "", "", THIRD.name))),
     "cut-off-from-here": Evidence(
@@ -229,6 +243,28 @@ def test_no_restore_is_offered_while_a_majority_has_data_in_which_no_damage_was_
 def test_a_setup_that_differs_is_repaired_although_another_member_needs_more(conditions: str) -> None:
     evidence = with_state(conditions, hosts_with_drift=frozenset({"etcd-02"}))
     assert diagnose(evidence).diagnosis == "setup-differs"
+
+
+@pytest.mark.parametrize(
+    ("conditions", "blamed", "data", "diagnosis", "damaged"),
+    [
+        ("runs, runs, runs", "etcd-03", "aab", "member-corrupt", ["etcd-03"]),
+        ("runs, runs, runs", "etcd-02", "baa", "member-corrupt", ["etcd-01"]),
+        ("runs, runs, runs", "", "baa", "member-corrupt", ["etcd-01"]),
+        ("runs, runs, runs", "etcd-02", "---", "member-corrupt", ["etcd-02"]),
+        ("runs, runs, stopped", "etcd-03", "aa-", "member-corrupt", ["etcd-03"]),
+        ("runs, runs, runs", "etcd-02", "abc", "corrupt-without-majority", []),
+        ("runs, runs, off", "etcd-02", "aa-", "host-unreachable", []),
+        ("runs, runs, stopped", "etcd-02", "aa-", "member-stopped", []),
+        ("runs, runs, removed", "etcd-02", "aa-", "member-not-listed", []),
+        ("runs, runs, runs", "", "aaa", "alarm-left-over", []),
+    ],
+)
+def test_a_corrupt_alarm_is_believed_only_about_members_that_were_not_compared(
+    conditions: str, blamed: str, data: str, diagnosis: str, damaged: list[str]
+) -> None:
+    evidence = compare_during_alarm(conditions, blamed, data)
+    assert (diagnose(evidence).diagnosis, list(evidence.damaged_members)) == (diagnosis, damaged)
 
 
 @pytest.mark.parametrize("damage", [{"database_header": b"garbage"}, {"is_log_header_damaged": True}])

@@ -60,13 +60,13 @@ def test_a_learner_is_never_read_from() -> None:
 @pytest.mark.parametrize(
     "reporting_members", [("memberID:11 alarm:CORRUPT ",), ("memberID:11  alarm:CORRUPT",)], ids=["3.6", "3.7"]
 )
-def test_a_corrupt_member_is_never_read_whichever_member_reports_the_alarm(reporting_members: tuple[str, ...]) -> None:
+def test_the_member_that_a_corrupt_alarm_names_is_the_last_choice(reporting_members: tuple[str, ...]) -> None:
     """11 is b in hexadecimal."""
     assert ranked_names(
         member_status("a", errors=reporting_members),
         member_status("b", errors=reporting_members),
         member_status("c", errors=reporting_members),
-    ) == ["c", "a"]
+    ) == ["c", "a", "b"]
     nospace_errors = ("memberID:11 alarm:NOSPACE ",)
     assert ranked_names(member_status("a", errors=nospace_errors), member_status("b", errors=nospace_errors)) == [
         "b",
