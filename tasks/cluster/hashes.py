@@ -85,13 +85,18 @@ def get_full_hashes(
             statuses = _get_statuses(members)
         hashes = _hash_newest_common_revision(members, statuses)
         covered_revisions = {(member_hash.compact_revision, member_hash.revision) for member_hash in hashes.values()}
-        if len(hashes) == len(members) and len(covered_revisions) == 1:
+        are_comparable = len(hashes) == len(members) and len(covered_revisions) == 1
+        # Equal hashes say nothing about the later revisions, which the slowest member may lack permanently.
+        has_later_revisions = len({status.revision for status in statuses.values()}) > 1
+        if are_comparable and not (has_later_revisions and has_equal_hashes(hashes)):
             return hashes
         # Such members may have no revision in common with the others, so each side is compared on its own.
         if names := _find_members_with_fewer_revisions(members):
             lower_hashes = get_full_hashes([member for member in members if member.name in names])
             higher_hashes = get_full_hashes([member for member in members if member.name not in names])
             return {**lower_hashes, **higher_hashes} if lower_hashes and higher_hashes else None
+        if are_comparable:
+            return hashes
     return None
 
 

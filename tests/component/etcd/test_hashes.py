@@ -35,6 +35,11 @@ def list_endpoints(members: list[Member]) -> list[MemberEndpoint]:
     return [member.endpoint for member in members]
 
 
+def is_leader(member: Member) -> bool:
+    with member.client() as client:
+        return client.status().is_leader
+
+
 def compact(members: list[Member]) -> None:
     """Write a key, compact all history, and wait until each member has finished that."""
     with members[0].client() as client:
@@ -60,8 +65,9 @@ def restart_with_edit(member: Member, edit: Callable[[bytes], bytes]) -> None:
     member.process.wait()
     database = Path(member.host.paths.data_dir) / "member/snap/db"
     content = database.read_bytes()
-    assert edit(content) != content
-    database.write_bytes(edit(content))
+    edited_content = edit(content)
+    assert edited_content != content
+    database.write_bytes(edited_content)
     member.start()
 
 
@@ -104,3 +110,22 @@ def test_a_member_that_has_no_revision_in_common_with_the_others_is_found(make_m
     hashes = get_full_hashes(list_endpoints(members))
     assert hashes
     assert find_diverged_members(hashes, 3) == ("m3",)
+
+
+def test_a_member_that_only_lacks_the_last_write_is_found(make_members: MakeMembers) -> None:
+    """Its database claims to have applied that write, as after a crash of 3.5.2 (etcd-io/etcd#13766)."""
+    members = start_cluster(make_members)
+    follower = next(member for member in members[1:] if not is_leader(member))
+
+    def skip_next_write(content: bytes) -> bytes:
+        with members[0].client() as client:
+            client.put(b"missed", b"x")
+            index = client.status().raft_applied.to_bytes(8, "big")
+        return re.sub(rb"(?s)(?<=consistent_index).{8}", lambda _: index, content)
+
+    restart_with_edit(follower, skip_next_write)
+    with follower.client() as client:
+        assert raw_client(client).get(b"missed")[0] is None  # linearizable: waits until it has applied the whole log
+    hashes = get_full_hashes(list_endpoints(members))
+    assert hashes
+    assert find_diverged_members(hashes, 3) == (follower.endpoint.name,)
