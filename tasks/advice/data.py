@@ -11,6 +11,7 @@ from tasks.advice.steps import (
     CHOOSE_DATA_STEP,
     bootstrap_step,
     describe_reasons,
+    describe_unconfirmed_blame,
     join_names,
     member_restore_step,
     rebuild_step,
@@ -38,26 +39,28 @@ def advise_on_corrupt_alarm(evidence: Evidence) -> Advice | None:
         return None
     if quorum.corrupt_members and set(quorum.corrupt_members) <= set(state.unreachable_hosts):
         return None
-    names = quorum.healthy
-    source = next((name for name in names if name not in state.damaged), names[0])
-    comparison = NextStep("fix", COMPARE_KEYS.capitalize(), members=names)
-    restore = member_restore_step(state, source, "--accept", Override.CORRUPT)
-    return Advice("no majority of its members agrees.", (comparison, restore), names)
+    comparison = NextStep("fix", COMPARE_KEYS.capitalize(), members=quorum.healthy)
+    sources = sorted(quorum.healthy, key=lambda name: name in {*state.damaged, *quorum.blamed_members})
+    restores = tuple(member_restore_step(state, name, "--accept", Override.CORRUPT) for name in sources)
+    details = describe_unconfirmed_blame(quorum)
+    return Advice(
+        "no majority of its members agrees.", (comparison, CHOOSE_DATA_STEP), quorum.healthy, restores, details
+    )
 
 
 def advise_on_left_over_alarm(evidence: Evidence) -> Advice | None:
-    """Advise to clear a CORRUPT alarm, but only if no member is left that may have other data."""
+    """Advise to clear a CORRUPT alarm, but only if no voter is left that may have other data."""
     quorum = evidence.state.quorum
     if quorum is None or not quorum.agrees_despite_alarm or evidence.member_to_rebuild:
         return None
-    if len(quorum.healthy) < len(quorum.members):
+    if len(quorum.healthy) < len(quorum.voters):
         return None
     disarm = run_step("Clear the alarm", Command("etcdctl", "--", "alarm", "disarm", cluster=evidence.cluster))
     rebuilds = tuple(
         rebuild_step(evidence.cluster, name, f"If the alarm returns, rebuild {name}, which it names")
         for name in quorum.blamed_members
     )
-    return Advice("all members have the same data now.", (disarm,), quorum.healthy, rebuilds)
+    return Advice("all voting members have the same data now.", (disarm,), quorum.healthy, rebuilds)
 
 
 def advise_on_full_database(evidence: Evidence) -> Advice | None:

@@ -8,6 +8,7 @@ from tasks.advice.network import describe_blocked_connections
 from tasks.advice.steps import (
     CHOOSE_DATA_STEP,
     bring_back_steps,
+    describe_unconfirmed_blame,
     join_command,
     join_names,
     member_restore_step,
@@ -187,11 +188,8 @@ def advise_on_corrupt_members(evidence: Evidence) -> Advice | None:
         return None
     result = "which clears the alarm" if len(quorum.corrupt_members) == 1 else "and check again"
     rebuild = rebuild_step(state.cluster, names[0], f"Rebuild {names[0]}, {result}; its data is kept")
-    advice = Advice(f"the data on {join_names(names)} differs from the majority.", (rebuild,), (names[0],))
-    wrongly_blamed = [name for name in quorum.blamed_members if name not in quorum.corrupt_members]
-    return advice.with_details(
-        *(f"etcd's alarm names {name}, but that has the same data as the majority" for name in wrongly_blamed)
-    )
+    headline = f"the data on {join_names(names)} differs from the majority."
+    return Advice(headline, (rebuild,), (names[0],), details=describe_unconfirmed_blame(quorum))
 
 
 def advise_on_unknown_learner(evidence: Evidence) -> Advice | None:

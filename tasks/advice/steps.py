@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
 from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
+from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, join_remedies
@@ -62,6 +63,12 @@ def join_command(state: ClusterState, name: str, *options: str) -> Command:
 def remove_member_step(cluster: Cluster, member_id: str, text: str) -> NextStep:
     """Return the step that removes an entry from the member list, given by its hexadecimal id."""
     return run_step(text, Command("etcdctl", "--", "member", "remove", member_id, cluster=cluster))
+
+
+def describe_unconfirmed_blame(quorum: Quorum) -> tuple[str, ...]:
+    """Explain why the advice is not to rebuild the members that a CORRUPT alarm names; one line for each."""
+    names = [name for name in quorum.blamed_members if name not in quorum.corrupt_members]
+    return tuple(f"etcd's alarm names {name}, but no majority of the members disagrees with it" for name in names)
 
 
 def member_restore_step(state: ClusterState, name: str, *options: str) -> NextStep:

@@ -65,7 +65,7 @@ def repair_corrupt_data(cluster: Cluster) -> str | Message:
     warning = "do not clear the alarm while members have different data"
     if cluster.is_externally_managed:
         return Message(f"{warning}; this shows what to do: ", build_deep_check_command(cluster))
-    return f"{warning}: first restore the right data on all of them, as the steps at the top of this report say"
+    return f"{warning}: follow the steps at the top of this report"
 
 
 def add_to_cluster(cluster: Cluster, name: str) -> str | Message:

@@ -9,7 +9,13 @@ from datetime import UTC, datetime
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.faults import find_hosts_with_drift
 from tasks.cluster.fencing import find_responding_urls
-from tasks.cluster.hashes import HashesByMember, get_compaction_hashes, get_full_hashes, has_equal_hashes
+from tasks.cluster.hashes import (
+    HashesByMember,
+    find_diverged_members,
+    get_compaction_hashes,
+    get_full_hashes,
+    has_equal_hashes,
+)
 from tasks.cluster.member_status import MemberReports, get_member_list, get_member_reports
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster
@@ -101,7 +107,7 @@ def inspect_members(
 
 
 def _get_alarm_hashes(state: ClusterState) -> HashesByMember | None:
-    """Compare the members if there is a CORRUPT alarm. That stalls no client at any size: etcd refuses them all.
+    """Compare the members if there is a CORRUPT alarm. Each one's reads stall meanwhile (rule 73).
 
     The last compaction may have removed the values that differed. Its hashes then count, since etcd compares those
     again after the alarm is cleared.
@@ -114,7 +120,7 @@ def _get_alarm_hashes(state: ClusterState) -> HashesByMember | None:
         hashes = get_full_hashes(hosts)
         if hashes and has_equal_hashes(hashes):
             compaction_hashes = get_compaction_hashes(hosts)
-            if compaction_hashes and not has_equal_hashes(compaction_hashes):
+            if compaction_hashes and find_diverged_members(compaction_hashes, len(quorum.voters)):
                 return compaction_hashes
     except EtcdFlowsError as error:
         emit("warning", Message("can't find out which member the CORRUPT alarm is about: ", error.message))

@@ -21,7 +21,8 @@ class Quorum:
         alarms: Kind and hexadecimal member id of each alarm; the id is ``0`` if etcd did not name the member.
         membership_by_host: Each host's entry in the member list, by host name (see
             :func:`tasks.etcd.members.match_hosts_to_members`).
-        alarm_hashes: During a CORRUPT alarm, those of the healthy members; empty if they were not compared.
+        alarm_hashes: During a CORRUPT alarm, the full hashes of the healthy members; or those of their last compaction,
+            if only these show a member that differs from a majority. Empty if the members were not compared.
     """
 
     members: tuple[MemberListEntry, ...]

@@ -167,7 +167,7 @@ def select_reachable_members(
     # With a leader, which they may have by now, each of them has the data; without one, only the best.
     has_leader = any(status.has_leader for status in over_ssh.statuses)
     equal_choices = over_ssh.choices if has_leader else over_ssh.choices[:1]
-    if direct.choices and any(choice.name in direct.addresses for choice in equal_choices):
+    if direct.choices and any(choice.name in direct.addresses and not choice.is_blamed for choice in equal_choices):
         choices = tuple(choice for choice in over_ssh.choices if choice.name in direct.addresses)
         return replace(direct, choices=choices, statuses=over_ssh.statuses)
     if not direct.choices or _rank_choices(over_ssh) > _rank_choices(direct):

@@ -23,10 +23,11 @@ MAX_FOLLOWER_LAG_ENTRIES = 1000
 
 @dataclass(frozen=True)
 class RankedMember:
-    """A member to read from, and the reason for its rank."""
+    """A member to read from, the reason for its rank, and whether a CORRUPT alarm names it."""
 
     name: str
     why: str
+    is_blamed: bool
 
 
 def rank_members_to_read(statuses: Sequence[MemberStatus]) -> tuple[RankedMember, ...]:
@@ -36,7 +37,10 @@ def rank_members_to_read(statuses: Sequence[MemberStatus]) -> tuple[RankedMember
     blamed_ids = {alarm.member_id for status in statuses for alarm in status.alarms if alarm.kind == "CORRUPT"}
     voters = [status for status in statuses if not status.learner]
     voters.sort(key=lambda status: (status.member_id in blamed_ids, _sort_key(status, newest_index), status.name))
-    return tuple(RankedMember(status.name, _explain_rank(status, newest_index)) for status in voters)
+    return tuple(
+        RankedMember(status.name, _explain_rank(status, newest_index), is_blamed=status.member_id in blamed_ids)
+        for status in voters
+    )
 
 
 def group_by_cluster(statuses: Sequence[MemberStatus]) -> list[list[MemberStatus]]:

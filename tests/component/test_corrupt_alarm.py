@@ -109,7 +109,7 @@ def test_a_damaged_leader_is_rebuilt_although_etcd_blames_a_follower(etcd_releas
 
         report = members.run("check-cluster", code=1)
         assert shlex.split(report["command"])[1:] == ["replace-member", str(members.file), leader, "--confirm", "demo"]
-        assert any("but that has the same data as the majority" in detail for detail in report["details"])
+        assert any("but no majority of the members disagrees with it" in detail for detail in report["details"])
         refusal = members.run("replace-member", follower, "--confirm", "demo", code=3)["errors"][0]
         assert report["command"] in refusal["remedy"]
         if last_step:
@@ -142,9 +142,10 @@ def test_without_a_majority_the_data_of_the_member_that_etcd_blames_can_be_resto
         with keep_trying_to_write(members):
             report = members.run("check-cluster", code=1)
             assert report["diagnosis"] == "corrupt-without-majority"
-            source = ("--from-data-dir", f"{blamed}:{data_dir(members, blamed)}")
-            members.run("disaster-restore", *source, "--accept", "corrupt", "--plan")
-            members.run("disaster-restore", *source, "--accept", "corrupt", "--confirm", "demo")
+            _, flow, _, *plan_options = shlex.split(report["alternatives"][-1]["command"])
+            assert f"{blamed}:{data_dir(members, blamed)}" in plan_options
+            members.run(flow, *plan_options)
+            members.run(flow, *(option for option in plan_options if option != "--plan"), "--confirm", "demo")
         assert_repaired(members)
 
 

@@ -267,6 +267,13 @@ def test_a_corrupt_alarm_is_believed_only_about_members_that_were_not_compared(
     assert (diagnose(evidence).diagnosis, list(evidence.damaged_members)) == (diagnosis, damaged)
 
 
+def test_a_corrupt_alarm_is_not_healthy_because_of_a_learner_that_is_not_in_the_file() -> None:
+    state = compare_during_alarm("runs, runs, runs", "", "aaa").state
+    assert state.quorum
+    quorum = replace(state.quorum, members=(*ENTRIES, replace(STRANGER, learner=True)))
+    assert diagnose(Evidence(replace(state, quorum=quorum))).diagnosis == "alarm-left-over"
+
+
 @pytest.mark.parametrize("damage", [{"database_header": b"garbage"}, {"is_log_header_damaged": True}])
 def test_damage_in_the_files_is_seen_without_a_start(damage: dict[str, Any]) -> None:
     assert diagnose(change_data_dirs("runs, runs, stopped", {}, {}, damage)).diagnosis == "member-without-data"

@@ -130,6 +130,18 @@ def test_an_isolated_member_is_not_read_while_the_others_serve(elsewhere: str | 
     assert sources.choices[0].name == ("b" if method == "host" else "c")
 
 
+def test_ssh_is_used_if_only_the_member_that_a_corrupt_alarm_names_can_be_streamed() -> None:
+    cluster = specs.make_cluster(*(specs.make_host(name) for name in "abc"))
+
+    def query(address: MemberAddress) -> MemberResponse:
+        if address.name != "c" and not isinstance(address, Host):
+            raise HostUnreachable("no response", host=address.name)
+        return MemberResponse(address, member_status(address.name, errors=("memberID:12 alarm:CORRUPT",)))
+
+    sources = select_reachable_members(cluster, list_member_endpoints(cluster), query)
+    assert [choice.name for choice in sources.choices] == ["b", "a", "c"]
+
+
 def test_a_member_that_has_a_leader_again_is_streamed() -> None:
     """The leader's host was lost a moment ago."""
     cluster = specs.make_cluster(*(specs.make_host(name) for name in "abc"))
