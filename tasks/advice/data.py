@@ -53,7 +53,7 @@ def advise_on_left_over_alarm(evidence: Evidence) -> Advice | None:
     quorum = evidence.state.quorum
     if quorum is None or not quorum.agrees_despite_alarm or evidence.member_to_rebuild:
         return None
-    if len(quorum.healthy) < len(quorum.voters):
+    if len(quorum.healthy) < len(quorum.voters) or evidence.data_difference:
         return None
     disarm = run_step("Clear the alarm", Command("etcdctl", "--", "alarm", "disarm", cluster=evidence.cluster))
     rebuilds = tuple(

@@ -6,7 +6,7 @@ full hash, it reads all of its data and serves no client meanwhile, so the membe
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
@@ -86,12 +86,9 @@ def get_full_hashes(
         hashes = _hash_newest_common_revision(members, statuses)
         covered_revisions = {(member_hash.compact_revision, member_hash.revision) for member_hash in hashes.values()}
         are_comparable = len(hashes) == len(members) and len(covered_revisions) == 1
-        # Equal hashes say nothing about the later revisions, which the slowest member may lack permanently.
-        has_later_revisions = len({status.revision for status in statuses.values()}) > 1
-        if are_comparable and not (has_later_revisions and has_equal_hashes(hashes)):
-            return hashes
-        # Such members may have no revision in common with the others, so each side is compared on its own.
-        if names := _find_members_with_fewer_revisions(members):
+        suspects = _select_seemingly_equal_members(members, statuses, hashes) if are_comparable else members
+        # Members with fewer revisions may have none in common with the others, so each side is compared on its own.
+        if suspects and (names := _find_members_with_fewer_revisions(suspects)):
             lower_hashes = get_full_hashes([member for member in members if member.name in names])
             higher_hashes = get_full_hashes([member for member in members if member.name not in names])
             return {**lower_hashes, **higher_hashes} if lower_hashes and higher_hashes else None
@@ -114,6 +111,16 @@ def _hash_newest_common_revision(
     # For the revision of a compaction, a member answers from memory; only 0 makes it read what is on its disk now.
     revision = 0 if first_hash.revision == first_hash.compact_revision else first_hash.revision
     return hashes | get_hashes_at_revision(others, revision, db_bytes)
+
+
+def _select_seemingly_equal_members(
+    members: Sequence[Host | MemberEndpoint], statuses: Mapping[str, MemberStatus], hashes: HashesByMember
+) -> list[Host | MemberEndpoint]:
+    """Those that have equal hashes, but different revisions: one may be slow, or lack the later ones permanently."""
+    revisions_by_hash = defaultdict[HashKV, set[int]](set)
+    for name, member_hash in hashes.items():
+        revisions_by_hash[member_hash].add(statuses[name].revision)
+    return [member for member in members if len(revisions_by_hash[hashes[member.name]]) > 1]
 
 
 def _find_members_with_fewer_revisions(members: Sequence[Host | MemberEndpoint]) -> set[str]:

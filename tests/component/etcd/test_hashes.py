@@ -129,3 +129,8 @@ def test_a_member_that_only_lacks_the_last_write_is_found(make_members: MakeMemb
     hashes = get_full_hashes(list_endpoints(members))
     assert hashes
     assert find_diverged_members(hashes, 3) == (follower.endpoint.name,)
+
+    restart_with_edit(members[0], lambda content: content.replace(b"good-value", b"evil-value"))
+    hashes = get_full_hashes(list_endpoints(members))
+    assert hashes
+    assert len(set(hashes.values())) == 3, "it is no majority with the third member"

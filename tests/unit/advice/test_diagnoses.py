@@ -267,6 +267,12 @@ def test_a_corrupt_alarm_is_believed_only_about_members_that_were_not_compared(
     assert (diagnose(evidence).diagnosis, list(evidence.damaged_members)) == (diagnosis, damaged)
 
 
+def test_a_corrupt_alarm_is_not_cleared_if_a_later_comparison_has_found_a_difference() -> None:
+    difference = DataDifference(Finding("error", "", "", THIRD.name))
+    evidence = replace(compare_during_alarm("runs, runs, runs", "", "aaa"), data_difference=difference)
+    assert diagnose(evidence).diagnosis == "data-differs"
+
+
 def test_a_corrupt_alarm_is_not_healthy_because_of_a_learner_that_is_not_in_the_file() -> None:
     state = compare_during_alarm("runs, runs, runs", "", "aaa").state
     assert state.quorum
