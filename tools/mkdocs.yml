@@ -84,6 +84,7 @@ nav:
       - Sizes and limits: docs/sizes.md
       - Tested platforms: docs/platforms.md
       - Stable and experimental: docs/stability.md
+      - Known defects: docs/known-defects.md
       - Changelog: CHANGELOG.md
   - Explanation:
       - Architecture: docs/architecture.md
