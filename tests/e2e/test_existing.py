@@ -326,6 +326,8 @@ def test_an_existing_unit_is_restored_and_repaired_without_changing_its_setup(
     findings = external.product.run_ok("check-cluster").json["findings"]
     assert "latency" in {finding["check"] for finding in findings}, "its metrics are read, on whichever port"
     hosts[1].exec(f"systemctl kill -s KILL {unit}; systemctl stop {unit}; find {layout.data} -mindepth 1 -delete")
+    for survivor in (hosts[0], hosts[2]):
+        external.wait(survivor)  # with kubespray's settings, a lost leader is replaced only after 5 to 10 s
     assert [command.split()[1] for command in external.product.follow_advice()] == ["replace-member"]
     hosts[1].power_cut()
     hosts[1].boot()
