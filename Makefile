@@ -1,7 +1,8 @@
 # make demo       three members on this machine, no root       make demo-ui     the same in Prefect's UI
 # make test       unit tests; real etcd, S3 and Prefect; when root, the README on real hosts
+# make test-slow  the slower tests with real etcd, S3 and Prefect
 # make test-hosts all other tests on real hosts; needs root   make coverage    which lines the tests run
-# make test-all   both, and costly variants of their tests: before a release
+# make test-all   all three, and costly variants of their tests: before a release
 # make lint       style, types, imports, shell scripts        make bench       measurements
 # make audit      known vulnerabilities of the packages that constraints.txt pins; asks the network
 # make interruptions  flows that change members, killed, powered off and checked for unsynced data, and the services: three hours
@@ -29,7 +30,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo demo-ui test test-hosts test-all coverage dist interruptions robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
+.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -92,15 +93,16 @@ lint: $(VENV)/.dev
 	$(BIN)/lint-imports
 	$(BIN)/shellcheck $(SHELL_SCRIPTS)
 
-# `make test` and `make test-hosts` have no test in common, and CI runs both. They leave out the tests that are marked
-# `extended`; each says why, mostly which cheaper test is like it.
+# `make test`, `make test-slow` and `make test-hosts` have no test in common, and CI runs all three. They leave out the
+# tests that are marked `extended`; each says why, mostly which cheaper test is like it.
 README_TESTS := tests/e2e/test_tutorial.py
-test: SELECTED = -m 'not extended' $(README_TESTS) tests/component tests/unit
+test: SELECTED = -m 'not extended and not slow' $(README_TESTS) tests/component tests/unit
+test-slow: SELECTED = -m 'not extended and slow' $(README_TESTS) tests/component tests/unit
 test-hosts: SELECTED = -m 'not extended' --ignore $(README_TESTS) tests/e2e tests/bench
 test-all: SELECTED = --hypothesis-profile=thorough tests/e2e tests/component tests/bench tests/unit
 # Several files in a row each run a Kubernetes control plane; on two cores, commands time out with more workers.
 test-all: WORKERS = 2
-test test-hosts test-all: $(VENV)/.dev test-tools lab-tools releases s3-server azurite prometheus
+test test-slow test-hosts test-all: $(VENV)/.dev test-tools lab-tools releases s3-server azurite prometheus
 	$(PYTEST) $(PARALLEL) --durations=15 $(SELECTED)
 
 # Which lines and branches the tests run, also in the processes that they start; not those that are killed, or that

@@ -15,7 +15,7 @@ from tests.support.cli.docs_runner import DocsRunner
 from tests.support.etcd.loopback import LoopbackCluster, bare_loopback_hosts
 
 # Extended: it restarts each member twice. tests/unit/certificates/test_rotation.py has the stages.
-pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.timeout(600)]
 
 _CREATE_ROOT = (
     "openssl req -x509 -newkey rsa:2048 -nodes -subj '/O=Example/CN=Example Root' -days 3650 "

@@ -25,7 +25,7 @@ from tests.lab.system import wait_until
 from tests.support.ci.wheel import install_from_readme
 from tests.support.skips import NOT_RUN
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(400)]
 
 _EXPECTED_STEPS = (
     r"== Build a cluster",

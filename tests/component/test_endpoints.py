@@ -26,7 +26,7 @@ from tests.support.etcd.members import require_binaries
 from tests.support.existing_clusters.kubeadm import KubeadmEtcd, run_kubeadm_etcd
 from tests.support.monitoring.servers import run_prometheus
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 TESTER = "tests/component/test_endpoints.py"
 PAGES = ("README.md", "docs/existing-clusters.md")

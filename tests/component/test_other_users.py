@@ -28,7 +28,11 @@ from tests.support.processes import NOBODY, process_tree
 from tests.support.skips import NOT_RUN
 from tests.support.snapshots.encryption import KEYS
 
-pytestmark = [pytest.mark.component, pytest.mark.skipif(os.geteuid() != 0, reason="starts a process of another user")]
+pytestmark = [
+    pytest.mark.component,
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="starts a process of another user"),
+]
 
 #: Prints the password of each request, and looks like Prefect's server, so that more requests follow.
 LISTENER = """

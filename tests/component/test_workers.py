@@ -27,7 +27,7 @@ from tests.support.prefect.server import PrefectServer
 from tests.support.processes import process_tree
 
 # Extended: test_outages.py kills a worker too; only this one has PostgreSQL and several workers.
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.extended]
+pytestmark = [pytest.mark.component, pytest.mark.extended]
 
 COUNT = 4
 CLI = (sys.executable, "-m", "deployments.cli.main")

@@ -77,7 +77,6 @@ IS_REPORTED = {
 }
 
 
-@pytest.mark.slow
 def test_mypy_reports_a_message_that_becomes_text_by_accident(tmp_path: Path) -> None:
     header = [
         "from tasks.errors import Refused",

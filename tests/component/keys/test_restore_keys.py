@@ -39,7 +39,7 @@ from tests.support.keys.key_spaces import json_object, protobuf_object
 from tests.support.keys.seeded_cluster import DATA, LEASED, PODS, SeededCluster, create_seeded_cluster
 from tests.support.snapshots.backup_runner import list_entries
 
-pytestmark = pytest.mark.component
+pytestmark = [pytest.mark.component, pytest.mark.slow]
 ROOT = Path(__file__).parents[3]
 MANY = {b"/many/%05d" % number: b"value %d " % number + b"x" * 200 for number in range(1000)}
 
@@ -371,7 +371,6 @@ class RestoreKeysRunner:
         return assert_matches_schema("restore-keys", result.stdout)
 
 
-@pytest.mark.slow
 def test_the_flow_compares_applies_and_reports(seeded: SeededCluster, snapshot: str, keyspaces: OpenKeyspaces) -> None:
     run = RestoreKeysRunner(seeded)
     pods = ("--from", snapshot[:16], "--resource", "pods", "--namespace", "shop")
@@ -407,7 +406,6 @@ def test_the_flow_compares_applies_and_reports(seeded: SeededCluster, snapshot: 
         run(*apply_arguments, "--key", "/x", code=2)
 
 
-@pytest.mark.slow
 def test_a_plan_can_be_applied_after_the_cluster_has_compacted_the_old_values(seeded: SeededCluster) -> None:
     run = RestoreKeysRunner(seeded)
     with seeded.client() as client:

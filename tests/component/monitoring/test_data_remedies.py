@@ -31,7 +31,7 @@ from tests.support.skips import NOT_RUN
 from tests.support.snapshots.salvage_trials import overwrite_log
 
 # Extended: alert_cases.py has each rule, and the commands have tests of their own.
-pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.timeout(900)]
 
 _MIB = 1 << 20
 _EXTRA_LINES = """\

@@ -32,7 +32,7 @@ from tests.support.prefect.server import PrefectServer
 from tests.support.snapshots.store_builder import add_stored_snapshot
 
 # Extended: alert_cases.py has each rule, and the commands have tests of their own.
-pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.timeout(900)]
 
 _AT_ONCE = """\
 monitoring: {{textfile_directory: ./textfiles, textfile_target: "127.0.0.1:{port}", alerts: {{patience: 0}}}}

@@ -36,7 +36,7 @@ from tasks.timelines.record import StateFile
 from tests.support.pki.factory import make_cluster, make_host
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.component
+pytestmark = [pytest.mark.component, pytest.mark.slow]
 GROUP = grp.getgrgid(os.getgid()).gr_name
 
 
@@ -115,7 +115,6 @@ def retry_until_success(attempt: Callable[[], subprocess.CompletedProcess[str]],
         time.sleep(0.2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key_type", ["ec-p256", pytest.param("rsa-2048", marks=pytest.mark.extended)])
 def test_members_accept_only_clients_of_their_ca_and_reload_certificates(
     tmp_path: Path, binaries: Path, key_type: str
@@ -209,7 +208,6 @@ class InterruptedShell(Shell):
         raise Interrupted
 
 
-@pytest.mark.slow
 def test_a_write_interrupted_after_any_file_is_completed_by_the_next_run(tmp_path: Path) -> None:
     cluster = local_cluster(tmp_path, "ec-p256")
     cluster = replace(cluster, hosts=cluster.hosts[:1])

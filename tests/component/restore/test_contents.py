@@ -18,7 +18,7 @@ from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster
 from tests.support.prefect.restore_deployment import data_dir
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 
 def client(members: LoopbackCluster) -> EtcdClient:

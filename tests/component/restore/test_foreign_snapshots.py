@@ -13,7 +13,7 @@ from tests.lab.releases import ensure_binaries
 from tests.support.etcd.loopback import LoopbackCluster, run_loopback_cluster
 from tests.support.ports import free_ports
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 
 def foreign_snapshot(directory: Path, version: str, *, auth: bool = False) -> Path:

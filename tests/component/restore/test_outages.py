@@ -19,7 +19,7 @@ from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 from tests.support.processes import process_tree
 
 # Extended: each waits for minutes.
-pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.extended, pytest.mark.component, pytest.mark.timeout(900)]
 
 #: Seconds without the server.
 OUTAGE = 60

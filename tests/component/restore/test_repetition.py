@@ -13,7 +13,7 @@ from deployments.cli.commands import demo
 from tests.support.etcd.loopback import NAMES, LoopbackCluster
 from tests.support.prefect.restore_deployment import kept_values
 
-pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 
 def read_refusal(members: LoopbackCluster, *words: str) -> tuple[str, str]:

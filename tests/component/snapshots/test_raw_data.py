@@ -46,7 +46,7 @@ from tests.support.snapshots.salvage_trials import (
 )
 from tests.support.ssh.sshd import local_host
 
-pytestmark = pytest.mark.component
+pytestmark = [pytest.mark.component, pytest.mark.slow]
 
 
 @pytest.fixture
