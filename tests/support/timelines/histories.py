@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from itertools import count
 from typing import Any, NamedTuple
 
+from tasks.config.snapshots import RetentionSettings
 from tasks.etcd.members import HashKV
 from tasks.snapshots.catalog.inventory import (
     find_snapshots_that_heads_need,
@@ -16,6 +17,8 @@ from tasks.snapshots.catalog.inventory import (
     select_hashes_to_compare,
 )
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.prune import make_retention_candidate
+from tasks.snapshots.catalog.retention import decide_retention
 from tasks.snapshots.catalog.sidecars import VerificationStatus
 from tasks.timelines.inventory import Inventory
 from tasks.timelines.record import Timeline, TimelineSource, new_timeline
@@ -120,8 +123,10 @@ class History:
         self.back_up()
 
     def prune(self, keep_every: int) -> None:
-        """Apply a retention that keeps only some snapshots, except for what the inventory needs."""
-        removable = [snapshot_id for index, snapshot_id in enumerate(self.entries, 1) if index % keep_every]
+        """Remove all but every n-th snapshot, except for those that retention protects or the inventory needs."""
+        named_ids = [snapshot_id for index, snapshot_id in enumerate(self.entries, 1) if index % keep_every]
+        candidates = [make_retention_candidate(entry) for entry in self.entries.values()]
+        removable = decide_retention(candidates, RetentionSettings(), self.now, named_ids).ids_to_remove[::-1]
         needed_ids = find_snapshots_that_heads_need(self.catalog, removable, self.now)
         for snapshot_id in set(removable) - needed_ids:
             del self.entries[snapshot_id]

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any, get_args
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tasks.snapshots.catalog.inventory import list_stored_copies
@@ -245,6 +245,8 @@ def test_every_stored_write_is_in_a_head_until_it_is_given_up(events: list[Event
 
 
 @given(events_of(ALL_EVENTS))
+# The empty backup changes no head until the next one is taken: it stays only because it is the newest.
+@example([("write", 1), ("back_up", 0), ("reset", 0), ("write", 1), ("prune", 0), ("back_up", 0)])
 def test_without_hashes_a_backup_with_a_lower_revision_is_enough(events: list[Event]) -> None:
     """The known limit: without a hash or such a backup, a reset is not noticed. Here, each one is seen as empty."""
     history = History(has_hashes=False)
