@@ -123,7 +123,7 @@ class History:
         self.back_up()
 
     def prune(self, keep_every: int) -> None:
-        """Remove all but every n-th snapshot, except for those that retention protects or the inventory needs."""
+        """Prune with the default retention, and name all but every n-th snapshot for removal; protected ones stay."""
         named_ids = [snapshot_id for index, snapshot_id in enumerate(self.entries, 1) if index % keep_every]
         candidates = [make_retention_candidate(entry) for entry in self.entries.values()]
         removable = decide_retention(candidates, RetentionSettings(), self.now, named_ids).ids_to_remove[::-1]
