@@ -20,6 +20,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          fetch-depth: 0  # a test runs the code of 0.1.0
       # Some tests get their programs from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
       # As root, since the tests boot their own hosts. Without CI=true, which would fail the job for each test that can't

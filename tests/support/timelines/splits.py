@@ -94,6 +94,11 @@ def read_revision(host: LabHost) -> int:
     return int(read_status(host)["header"]["revision"])
 
 
+def compact_history(host: LabHost) -> None:
+    """Compact the cluster up to its newest revision, after which no earlier one has a hash."""
+    etcdctl(host, f"compact {read_revision(host)} --physical")
+
+
 def split_data(hosts: list[LabHost], name: str) -> int:
     """Reset two members while the third is cut off, and reconnect it; returns the first revision that differs.
 
