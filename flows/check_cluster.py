@@ -1,4 +1,4 @@
-"""check-cluster: check members, certificates, disks, backups, monitoring and drift (read-only).
+"""check-cluster: check members, certificates, disks, backups, monitoring and drift. It changes no host.
 
 Manual equivalent: `etcdctl endpoint status`, `alarm list` and `endpoint hashkv`; on each host `systemctl status`, `df`
 and `openssl x509 -enddate`; list the backups; open Prometheus's targets; compare the hosts with the cluster file,
@@ -38,7 +38,7 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
         is_deep = options.deep and not inspection.evidence.lock_owner  # no member is stalled during another run
         data = check_data(inspection, deep=is_deep)  # all members have the same data
         # Not overdue; this machine could restore it; no copy has writes that the cluster lacks.
-        backups = check_backups(inspection, deep=is_deep and data.do_members_agree)
+        backups = check_backups(inspection, deep=is_deep, do_members_agree=data.do_members_agree)
         voters = check_voters(inspection)  # raft has the members of the member list
         kubernetes = check_kubernetes(inspection)  # with kubeadm: /readyz, one Secret, and its certificates
         evidence = replace(

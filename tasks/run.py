@@ -167,6 +167,7 @@ class Run:
         changed: The subjects that it has started to change; the overview page is updated when it ends.
         unpublished_store_change: Set when it has added, removed or marked a snapshot, until that is published.
         shown_warnings: Those that :func:`warn_once` has shown.
+        is_plan_only: Whether it only shows a plan, and so must not even record what it has seen.
         has_ui: Whether what it publishes is shown in Prefect's UI.
         url: Its page in Prefect's UI; empty if there is none.
         deployed: Whether a Prefect worker started it from a deployment: no person waits for this process.
@@ -175,6 +176,7 @@ class Run:
             the graph has them from before the approval, and Prefect shrinks all labels if there are too many.
     """
 
+    is_plan_only = False
     has_ui = False
     url = ""
     deployed = False

@@ -31,7 +31,7 @@ from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.messages import NO_CLUSTER, Command
 from tasks.output.units import format_duration
-from tasks.snapshots.catalog.retention import max_backup_age_for_cron
+from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 
 #: Prefix of the names of our automations; others are never changed.
 AUTOMATION_PREFIX = "etcd-flows: "

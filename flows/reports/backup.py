@@ -10,6 +10,8 @@ from pydantic import SkipValidation
 from flows.reports.common import PlanModel
 from tasks.backup.phases import Backup
 from tasks.backup.run import PublishedBackup
+from tasks.backup.snapshot_removal import describe_removed
+from tasks.copies.retention_rules import KEPT_FOR_ITS_REASON
 from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
@@ -17,8 +19,6 @@ from tasks.output.units import format_duration, format_size
 from tasks.plans.model import Plan
 from tasks.snapshots.capture.member import CaptureMethod, get_capture_method
 from tasks.snapshots.capture.upload import CompletedBackup
-from tasks.snapshots.catalog.prune import describe_removed
-from tasks.snapshots.catalog.retention import KEPT_FOR_ITS_REASON
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 from tasks.snapshots.format.manifest import Manifest, shorten_snapshot_id
 from tasks.snapshots.verify.findings import decryption_findings
@@ -194,6 +194,7 @@ def _list_warnings(backup: Backup) -> list[str | Message]:
     ]
     if backup.split_warning and not backup.is_of_minority:
         warnings.append(backup.split_warning)
+    warnings += [Message(reminder.text, "; ", reminder.remedy) for reminder in backup.comparison.reminders]
     if lost_keys := backup.comparison.lost_keys:
         warnings.append(Message(f"{lost_keys.text}; ", lost_keys.remedy(backup.cluster)))
     if backup.prune_review:

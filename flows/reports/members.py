@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
 from tasks.config.cluster import Cluster, Host
+from tasks.copies.missing_data import build_key_comparison_command
 from tasks.maintenance.old_data_dirs import DataDirPruning, OldDataDir, describe_old_data_dir
 from tasks.membership.join import MemberJoin
 from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.monitoring.targets import PublishedMembers
 from tasks.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.output.report import RenderOnly, ReportPart
-from tasks.plans.model import Outcome, Plan, StoredDataDir
-from tasks.timelines.inventory import HashVerdict
+from tasks.plans.model import Outcome, Plan, PreviousDataVerdict, StoredDataDir
 
 
 class JoinReport(PlannedReport):
@@ -27,9 +27,11 @@ class JoinReport(PlannedReport):
     """Id of the snapshot of the member's previous data; empty if it had none that can be read."""
     previous_data_dir: str = ""
     """The directory on the member's host that still has its previous data; empty if it had none."""
-    previous_data_verdict: HashVerdict = "not-compared"
+    previous_data_verdict: PreviousDataVerdict = "not-compared"
     """`equal`: the other members have all its writes. `different`: it has writes that they lack. `not-compared`: that
     is unknown."""
+    previous_data_outvoted: bool = False
+    """Whether a majority of the members had other data: then it was damaged, unless those were reset."""
     seconds: RenderOnly[float] = 0.0
     cluster_argument: RenderOnly[str] = NO_CLUSTER  # a plan needs none
 
@@ -57,6 +59,7 @@ class JoinReport(PlannedReport):
             previous_data=stored.snapshot,
             previous_data_dir=join.previous_data_dir,
             previous_data_verdict=verdict,
+            previous_data_outvoted=stored.is_outvoted or (verdict == "different" and name in join.diverged_members),
             seconds=seconds,
             cluster_argument=members.cluster.cli_argument,
         )
@@ -82,15 +85,18 @@ class JoinReport(PlannedReport):
         if self.previous_data_verdict == "equal":
             yield Text(f"the other members have all writes of its previous data, which is in {place}")
             return
-        if self.previous_data_verdict == "different":
+        if self.previous_data_outvoted:
+            warning = (
+                f"the majority has outvoted the previous data of {self.member}: it is damaged, unless the others were "
+                f"reset and lack its writes; it is in {place}"
+            )
+        elif self.previous_data_verdict == "different":
             warning = f"{self.member} had writes that the other members lack; they are in {place}"
         else:
             warning = f"UNKNOWN whether {self.member} had writes that the other members lack; its data is in {place}"
         yield Notes([warning], label="warning", tone="warning")
         if self.previous_data:
-            comparison = Command(
-                "restore-keys", "--from", self.previous_data, "--prefix", "", cluster=self.cluster_argument
-            )
+            comparison = build_key_comparison_command(self.cluster_argument, self.previous_data)
             yield CommandLine(comparison, "to see which keys differ, without changing any")
 
 

@@ -13,13 +13,13 @@ from tasks.backup.pruning import (
     PruneReview,
     format_retention_rows,
 )
+from tasks.backup.snapshot_removal import RetentionReview
+from tasks.copies.retention_rules import RetentionDecision
 from tasks.errors import EtcdFlowsError
 from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Table, Text
 from tasks.output.report import RenderOnly, ReportPart
 from tasks.output.units import format_size, plural
-from tasks.snapshots.catalog.prune import RetentionReview
-from tasks.snapshots.catalog.retention import RetentionDecision
 
 
 class RetentionDecisionModel(ReportPart):

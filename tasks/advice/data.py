@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
-from tasks.advice.evidence import Evidence, MissingData
+from collections.abc import Sequence
+
+from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
 from tasks.advice.steps import (
     CHOOSE_DATA_STEP,
@@ -18,14 +20,21 @@ from tasks.advice.steps import (
     remedy_steps,
     remove_member_step,
 )
-from tasks.cluster.inventory import build_restore_command
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.inventory import explain_head
+from tasks.copies.missing_data import (
+    MissingData,
+    build_confirmation_command,
+    build_key_comparison_command,
+    describe_missing_heads,
+)
+from tasks.copies.restore_choice import build_restore_command
+from tasks.copies.survey import may_have_been_restored_from
 from tasks.etcd.errors import is_auth_error, list_auth_steps
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.overrides import Override
-from tasks.snapshots.capture.comparison import build_confirmation_command, describe_missing_heads
-from tasks.snapshots.verify.continuation import may_continue
 
 COMPARE_KEYS = "on each member, read keys whose correct values you know (with `etcdctl get`)"
 
@@ -113,28 +122,37 @@ def advise_on_missing_data(evidence: Evidence) -> Advice | None:
         return None
     cluster, heads, serving = evidence.cluster, missing.heads, missing.serving
     confirmation = run_step("If the cluster's data is right, confirm that", build_confirmation_command(cluster))
-    is_certain = serving is None or not all(may_continue(serving, head) for head in heads)
+    is_certain = serving is None or not all(may_have_been_restored_from(serving, head) for head in heads)
     headline = f"{'DATA MISSING' if is_certain else 'DATA NOT VERIFIED'}: {describe_missing_heads(heads, serving)}."
     comparisons = tuple(
         f"to see which keys of {head.name} the cluster lacks, without changing any: "
-        + Command("restore-keys", "--from", head.name, "--prefix", "", cluster=cluster)
-        for head in heads
+        + build_key_comparison_command(cluster, head.name)
+        for head in (*heads, *missing.outvoted)
         if head.is_stored
     )
     alternatives = (*restores, confirmation)
     if serving and all(head.revision < serving.revision for head in heads):
         alternatives = (confirmation, *restores)
+    alternatives += tuple(_list_restores(evidence, missing.outvoted, serving))
     return Advice(headline, (CHOOSE_DATA_STEP,), alternatives=alternatives, details=comparisons)
 
 
 def list_missing_data_restores(evidence: Evidence, missing: MissingData) -> list[NextStep]:
     """Return one step for each copy with writes that the cluster lacks."""
-    if evidence.has_hosts:
-        text = "To REPLACE all of the cluster's data with that copy (the cluster's is stored first)"
-        return [run_step(text, build_restore_command(evidence.state, head)) for head in missing.heads]
-    text = "To fetch the missing data, which you then restore on all members with etcdutl"
-    stored_heads = [head for head in missing.heads if head.is_stored]
-    return [run_step(text, Command("snapshots fetch", head.name, cluster=evidence.cluster)) for head in stored_heads]
+    return _list_restores(evidence, missing.heads, missing.serving)
+
+
+def _list_restores(evidence: Evidence, copies: Sequence[DataCopy], serving: DataCopy | None) -> list[NextStep]:
+    steps = []
+    for copy in copies:
+        subject = f"{copy.name} ({explain_head(copy, [serving] if serving else [])})"
+        if evidence.has_hosts:
+            text = f"To REPLACE all of the cluster's data, which is stored first, with {subject}"
+            steps.append(run_step(text, build_restore_command(evidence.state, copy)))
+        elif copy.is_stored:
+            text = f"To fetch {subject}, which you then restore on all members with etcdutl"
+            steps.append(run_step(text, Command("snapshots fetch", copy.name, cluster=evidence.cluster)))
+    return steps
 
 
 def advise_on_health_errors(evidence: Evidence) -> Advice | None:

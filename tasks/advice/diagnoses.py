@@ -18,8 +18,8 @@ from tasks.advice import access, data, hosts, kubeadm, membership, network, proc
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.steps import add_prerequisites, describe_reasons, describe_stake
+from tasks.copies.missing_data import describe_missing_heads
 from tasks.messages import Message
-from tasks.snapshots.capture.comparison import describe_missing_heads
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """All that a diagnosis may rest on: what hosts, members and stores show now. Pure.
 
-Nothing here is remembered from an earlier run, so the diagnosis is the same on every machine.
+Earlier runs are remembered only through marks in the stores, so the diagnosis is the same on every machine.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from tasks.cluster import faults
 from tasks.cluster.member_probe import Handshake, MemberProbe
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.missing_data import MissingData
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.errors import LoginFailed, LoginTimedOut, QuorumMissing
 from tasks.etcd.members import Alarm, ClusterView, MemberListEntry, parse_alarms
@@ -22,7 +24,6 @@ from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
 from tasks.output.units import format_time
 from tasks.timelines import rules
-from tasks.timelines.inventory import DataCopy
 from tasks.timelines.loss import describe_revisions
 
 
@@ -91,18 +92,6 @@ class DataDifference(NamedTuple):
 
     finding: Finding
     sides: tuple[DataSide, ...] = ()
-
-
-class MissingData(NamedTuple):
-    """The copies with writes that the serving cluster lacks, and its own data.
-
-    Args:
-        compared_members: Names of those that have reported their revision; the others may have any writes.
-    """
-
-    heads: tuple[DataCopy, ...]
-    serving: DataCopy | None = None
-    compared_members: tuple[str, ...] = ()
 
 
 class Membership(NamedTuple):
@@ -225,7 +214,7 @@ class Evidence:
 
         Other missing writes need no decision before a member is rebuilt, which loses nothing.
         """
-        heads, serving, _ = self.missing_data or MissingData(())
+        heads, serving, *_ = self.missing_data or MissingData(())
         if serving is None:
             return ()
         newer_heads = [head for head in heads if head.revision > serving.revision and not head.has_corrupt_alarm]

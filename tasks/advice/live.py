@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
-from tasks.advice.known_data import compare_with_heads, find_newest_backup, read_backups
 from tasks.advice.model import HEALTHY, Advice
+from tasks.advice.newest_backup import find_newest_backup, read_backups
 from tasks.advice.renewal import read_next_rotation_stage
 from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
 from tasks.cluster.member_probe import probe_members, try_handshakes
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
+from tasks.copies.host_copies import read_running_members
+from tasks.copies.missing_data import ClusterComparison, compare_serving_cluster
+from tasks.copies.survey import CopySurvey
 from tasks.errors import join_reasons
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
 from tasks.messages import Message
@@ -22,6 +25,7 @@ from tasks.overrides import Override
 from tasks.parallel import ErrorsByHost
 from tasks.preflight.run import blocked_peer_findings
 from tasks.run import current_run, task
+from tasks.snapshots.catalog.model import Catalog
 
 
 def diagnose_cluster(state: ClusterState) -> Advice:
@@ -53,7 +57,28 @@ def _add_missing_data(evidence: Evidence) -> Evidence:
     if evidence.state.quorum is None or evidence.lock_owner:
         return evidence
     backup, catalogs = read_backups(evidence)
-    return replace(evidence, backup=backup, missing_data=compare_with_heads(evidence, catalogs).missing)
+    comparison = compare_with_heads(evidence, catalogs)
+    for error in comparison.recording_errors:
+        emit("warning", error.message)
+    return replace(evidence, backup=backup, missing_data=comparison.missing)
+
+
+def compare_with_heads(
+    evidence: Evidence, catalogs: Sequence[Catalog], *, deep: bool = False, do_members_agree: bool = False
+) -> ClusterComparison:
+    """Ask the members, and compare them with all other copies; not if none serves, or if a run is changing them.
+
+    Args:
+        catalogs: From :func:`~tasks.advice.newest_backup.read_backups`.
+        deep: See :func:`~tasks.copies.missing_data.compare_serving_cluster`.
+        do_members_agree: Whether they were just seen to have the same data.
+    """
+    cluster, views = evidence.cluster, evidence.state.views
+    if not views or evidence.lock_owner:
+        return ClusterComparison()
+    state = evidence.state if evidence.has_hosts else None
+    members = replace(read_running_members(cluster, state, views), do_members_agree=do_members_agree)
+    return compare_serving_cluster(CopySurvey(cluster, catalogs, members, state), deep=deep)
 
 
 def look_closer(evidence: Evidence) -> Evidence:

@@ -16,9 +16,11 @@ from tasks.advice.steps import (
     remove_member_step,
 )
 from tasks.cluster import faults
-from tasks.cluster.inventory import build_restore_command
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.config.cluster import Cluster
+from tasks.copies.inventory import explain_head
+from tasks.copies.missing_data import build_confirmation_command
+from tasks.copies.restore_choice import build_restore_command
 from tasks.etcd.members import match_hosts_to_members
 from tasks.etcd.ranking import group_by_cluster
 from tasks.messages import Command, Message
@@ -26,7 +28,6 @@ from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, rebuilds_voters_at_start
-from tasks.snapshots.capture.comparison import build_confirmation_command
 from tasks.timelines import rules
 from tasks.timelines.record import timeline_start_time
 
@@ -104,7 +105,8 @@ def advise_on_newer_data(evidence: Evidence) -> Advice | None:
         return None
     serving = join_names(state.serving_members)
     headline = f"DATA MISSING: the cluster of {serving} serves clients, but lacks newer writes."
-    details = [f"newer: {copy.description}" for copy in copies]
+    served = [evidence.missing_data.serving] if evidence.missing_data and evidence.missing_data.serving else []
+    details = [f"newer: {copy.description}: {explain_head(copy, served)}" for copy in copies]
     if not copies:
         headline = f"DATA NOT VERIFIED: {serving} serves clients as a cluster without {join_names(left_out)}."
     if left_out:

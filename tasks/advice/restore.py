@@ -127,7 +127,18 @@ def advise_on_unusable_data(evidence: Evidence) -> Advice | None:
 
 def _is_new(evidence: Evidence) -> bool:
     """Whether no host has ever been a member."""
-    return not (evidence.cluster.is_externally_managed or any(host.runs for host in evidence.timelines.hosts))
+    if evidence.cluster.is_externally_managed or _list_hosts_with_left_data(evidence):
+        return False
+    return not any(host.runs for host in evidence.timelines.hosts)
+
+
+def _list_hosts_with_left_data(evidence: Evidence) -> list[str]:
+    """Those that still have the data of a member that was replaced or removed."""
+    return [
+        name
+        for name, facts in evidence.state.facts.items()
+        if any(directory.replaced and directory.has_data for directory in facts.data_dir.all)
+    ]
 
 
 def advise_on_new_hosts(evidence: Evidence) -> Advice | None:
@@ -146,6 +157,9 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
     names = tuple(host.name for host in cluster.hosts)
     if backup is None or backup.stores_empty:
         advice = Advice("No member has data, and there are no backups.", members=names)
+        if left_names := _list_hosts_with_left_data(evidence):
+            text = f"Restore the data that a replaced or removed member has left on {join_names(left_names)}"
+            return _add_restore(evidence, advice, text)
         return _add_restore(evidence, advice, Message("Restore a snapshot from elsewhere, with ", _FILE_OPTION))
     if backup.problems:
         listing = run_step("List its backups", Command("snapshots list", cluster=cluster))

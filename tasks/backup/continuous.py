@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
 
+from tasks.backup.earlier_backups import warn_if_backup_lacks_data
 from tasks.backup.pruning import apply_retention
 from tasks.backup.segment_writer import (
     ChangeWatcher,
@@ -32,6 +33,8 @@ from tasks.cluster.locking import capture_lock
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
 from tasks.config.load import load_cluster
+from tasks.copies.marks import list_revision_marks
+from tasks.copies.survey import CopySurvey
 from tasks.errors import EtcdFlowsError, HostError, InputError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.connect import connect_to_members
@@ -151,7 +154,13 @@ def take_base_snapshot(cluster: Cluster, reason: str) -> Manifest:
     with capture_lock(cluster, "continuous-backup") as lock:
         timeline = read_current_timeline(cluster, lock)
         backup = take_snapshot(
-            cluster, timeline, "scheduled", f"for continuous-backup: {reason}", lock, for_changes=True
+            cluster,
+            timeline,
+            "scheduled",
+            f"for continuous-backup: {reason}",
+            lock,
+            for_changes=True,
+            compare=warn_if_backup_lacks_data,  # it takes the place of a scheduled backup
         )
     for name, error in backup.failed.items():
         emit("warning", Message(f"{name} lacks snapshot {backup.manifest.id}: ", error.message))
@@ -276,6 +285,10 @@ class ChangeRecorder:
             encryption_keys=load_encryption_keys(cluster.snapshots),
         )
         newest_revision = members.call_with_failover(lambda client: client.newest_revision())
+        if point and newest_revision < point.after:  # by the time that a new snapshot is stored, it may have passed it
+            survey = CopySurvey(cluster, repository.catalogs)
+            survey.record(list_revision_marks(survey.catalogs, members.cluster_id, newest_revision, datetime.now(UTC)))
+            survey.warn_about_recording_errors()
         self.status.last_error = ""
         if point is None:
             reason = "there is no snapshot to continue from"

@@ -18,6 +18,7 @@ from typing import Self
 
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
+from tasks.copies.latest import find_stored_state
 from tasks.errors import (
     DecryptionError,
     EtcdFlowsError,
@@ -39,7 +40,6 @@ from tasks.output.units import format_duration, format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.run import task
 from tasks.snapshots.catalog.drills import DrillRecord
-from tasks.snapshots.catalog.latest import find_stored_state
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.repository import SnapshotRepository

@@ -14,9 +14,13 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
+from tasks.backup.earlier_backups import BackupComparison, compare_new_backup
 from tasks.backup.pruning import PruneReview, review_stores, sweep_store
+from tasks.backup.snapshot_removal import prune_store
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import RetentionSettings
+from tasks.copies.latest import find_snapshot
+from tasks.copies.missing_data import build_confirmation_command
 from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_errors
 from tasks.etcd.connect import MemberAddress, ReachableMembers
 from tasks.etcd.ranking import find_members_with_other_writes, select_largest_cluster
@@ -28,16 +32,9 @@ from tasks.parallel import collect_results
 from tasks.plans.model import PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import ClusterPhase
 from tasks.run import Pending
-from tasks.snapshots.capture.comparison import (
-    BackupComparison,
-    build_confirmation_command,
-    compare_new_backup,
-)
-from tasks.snapshots.capture.member import SnapshotCapture, get_capture_method, open_snapshot_capture, read_source_hash
+from tasks.snapshots.capture.member import SnapshotCapture, get_capture_method, open_snapshot_capture
 from tasks.snapshots.capture.upload import CompletedBackup, StoredSnapshot, build_backup_request, capture_to_stores
-from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.prune import prune_store
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.format.manifest import Manifest, SnapshotKind
@@ -65,7 +62,6 @@ class Backup:
         timeline: Of the locked hosts; None if unknown.
         verification_errors: Why a copy could not be opened, by the store's name.
         comparison: What the snapshot lacks, compared with earlier ones.
-        comparison_error: Why its result could not be recorded in the stores; None if it was.
         prune_review: What retention removes; None until that is decided.
         store_results: What retention has removed, and the errors of uploads and removals.
     """
@@ -82,7 +78,6 @@ class Backup:
     timeline: Timeline | None = field(default=None, init=False)
     verification_errors: dict[str, EtcdFlowsError] = field(default_factory=dict, init=False)
     comparison: BackupComparison = field(default_factory=BackupComparison, init=False)
-    comparison_error: EtcdFlowsError | None = field(default=None, init=False)
     prune_review: PruneReview | None = field(default=None, init=False)
     store_results: StoreResults = field(default_factory=StoreResults, init=False)
     #: Set by the capture; it does not exist before.
@@ -145,8 +140,7 @@ class Backup:
                     confirmation,
                 )
             )
-        if self.comparison_error:
-            failures.append(Message("what the snapshot lacks could not be recorded: ", self.comparison_error.text))
+        failures += [error.text for error in self.comparison.recording_errors]
         for name, error in self.verification_errors.items():
             failures.append(Message(f"{name}: the snapshot could not be opened: ", error.text))
         for name, error in self.store_results.errors.items():
@@ -334,12 +328,9 @@ def plan_comparison(backup: Backup) -> ClusterPhase:
     """Find out whether the snapshot lacks writes or many keys that earlier ones have, before any is removed."""
 
     def compare(_context: RunContext) -> None:
-        cluster, snapshot = backup.cluster, backup.snapshot
-        read_hash = partial(read_source_hash, backup.sources.addresses[snapshot.source.name])
-        try:
-            backup.comparison = compare_new_backup(cluster, backup.stores_with_snapshot, snapshot.manifest, read_hash)
-        except StoreError as error:
-            backup.comparison_error = error
+        snapshot = backup.snapshot
+        source = backup.sources.addresses[snapshot.source.name]
+        backup.comparison = compare_new_backup(backup.cluster, backup.stores_with_snapshot, snapshot.manifest, source)
 
     summary = "compare revisions, hashes and numbers of keys; if many keys are gone, pin the backup that has them"
     if backup.is_confirmed:
@@ -392,6 +383,6 @@ def _prune(backup: Backup, store: SnapshotStore, _steps: tuple[Step, ...]) -> It
     assert review is not None  # noqa: S101 - the previous phase has set it
     if store.name in review.errors:
         raise review.errors[store.name]
-    if not review.is_left_to_schedule and not backup.comparison_error:
+    if not review.is_left_to_schedule and not backup.comparison.recording_errors:
         yield from prune_store(store, tuple(step for step in review.plan.steps if step.host == store.name))
         sweep_store(store, review.reviewed_at)

@@ -1,6 +1,6 @@
 """Apply retention to the stores of a cluster: review them, and remove old snapshots.
 
-The rules and the plan are in :mod:`tasks.snapshots.catalog.retention` and :mod:`tasks.snapshots.catalog.prune`.
+The rules and the plan are in :mod:`tasks.copies.retention` and :mod:`tasks.backup.snapshot_removal`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,17 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from textwrap import shorten
 
+from tasks.backup.snapshot_removal import (
+    MAX_CAPTURE_DURATION,
+    RetentionReview,
+    find_valid_copies_of_damaged,
+    has_recent_scheduled_backup,
+    plan_prune,
+    resolve_snapshot_names,
+    review_retention,
+)
 from tasks.config.cluster import Cluster, Host
+from tasks.copies.retention_rules import RetentionDecision
 from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
 from tasks.messages import Command, Message, Options, join_messages
 from tasks.output.artifacts import publish_blocks
@@ -23,16 +33,6 @@ from tasks.plans.render import publish_plan
 from tasks.run import task
 from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.prune import (
-    MAX_CAPTURE_DURATION,
-    RetentionReview,
-    find_valid_copies_of_damaged,
-    has_recent_scheduled_backup,
-    plan_prune,
-    resolve_snapshot_names,
-    review_retention,
-)
-from tasks.snapshots.catalog.retention import RetentionDecision
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.phase import apply_store_plan, is_transient_store_error
@@ -89,7 +89,12 @@ def review_stores(
     reviews_by_store, review_errors = collect_results(
         {
             name: _review_retention.submit(
-                stores[name], catalog, cluster.snapshots.get_store_retention(name), now, ids_to_remove[name]
+                stores[name],
+                catalog,
+                cluster.snapshots.get_store_retention(name),
+                now,
+                ids_to_remove[name],
+                [other for other in catalogs.values() if other is not catalog],
             )
             for name, catalog in catalogs.items()
         }

@@ -1,6 +1,6 @@
 """Continuous backup: store the changes of a running cluster in all stores, in segments.
 
-Segments are merged by the hour, and removed with old snapshots (:mod:`tasks.snapshots.catalog.prune`). If restores
+Segments are merged by the hour, and removed with old snapshots (:mod:`tasks.backup.snapshot_removal`). If restores
 would have to add too many changes to a snapshot, a new one is taken.
 """
 
@@ -17,9 +17,9 @@ from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotErr
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.watch import KeyChange
 from tasks.messages import Command, Message
+from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change, find_restorable_chains
-from tasks.snapshots.catalog.retention import is_future_dated
 from tasks.snapshots.catalog.segment_chains import SEGMENT_TIME_SLACK_SECONDS, SegmentIndex
 from tasks.snapshots.catalog.segments import (
     ChangeSegment,

@@ -8,13 +8,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from tasks.copies.latest import find_snapshot
 from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing
 from tasks.messages import Message
 from tasks.output.events import publish_event
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size, plural
 from tasks.run import task
-from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.catalog.sidecars import VerifiedContents

@@ -7,8 +7,8 @@ from contextlib import contextmanager, suppress
 
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
-from tasks.advice.known_data import find_newest_backup
 from tasks.advice.live import diagnose_cluster, find_lock_owner
+from tasks.advice.newest_backup import find_newest_backup
 from tasks.cluster.facts import add_lost_host_remedies, gather_all_facts
 from tasks.cluster.faults import (
     find_silent_members,

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 
 from tasks.bootstrap.changes import BootstrapChanges
 from tasks.cluster.faults import find_members_to_repair, find_silent_members
-from tasks.cluster.inventory import find_prepared_heads
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
+from tasks.copies.old_directories import find_prepared_heads
 from tasks.errors import Refused
 from tasks.install import host_steps
 from tasks.install.binaries import plan_install_etcd, with_installed_version, with_member_version

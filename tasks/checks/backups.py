@@ -6,22 +6,19 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tasks.advice.evidence import MissingData, NewestBackup
-from tasks.advice.known_data import compare_with_heads, read_backups
+from tasks.advice.evidence import NewestBackup
+from tasks.advice.live import compare_with_heads
+from tasks.advice.newest_backup import read_backups
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.restorability import restorability_findings
 from tasks.config.cluster import Cluster
+from tasks.copies.missing_data import MissingData, describe_missing_heads, list_pin_reminders
 from tasks.errors import EtcdFlowsError, join_reasons, join_remedies
 from tasks.findings import Finding
 from tasks.messages import Command, Message
 from tasks.run import task
-from tasks.snapshots.capture.comparison import describe_missing_heads
-from tasks.snapshots.catalog.inventory import (
-    describe_copies,
-)
+from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
-from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.retention import max_backup_age_for_cron
 
 
 class BackupCheck(NamedTuple):
@@ -33,46 +30,30 @@ class BackupCheck(NamedTuple):
 
 
 @task("check-backups")
-def check_backups(inspection: HealthInspection, *, deep: bool = False) -> BackupCheck:
+def check_backups(inspection: HealthInspection, *, deep: bool = False, do_members_agree: bool = False) -> BackupCheck:
     """Compare the newest backup with the schedule, and the cluster with all heads of its inventory.
 
     Args:
-        deep: Compare the newest snapshots by hash at any size, even if they have to be fetched for that.
+        deep: If the members agree, compare the newest snapshots by hash at any size, even if they have to be fetched.
+        do_members_agree: Whether they were just seen to have the same data.
     """
     cluster = inspection.cluster
     backup, catalogs = read_backups(inspection.evidence)
     findings = [newest_backup_finding(cluster, backup)]
     for lost_keys in list_reported_lost_keys(catalogs):
         findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
-    findings += _report_uncompared_members(cluster, catalogs)
+    findings += list_pin_reminders(cluster, catalogs)
     findings += restorability_findings(inspection, catalogs)
-    missing, continued_heads, hash_findings = compare_with_heads(inspection.evidence, catalogs, deep=deep)
-    findings += hash_findings
-    if continued_heads:
-        text = f"the cluster was restored without etcd-flows, and has all data of {describe_copies(continued_heads)}"
-        remedy = Message("take a backup, which records that: ", Command("snapshot-backup", cluster=cluster))
-        findings.insert(0, Finding("warning", "backups", text, None, remedy))
+    missing, comparison_findings, recording_errors = compare_with_heads(
+        inspection.evidence, catalogs, deep=deep and do_members_agree, do_members_agree=do_members_agree
+    )
+    findings += comparison_findings
+    for error in recording_errors:
+        text = Message("later checks may not notice what this one has seen: ", error.message)
+        findings.append(Finding("warning", "backups", text, None, error.remedy or ""))
     if missing:
         findings.insert(0, Finding("error", "backups", describe_missing_heads(missing.heads, missing.serving)))
     return BackupCheck(findings, backup, missing)
-
-
-def _report_uncompared_members(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
-    """Warn about the data of rebuilt members that could not be compared, as long as their snapshots are pinned."""
-    reasons = {
-        entry.id: stored.record.reason
-        for catalog in catalogs
-        for entry in catalog.entries
-        for stored in entry.sidecars
-        if stored.record and stored.record.is_for_uncompared_data and stored.record.id in entry.verification.pins
-    }
-    findings = []
-    for snapshot_id, reason in sorted(reasons.items()):
-        comparison = Command("restore-keys", "--from", snapshot_id, "--prefix", "", cluster=cluster)
-        unpin = Command("snapshots unpin", snapshot_id, cluster=cluster)
-        remedy = Message("to see which keys differ: ", comparison, "; if none is needed: ", unpin)
-        findings.append(Finding("warning", "backups", f"{reason}, and is pinned as {snapshot_id}", None, remedy))
-    return findings
 
 
 def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Finding:

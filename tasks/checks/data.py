@@ -19,9 +19,10 @@ from tasks.cluster.hashes import (
     get_full_hashes,
     has_equal_hashes,
 )
-from tasks.cluster.inventory import read_running_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
+from tasks.copies.common_revision import search_common_revision
+from tasks.copies.host_copies import read_running_members
 from tasks.errors import EtcdFlowsError, PkiError
 from tasks.etcd.members import HashKV, cluster_with_running_settings, count_voters, may_hash_all_data
 from tasks.findings import Finding
@@ -29,7 +30,6 @@ from tasks.local.durable import remove_durably
 from tasks.local.state_dir import cluster_state_dir, write_file_atomically
 from tasks.messages import Command, Message
 from tasks.run import task
-from tasks.timelines.history import search_common_revision
 
 #: What is said instead of "healthy" as long as that is unknown.
 DATA_NOT_COMPARED = "serving, but the members' data was not compared"

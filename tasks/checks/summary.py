@@ -13,6 +13,7 @@ from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
+from tasks.copies.latest import find_latest_stored_state
 from tasks.errors import EtcdFlowsError, to_single_line
 from tasks.etcd.endpoints import get_quota_bytes
 from tasks.etcd.quota import is_database_nearly_full
@@ -25,7 +26,6 @@ from tasks.output.overview_line import LinePart, LineSubject
 from tasks.output.units import format_age, format_duration, format_size
 from tasks.run import current_run
 from tasks.snapshots.catalog.choices import build_snapshot_list
-from tasks.snapshots.catalog.latest import find_latest_stored_state
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.sidecars import VerificationLevel

@@ -12,7 +12,7 @@ from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import RunContext, Step
 from tasks.plans.phases import ClusterPhase
-from tasks.snapshots.catalog.find import find_snapshot
+from tasks.snapshots.catalog.find import find_named_snapshot
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.format.signing import ensure_signing_key
@@ -64,7 +64,7 @@ def unopened_snapshot_error(cause: EtcdFlowsError) -> Refused:
 def _open_snapshot(cluster: Cluster, snapshot_id: str) -> None:
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
-        entry = find_snapshot(repository.catalogs, snapshot_id)
+        entry = find_named_snapshot(repository.catalogs, snapshot_id)
         store, keys = repository.stores[entry.store], load_decryption_keys(cluster.snapshots)
         result = verify_snapshot_copy(entry, store, keys, inspector=make_snapshot_inspector(cluster.release))
         record_verification(entry, store, result, ensure_signing_key(cluster), datetime.now(UTC))

@@ -73,6 +73,13 @@ def get_cluster_view_if_leader_known(host: Host, status_timeout: float) -> Clust
         return connection.view()
 
 
+@task("get-revision", "revision {member.name}", is_transient_host_error)
+def get_cluster_revision(member: MemberAddress) -> int:
+    """Read the cluster's newest revision through a member, with a linearizable read; changes nothing."""
+    with _connect_with_outage_tracking(member) as connection:
+        return connection.newest_revision()
+
+
 @task("get-hash", "hash {member.name}", is_transient_host_error)
 def get_member_hash(member: MemberAddress, revision: int, seconds: float) -> HashKV | None:
     """Read the hash of a member's data at a revision, with a timeout in seconds; None if it lacks that revision."""

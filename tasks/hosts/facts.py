@@ -122,6 +122,7 @@ class DataDir:
     prepared: bool = False  # whether etcd has not used it yet
     start_empty: bool = False  # whether etcd may start there without data
     replaced: bool = False  # whether its member was rebuilt, so that its data is no longer current
+    last_written: float = 0.0  # Unix time of the last write to its database or log; 0 for the one in use, or if unknown
     record: str = ""  # content of its timeline.json or prepared.json; see tasks.timelines.record
     # Instead of ``record``, if root has no copy of it: etcd's user may have written it, or the disk is from elsewhere.
     unconfirmed_record: str = ""

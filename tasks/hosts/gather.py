@@ -274,7 +274,8 @@ def _parse_data_dir(lines: FactLines, row: list[str]) -> DataDir:
     has_copy = [record_copy_name(lines.decode_bytes(row[2]))] in lines.rows("record_copy", 1)
     record_field = "record" if has_copy or lines.first("state") is None else "unconfirmed_record"
     record = {record_field: lines.decode_text(row[2])}
-    return build_validated(DataDir, path=lines.decode_text(row[1]), **flag_values, **record)
+    last_written = next((int(time) for path, time in lines.rows("data_written", 2) if path == row[1]), 0)
+    return build_validated(DataDir, path=lines.decode_text(row[1]), last_written=last_written, **flag_values, **record)
 
 
 def _parse_data_dir_process(lines: FactLines, row: list[str]) -> DataDirProcess:

@@ -141,6 +141,10 @@ report_data_dir() {
     record=$dir/timeline.json
     if [ ! -e "$record" ] && [ -e "$dir/prepared.json" ]; then record=$dir/prepared.json flags="$flags prepared"; fi
     for mark in start-empty replaced; do [ ! -e "$dir/$mark" ] || flags="$flags $mark"; done
+    if [ "$dir" != "$current" ] || [ -e "$dir/replaced" ]; then
+      written=$(stat -c %Y -- "$dir/member/snap/db" "$dir"/member/wal/*.wal 2>/dev/null | sort -n | tail -n 1)
+      [ -z "$written" ] || printf 'data_written\t%s\t%s\n' "$(printf %s "$dir" | base64 -w0)" "$written"
+    fi
     printf 'data\t%s\t%s\t%s\n' "$flags" "$(printf %s "$dir" | base64 -w0)" \
       "$(read_file "$record" count=65536 2>/dev/null | base64 -w0)"
   done

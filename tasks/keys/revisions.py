@@ -8,6 +8,7 @@ from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.keyspace import Keyspace
 from tasks.cluster.locking import capture_lock
 from tasks.config.cluster import Cluster
+from tasks.copies.latest import find_snapshot
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.keys.compare import KeyComparison
 from tasks.keys.plan import KeyPlanHeader, SavedKeyPlan
@@ -15,7 +16,6 @@ from tasks.keys.source import snapshot_expiry_notes
 from tasks.messages import Message
 from tasks.run import task
 from tasks.snapshots.capture.tasks import take_snapshot
-from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.snapshots.catalog.repository import open_repository

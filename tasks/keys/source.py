@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from tasks.cluster.keyspace import Keyspace, keyspace_at, open_snapshot_keyspace
 from tasks.config.cluster import Cluster
+from tasks.copies.latest import find_snapshot
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
@@ -19,7 +20,7 @@ from tasks.messages import Command, Message
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size
 from tasks.run import task
-from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
+from tasks.snapshots.catalog.find import find_skipped_newer_snapshots
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES, extend_entry_to_last_change
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository

@@ -13,10 +13,12 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from tasks.advice.live import diagnose_cluster
-from tasks.cluster.inventory import read_running_members, take_inventory
 from tasks.cluster.readable_snapshots import plan_opening
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
+from tasks.copies.missing_data import describe_missing_heads
+from tasks.copies.old_directories import find_heads_on_hosts, is_directory_stored
+from tasks.copies.retention_rules import SAFETY_SNAPSHOT_KEEP_DAYS
 from tasks.errors import Refused
 from tasks.hosts.facts import HostFacts
 from tasks.install.data_dirs import RemoveOldDataDirs
@@ -29,10 +31,8 @@ from tasks.plans.model import Phase, Step
 from tasks.plans.phases import host_phase
 from tasks.run import task
 from tasks.shared_steps.store_data_dirs import StoreDataDirAsSnapshot, plan_data_dir_storage, store_given_up_data
-from tasks.snapshots.capture.comparison import describe_missing_heads
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import open_repository
-from tasks.snapshots.catalog.retention import SAFETY_SNAPSHOT_KEEP_DAYS
 from tasks.ssh.errors import is_transient_host_error
 from tasks.ssh.shell import Shell, open_shell
 from tasks.timelines.host_timelines import get_data_dir_timeline
@@ -127,9 +127,8 @@ def _check_no_head_among(
     state: ClusterState, catalogs: Sequence[Catalog], old_dirs: Mapping[str, Iterable[OldDataDir]]
 ) -> None:
     """Refuse while one of the directories has writes that are nowhere else, and that nobody has given up."""
-    inventory = take_inventory(catalogs, read_running_members(state.cluster, state, state.views), state)
     locations = {f"{name}:{old_dir.path}" for name, host_dirs in old_dirs.items() for old_dir in host_dirs}
-    if heads := [head for head in inventory.heads if head.name in locations]:
+    if heads := [head for head in find_heads_on_hosts(state, catalogs) if head.name in locations]:
         raise Refused(describe_missing_heads(heads), remedy=Command("check-cluster", cluster=state.cluster))
 
 
@@ -218,16 +217,14 @@ def require_verified_backup(entries: Iterable[CatalogEntry], timeline_number: in
 
 def plan_old_data_storage(pruning: DataDirPruning, accept: Collection[str]) -> Phase:
     """Plan to store the directories to remove as snapshots, except those that have a verified one already."""
-    verified = [entry for entry in pruning.snapshots if entry.verified and not entry.invalid_reason]
-    stored_at = {
-        entry.manifest.source: entry.manifest.started for entry in sorted(verified, key=lambda entry: entry.id)
-    }
     why = "other snapshots may not contain all of its data"
     paths = dict[Step, str]()
     for host_name in pruning.old_dirs:
         for old_dir in pruning.dirs_to_remove(host_name):
             path = old_dir.path
-            if not old_dir.was_used or stored_at.get(f"{host_name}:{path}", 0.0) > old_dir.last_written:
+            if not old_dir.was_used or is_directory_stored(
+                f"{host_name}:{path}", old_dir.last_written, pruning.snapshots
+            ):
                 continue
             summary = (
                 f"store {path} ({format_size(old_dir.bytes)}) as a snapshot, which is kept for "

@@ -11,10 +11,10 @@ from functools import partial
 
 from tasks.cluster.facts import gather_facts
 from tasks.cluster.inspect import inspect_members
-from tasks.cluster.inventory import find_prepared_heads
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
+from tasks.copies.old_directories import find_prepared_heads
 from tasks.errors import HealthCheckFailed, Refused
 from tasks.hosts.kinds import get_host_kind
 from tasks.install.actions import StartMember
@@ -61,7 +61,7 @@ def stop_previous_member(join: MemberJoin) -> Phase:
 
 
 def store_previous_data(join: MemberJoin, accept: Collection[str]) -> Phase:
-    """Plan to store the host's data as a snapshot: its directory is about to be left out of the inventory."""
+    """Plan to store the host's data as a snapshot, and to compare it with the cluster's."""
     paths, path = dict[Step, str](), join.previous_data_dir
     if path and join.state.cluster.snapshots.stores:
         summary = f"store the data in {path} as a snapshot, if it can be read"

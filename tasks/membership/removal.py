@@ -172,7 +172,7 @@ def stop_removed_member(removal: MemberRemoval) -> Phase:
 
 
 def store_current_data(removal: MemberRemoval) -> Stage:
-    """Plan a snapshot of the others: no restore reads the removed member's data, even if theirs is lost next."""
+    """Plan a snapshot of the others: if their data is lost next, a restore needs no removed member."""
     cluster = removal.state.cluster
     phase = plan_safety_snapshot(removal.state, (), f"after the removal of {removal.host.name}")
     phase = replace(phase, needs=None)  # the run continues without it

@@ -22,11 +22,11 @@ from tasks.hosts.facts import HostFacts
 from tasks.local import state_dir as store
 from tasks.local.no_links import open_regular_file
 from tasks.polling import poll_for
+from tasks.snapshots.catalog.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_for_cron
 from tasks.snapshots.catalog.drills import list_recorded_drills
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
-from tasks.snapshots.catalog.retention import CLOCK_SKEW_TOLERANCE, max_backup_age_for_cron
 from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
 from tasks.ssh.scripts import FileWrite, build_write_files_script
 from tasks.ssh.shell import Shell, open_shell

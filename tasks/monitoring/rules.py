@@ -20,7 +20,7 @@ from tasks.monitoring.flow_metrics import max_backup_age_seconds
 from tasks.monitoring.programs import PROMETHEUS, program_external_url, render_managed_yaml
 from tasks.output.units import format_duration
 from tasks.preflight.checks import CLOCK_WARNING_SECONDS
-from tasks.snapshots.catalog.retention import CLOCK_SKEW_TOLERANCE
+from tasks.snapshots.catalog.backup_age import CLOCK_SKEW_TOLERANCE
 
 #: The job under which members are scraped. Series of different members differ in ``instance`` only, the member's name:
 #: etcd's own rules (contrib/mixin) aggregate ``without (instance)`` over all jobs whose names contain "etcd".

@@ -24,7 +24,6 @@ from tasks.messages import Message
 from tasks.output.blocks import LabelledLines
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
-from tasks.timelines.inventory import HashVerdict
 from tasks.timelines.loss import DataComparison
 
 #: What a phase does, for the decisions that depend on it. The name of its task is only shown.
@@ -329,6 +328,10 @@ class PhaseRecord(NamedTuple):
         return self.ended - self.started
 
 
+#: Whether the other members have all writes of a member's previous data. What was not compared is never equal.
+PreviousDataVerdict = Literal["equal", "different", "not-compared"]
+
+
 @dataclass(frozen=True)
 class StoredDataDir:
     """A member's data directory that was to be stored.
@@ -336,10 +339,12 @@ class StoredDataDir:
     Args:
         snapshot: Id of its snapshot; empty if it was not stored.
         verdict: Of the comparison with the cluster's data at the same revision.
+        is_outvoted: Whether it differs from that of a majority of the members.
     """
 
     snapshot: str = ""
-    verdict: HashVerdict = "not-compared"
+    verdict: PreviousDataVerdict = "not-compared"
+    is_outvoted: bool = False
 
 
 @dataclass

@@ -13,6 +13,8 @@ from pathlib import Path
 
 from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.config.cluster import Cluster
+from tasks.copies.latest import find_latest_stored_state, find_stored_state, stale_backup_error
+from tasks.copies.stored_copies import list_stored_copies
 from tasks.errors import (
     ChangesUnreadable,
     EtcdFlowsError,
@@ -23,7 +25,7 @@ from tasks.errors import (
     StoreError,
 )
 from tasks.install.download import fetch_worker_tools
-from tasks.messages import Command, Message, Options, join_messages
+from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.overrides import Override
@@ -33,12 +35,6 @@ from tasks.restore.model import SnapshotChoice
 from tasks.restore.source import RestoreSource, source_from_catalog_entry
 from tasks.snapshots.capture.importing import check_database_file
 from tasks.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
-from tasks.snapshots.catalog.inventory import list_stored_copies
-from tasks.snapshots.catalog.latest import (
-    find_latest_stored_state,
-    find_stored_state,
-    stale_backup_error,
-)
 from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import (
@@ -233,7 +229,7 @@ def _fetch_copy(repository: SnapshotRepository, entry: CatalogEntry, scratch: Pa
     number = _find_timeline_number(repository, entry)
     source = source_from_catalog_entry(entry, fetched, contents, page_check.result().revision, number)
     comparison = _add_catalogs(repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid), source)
-    notes = (*describe_rebuilt_state(entry, fetched.rebuilt), *_access_notes(entry))
+    notes = (*_note_outvoted(repository, entry), *describe_rebuilt_state(entry, fetched.rebuilt), *_access_notes(entry))
     return replace(comparison, notes=notes, members=comparison.members or entry.manifest.members)
 
 
@@ -264,36 +260,17 @@ def _select_snapshot(
         emit("warning", Message(f"store {name} is unavailable: ", error.message))
     if is_by_time:  # an id may be from before the cluster was re-created
         repository = repository.filter_by_cluster_uuid(uuid)
-    entry = (
-        find_stored_state(repository.catalogs, selector) if selector != "latest" else _find_latest(repository, choice)
-    )
-    if selector == "latest":
-        stale_error = stale_backup_error(repository.catalogs, entry)
-        if stale_error and Override.OLDER_DATA not in accept:
-            use_older = Message("to restore the older state: ", Options(choice.option, entry.name))
-            stale_error.remedy = Message(stale_error.remedy, "; ", use_older) if stale_error.remedy else use_older
-            raise stale_error
-        for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
-            emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
+    if selector != "latest":
+        return repository, find_stored_state(repository.catalogs, selector)
+    entry = find_latest_stored_state(repository.catalogs, is_data_lost=choice.is_data_lost, option=choice.option)
+    stale_error = stale_backup_error(repository.catalogs, entry)
+    if stale_error and Override.OLDER_DATA not in accept:
+        use_older = Message("to restore the older state: ", Options(choice.option, entry.name))
+        stale_error.remedy = Message(stale_error.remedy, "; ", use_older) if stale_error.remedy else use_older
+        raise stale_error
+    for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
+        emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
     return repository, entry
-
-
-def _find_latest(repository: SnapshotRepository, choice: SnapshotChoice) -> CatalogEntry:
-    """Find ``latest`` for a restore.
-
-    Raises:
-        Refused: The stores have several heads.
-    """
-    stored = list_stored_copies(repository.catalogs)
-    heads = stored.take_inventory(datetime.now(UTC)).heads
-    if len(heads) > 1:
-        options = (Message(Options(choice.option, head.name), f" ({head.details})") for head in heads)
-        raise Refused(
-            "it is unclear which snapshot is the latest, since each of several has writes that the others lack",
-            remedy=Message("choose the data to restore: ", join_messages("; or ", options)),
-        )
-    latest = find_latest_stored_state(repository.catalogs)
-    return stored.entries[heads[0].name] if choice.is_data_lost else latest
 
 
 def upload_pending_changes(cluster: Cluster, choice: SnapshotChoice) -> None:
@@ -333,6 +310,13 @@ def upload_pending_changes(cluster: Cluster, choice: SnapshotChoice) -> None:
                 " with the id of a snapshot",
             ),
         ).caused_by(errors[0])
+
+
+def _note_outvoted(repository: SnapshotRepository, entry: CatalogEntry) -> tuple[str, ...]:
+    """A note if the snapshot is probably damaged: once all members have it, no check shows that any more."""
+    stored_copies = list_stored_copies(repository.catalogs).copies
+    outvoted = [copy for copy in stored_copies if copy.name == entry.id and copy.is_outvoted]
+    return tuple(f"{copy.name} was {copy.difference.explanation}" for copy in outvoted if copy.difference)
 
 
 def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:

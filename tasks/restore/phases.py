@@ -11,6 +11,7 @@ from functools import partial
 
 from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.config.cluster import Host
+from tasks.copies.restored_data import RestoredState
 from tasks.install.actions import StartMember
 from tasks.install.binaries import plan_install_etcd
 from tasks.install.data_dirs import WriteStateFile, build_state_file, plan_stop_and_hold
@@ -21,7 +22,6 @@ from tasks.output.units import format_size, plural
 from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Step
 from tasks.plans.phases import ClusterPhase, HostPhase, host_phase
-from tasks.restore.comparison import RestoredState
 from tasks.restore.hooks import plan_before_stop_hooks, plan_post_verification_hooks
 from tasks.restore.model import Milestone, Restore
 from tasks.restore.previous_data import list_data_dirs_to_store, plan_note, plan_previous_data_storage

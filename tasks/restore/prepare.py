@@ -17,6 +17,7 @@ from tasks.cluster.member_status import get_member_statuses, hosts_with_running_
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
+from tasks.copies.restored_data import RestoredState, compare_named_source
 from tasks.errors import EtcdFlowsError
 from tasks.etcd.connect import connect_member
 from tasks.etcd.connection import REQUEST_TIMEOUT_SECONDS
@@ -29,7 +30,6 @@ from tasks.pki.authority import load_ca_without_key
 from tasks.releases.etcd_tools import release_for_snapshot
 from tasks.releases.etcd_versions import version_features
 from tasks.restore.checks import check_source_allowed
-from tasks.restore.comparison import RestoredState, compare_named_source
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, restored_quota_notes, snapshot_contents_notes
 from tasks.restore.encryption import check_api_servers_can_decrypt
 from tasks.restore.fetch_source import (

@@ -7,33 +7,38 @@ of them were reset to images, and equal or lower revisions don't show it.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
 
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
-from tasks.cluster.hashes import get_hashes_at_revision
-from tasks.cluster.inventory import describe_members, describe_read_data_dir
 from tasks.cluster.state import ClusterState
-from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
-from tasks.etcd.members import HashKV, cluster_with_running_settings
+from tasks.copies.common_revision import CommonRevision
+from tasks.copies.containment import Containment, Purpose, contains, is_enough
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
+from tasks.copies.host_copies import describe_members, describe_read_data_dir, read_running_members
+from tasks.copies.inventory import Inventory
+from tasks.copies.restored_data import (
+    RestoredState,
+    SourceComparer,
+    has_backup_data,
+    open_source_comparer,
+    to_compared_copy,
+)
+from tasks.copies.stored_copies import StoredCopies, list_stored_copies
+from tasks.errors import InputError, SnapshotDamaged
 from tasks.hosts.facts import DataDir
 from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.plans.model import RunContext
-from tasks.restore.comparison import RestoredState, SourceComparer, open_source_comparer, to_compared_copy
 from tasks.restore.model import Restore
 from tasks.restore.verification import read_database_revision
-from tasks.snapshots.catalog.inventory import StoredCopies, list_stored_copies
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.verify.hashes import open_hash_reader
 from tasks.ssh.shell import open_shell
-from tasks.timelines.history import CommonRevision, HashReader, has_snapshot_data
 from tasks.timelines.host_timelines import get_data_dir_timeline
-from tasks.timelines.inventory import DataCopy, Inventory
 from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy, UnreadReason
 from tasks.timelines.record import Timeline, timeline_start_time
 
@@ -74,12 +79,12 @@ class _ReadHistory:
 
     Args:
         common: With the restored data.
-        backups: Those of the newest backups whose data the first one has.
+        backups: Names of the newest backups whose data the first one has.
     """
 
     copies: tuple[DataCopy, ...]
     common: CommonRevision
-    backups: frozenset[DataCopy]
+    backups: frozenset[str]
 
     def has_any(self, names: Collection[str]) -> bool:
         """Whether one of its directories has one of these names."""
@@ -87,17 +92,18 @@ class _ReadHistory:
 
     def add_holders(self, backup: ServedBackup) -> ServedBackup:
         """Return a backup with those of its members that have all its writes."""
-        if backup.snapshot not in self.backups:
+        if backup.name not in self.backups:
             return backup
-        holders = {copy.host for copy in self.copies if copy.revision >= backup.snapshot.revision}
+        holders = {copy.host for copy in self.copies if copy.revision >= backup.revision}
         return replace(backup, holders=backup.holders | holders)
 
     def to_compared_copies(self, snapshot: str, followers: Sequence[ComparedCopy]) -> list[ComparedCopy]:
         """Describe its directories, which are in this snapshot, and those of members that have applied the same log."""
         copies = [to_compared_copy(copy, self.common, snapshot) for copy in self.copies]
+        is_assumed = not is_enough(self.common.containment, Purpose.SAY_NOTHING_LOST)
         for copy in followers:
             common_revision = min(self.common.revision, copy.revision)
-            copies.append(replace(copy, common_revision=common_revision, is_assumed=self.common.is_assumed))
+            copies.append(replace(copy, common_revision=common_revision, is_assumed=is_assumed))
         return [replace(copy, history=snapshot, snapshot=snapshot) for copy in copies]
 
 
@@ -148,14 +154,15 @@ def record_members_in_snapshot(restore: Restore, manifest: Manifest, context: Ru
 
 
 def _find_members_with_hash_of(state: ClusterState, manifest: Manifest) -> set[str]:
-    """The members that serve, and have the same hash as the snapshot's member at its revision."""
-    hosts = cluster_with_running_settings(state.cluster, state.facts).with_only_hosts(state.serving_members).hosts
-    hashes = dict[str, HashKV]()
-    for host in hosts:
-        with suppress(EtcdFlowsError):  # then its directory is read after the restore
-            hashes |= get_hashes_at_revision([host], manifest.revision_min, manifest.db_bytes)
-    expected = hashes.get(manifest.source)
-    return {name for name, member_hash in hashes.items() if expected and member_hash == expected}
+    """The members that serve, and whose data up to the snapshot's revision is in it; the others are read later."""
+    members, revision = read_running_members(state.cluster, state, state.views), manifest.revision_min
+    states = {
+        name: replace(copy, revision=revision).with_hashes(members.read_hash(name, revision))
+        for name, copy in members.copies.items()
+        if name in state.serving_members
+    }
+    source = states.get(manifest.source)
+    return {name for name, copy in states.items() if source and contains(source, copy, Purpose.SKIP_STORING)}
 
 
 def store_previous_data_dirs(
@@ -182,8 +189,12 @@ def store_previous_data_dirs(
         compared = list[ComparedCopy]()
         if replacement.was_interrupted:
             earlier_inventory = _take_earlier_inventory(stored, replacement.timeline_number)
-            compared += comparer.compare_heads(earlier_inventory, stored)
-            comparison = replace(comparison, backups=tuple(map(ServedBackup, earlier_inventory.newest_backups)))
+            earlier_heads = [*earlier_inventory.heads, *earlier_inventory.outvoted]
+            compared += comparer.compare_heads(earlier_heads, earlier_inventory, stored)
+            earlier_backups = (
+                ServedBackup(backup.name, backup.revision) for backup in earlier_inventory.newest_backups
+            )
+            comparison = replace(comparison, backups=tuple(earlier_backups))
         backups = comparison.backups
         for history in _group_and_compare(reader, read_dirs, comparer, stored, comparison):
             newest = history.copies[0]
@@ -211,7 +222,7 @@ def _take_earlier_inventory(stored: StoredCopies, number: int) -> Inventory:
     ]
     start_time = timeline_start_time(number).timestamp()
     earlier_decisions = frozenset(decision for decision in stored.decisions if decision.time < start_time)
-    earlier = StoredCopies(tuple(earlier_copies), earlier_decisions, stored.entries)
+    earlier = replace(stored, copies=tuple(earlier_copies), decisions=earlier_decisions)
     return earlier.take_inventory(datetime.now(UTC))
 
 
@@ -263,9 +274,8 @@ def _read_data_dirs(
         if not read_dir.has_whole_log:
             unread.append(UnreadCopy(directory.name, "no-log"))
         number = timeline.number if timeline else state.member(directory.host).runs
-        is_split = directory.host in members and members[directory.host].is_split
-        copy = DataCopy(directory.name, "directory", "", number, 0, 0.0, is_split=is_split, host=directory.host)
-        read_dirs[describe_read_data_dir(copy, read_dir)] = read_dir
+        difference = members[directory.host].difference if directory.host in members else None
+        read_dirs[replace(describe_read_data_dir(read_dir, number), difference=difference)] = read_dir
     return read_dirs, unread
 
 
@@ -287,12 +297,15 @@ def _group_and_compare(
         newest, *others = remaining
         inventory = stored.take_inventory(datetime.now(UTC), [newest])
         with open_hash_reader(partial(reader.serve, read_dirs[newest]), newest.hash) as read_hash:
-            contained = [copy for copy in others if copy.hash and copy.hash == read_hash(copy.revision)]
+            contained = [
+                copy for copy in others if contains(add_hashes_for(newest, read_hash, copy), copy, Purpose.SKIP_STORING)
+            ]
             common = _find_common_revision(newest, read_hash, comparer, inventory, comparison.find(newest.name))
+            listed_backups = filter(None, (inventory.find(backup.name) for backup in comparison.backups))
             backups = frozenset(
-                backup.snapshot
-                for backup in comparison.backups
-                if has_snapshot_data(newest, read_hash, backup.snapshot, inventory)
+                backup.name
+                for backup in listed_backups
+                if has_backup_data(inventory.get(newest.name), read_hash, backup)
             )
         remaining = [copy for copy in others if copy not in contained]
         yield _ReadHistory((newest, *contained), common, backups)
@@ -305,7 +318,8 @@ def _find_common_revision(
     if earlier is None or earlier.revision < min(copy.revision, comparer.source.revision):
         return comparer.find_common_revision(copy, read_hash, inventory)
     # Later writes change nothing. Only hashes correct an assumption, which was made with all members in the inventory.
-    earlier_result = CommonRevision(earlier.common_revision, earlier.is_assumed)
+    containment = Containment.PRESUMABLY_CONTAINS if earlier.is_assumed else Containment.CONTAINS
+    earlier_result = CommonRevision(earlier.common_revision, containment)
     if earlier.common_revision and not earlier.is_assumed:
         return earlier_result
     return comparer.search_common_revision(copy, read_hash) or earlier_result
@@ -323,6 +337,7 @@ def _find_snapshot_with_data(
         return earlier.snapshot
     for snapshot in stored.copies:
         is_of_restore = stored.entries[snapshot.name].manifest.superseded_by == replacement.timeline_number
-        if copy.hash and snapshot.hash == copy.hash and (is_of_restore or snapshot.name == replacement.source.name):
+        is_source = snapshot.name == replacement.source.name
+        if (is_of_restore or is_source) and contains(snapshot, copy, Purpose.SKIP_STORING):
             return snapshot.name
     return ""

@@ -1,23 +1,28 @@
-"""The newest data of a cluster, wherever it is: the only head of its inventory, in a store, a member or on a disk."""
+"""Fetching the data to restore from a store, a member or a disk; :mod:`tasks.copies.restore_choice` chooses it."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.advice.known_data import summarize_backups
+from tasks.advice.newest_backup import summarize_backups
 from tasks.advice.restore import build_salvage_command, list_other_sources
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
-from tasks.cluster.inventory import build_restore_command, read_running_members
 from tasks.cluster.readable_snapshots import check_can_decrypt_new_snapshots
 from tasks.cluster.state import (
     UNMANAGED_TIMELINE,
     ClusterState,
 )
 from tasks.config.cluster import Cluster
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.host_copies import read_running_members
+from tasks.copies.inventory import Inventory
+from tasks.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
+from tasks.copies.restored_data import compare_only_head
+from tasks.copies.survey import CopySurvey
 from tasks.errors import (
     InputError,
     PkiError,
@@ -31,11 +36,9 @@ from tasks.errors import (
 from tasks.etcd.members import MemberStatus
 from tasks.install.identity import find_cluster_uuid, timeline_to_sign
 from tasks.messages import Message, Options
-from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
 from tasks.output.units import format_time, plural
 from tasks.overrides import Override
-from tasks.restore.comparison import compare_only_head
 from tasks.restore.fetch_source import (
     FetchedSource,
     add_store_contents,
@@ -45,19 +48,12 @@ from tasks.restore.fetch_source import (
 )
 from tasks.restore.model import SnapshotChoice
 from tasks.restore.source import RestoreSource
-from tasks.restore.survey import DataSurvey, copy_named_data_dir
 from tasks.snapshots.capture.tasks import save_snapshot, take_snapshot
-from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
-from tasks.snapshots.catalog.inventory import list_stored_copies
+from tasks.snapshots.catalog.find import find_named_snapshot, find_skipped_newer_snapshots
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.database.contents import read_database_contents
 from tasks.snapshots.format.manifest import SnapshotKind
-from tasks.timelines import rules
-from tasks.timelines.inventory import DataCopy, Inventory
-
-#: Number of copies from before earlier restores that are offered, too, if the operator has to choose.
-_MAX_GIVEN_UP_CHOICES = 3
 
 #: Seconds since the last write of a member without a leader, from which on the plan mentions that write.
 _MIN_NOTED_AGE_SECONDS = 60
@@ -84,16 +80,32 @@ def select_restore_source(
         return fetch_source(cluster, choice, accept, scratch, uuid, marks_damage=not plan_only)
 
     catalogs = _read_catalogs(cluster, choice.store, uuid, accept)
-    reader = DataDirReader(cluster, state.facts, scratch, "before a restore")
-    survey = DataSurvey(state, catalogs, read_running_members(cluster, state, state.views), reader)
+    survey = _start_survey(state, catalogs, scratch)
     while True:  # until the head is fetched: each other round has learned something about a copy, or asks the operator
-        inventory = survey.take_inventory()
-        head = _require_only_head(state, inventory)
-        if survey.find_contradictions(inventory, head):
-            continue
+        inventory = survey.read_and_compare()
+        head = choose_data_to_restore(state, inventory)
+        if head is None:
+            raise _no_data_error(state)
         fetched = _fetch_head(survey, head, choice, accept, plan_only=plan_only)
-        if fetched and not (head.is_stored and survey.find_contradictions(inventory, head, fetched.source)):
-            return _add_comparison(fetched, survey, inventory, head)
+        if fetched is None:
+            continue
+        if head.is_stored:  # only now is there a file to compare
+            inventory = survey.compare_with_contents(head.name, fetched.source.path)
+        if [other.name for other in inventory.heads] == [head.name]:
+            return _add_comparison(fetched, survey, inventory)
+
+
+def _start_survey(state: ClusterState, catalogs: Sequence[Catalog], scratch: Path) -> RestoreSurvey:
+    members = read_running_members(state.cluster, state, state.views)
+    reader = DataDirReader(state.cluster, state.facts, scratch, "before a restore")
+    return RestoreSurvey(state, CopySurvey(state.cluster, catalogs, members, state), reader)
+
+
+def _no_data_error(state: ClusterState) -> Refused:
+    remedy = Message("restore a file: ", Options("--file", "PATH"))
+    if name := next((name for name, facts in state.facts.items() if facts.data_dir.database_bytes), None):
+        remedy += Message("; if there is none, salvage the damaged database: ", build_salvage_command(state, name))
+    return Refused("no data can be read, neither on the hosts nor in the stores", remedy=remedy)
 
 
 def compare_approved_source(state: ClusterState, fetched: FetchedSource, scratch: Path) -> FetchedSource:
@@ -104,48 +116,44 @@ def compare_approved_source(state: ClusterState, fetched: FetchedSource, scratch
     Raises:
         SnapshotError: A directory can't be read, although it is not damaged.
     """
-    reader = DataDirReader(state.cluster, state.facts, scratch, "before a restore")
-    survey = DataSurvey(state, fetched.catalogs, read_running_members(state.cluster, state, state.views), reader)
-    inventory = survey.take_inventory()
+    survey = _start_survey(state, fetched.catalogs, scratch)
+    inventory = survey.read_and_compare()
     approved = inventory.find(fetched.source.name)
     if approved is None or inventory.heads_missing_from(approved.name):
         return fetched
-    head = inventory.containers[approved]
-    if survey.find_contradictions(inventory, head, fetched.source):
+    if (head := inventory.containers[approved]).is_stored:
+        inventory = survey.compare_with_contents(head.name, fetched.source.path)
+    if inventory.outvoted or [other.name for other in inventory.heads] != [head.name]:
         return fetched
-    # That attempt has stored a member's data, which needs no hash to be compared with itself.
-    origin = find_snapshot(fetched.catalogs, approved.name).manifest.source if approved.kind == "snapshot" else ""
-    if (member := survey.members.copies.get(origin)) and member.revision == approved.revision:
-        survey.matching_names.add(member.name)
-    return _add_comparison(fetched, survey, inventory, head)
+    return _add_comparison(fetched, survey, inventory)
 
 
 def _fetch_head(
-    survey: DataSurvey, head: DataCopy, choice: SnapshotChoice, accept: Collection[str], *, plan_only: bool
+    survey: RestoreSurvey, head: DataCopy, choice: SnapshotChoice, accept: Collection[str], *, plan_only: bool
 ) -> FetchedSource | None:
     """Fetch a copy, wherever it is; None if it can't be read that way, which the survey then knows."""
-    state, reader = survey.state, survey.reader
+    state, reader, copies = survey.state, survey.reader, survey.copies
     if head.is_stored:
-        entry = find_snapshot(survey.catalogs, head.name)
-        for skipped, reason in find_skipped_newer_snapshots(survey.catalogs, entry):
+        entry = find_named_snapshot(copies.catalogs, head.name)
+        for skipped, reason in find_skipped_newer_snapshots(copies.catalogs, entry):
             if skipped.invalid_reason or skipped.manifest.alarm:
                 emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
         try:
             choice = replace(choice, snapshot=head.name)
             return fetch_source(state.cluster, choice, accept, reader.scratch, marks_damage=not plan_only)
         except (SnapshotDamaged, StoreCorrupt) as error:
-            stored_state = list_stored_copies(survey.catalogs).entries[head.name]
-            error.with_steps(*list_other_sources(state, find_fallback(error, survey.catalogs, stored_state)))
+            fallback = find_fallback(error, copies.catalogs, copies.stored.entries[head.name])
+            error.with_steps(*list_other_sources(state, fallback))
             raise
     if head.kind != "member":
         read_dir = survey.read_data_dir(head)
         return _fetch_from_copy(state, read_dir, reader, choice, accept, plan_only=plan_only) if read_dir else None
-    status = survey.members.statuses[head.host]
+    status = copies.members.statuses[head.host]
     try:
         return _fetch_from_member(state, status, choice, accept, reader.scratch, plan_only=plan_only)
     except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
         emit("warning", Message("copying its data directory instead: ", error.message), host=head.host)
-        survey.members = survey.members.without(head.host)
+        copies.members = copies.members.without(head.host)
         return None
 
 
@@ -170,62 +178,18 @@ def _read_catalogs(cluster: Cluster, store: str, uuid: str, accept: Collection[s
     return repository.catalogs
 
 
-def _require_only_head(state: ClusterState, inventory: Inventory) -> DataCopy:
-    """Return the data to restore.
-
-    Raises:
-        Refused: The operator has to choose: there are several heads or none, or the hosts don't confirm the only one.
-    """
-    heads = inventory.heads
-    if len(heads) > 1:
-        raise _choice_error(state, heads, "each of several copies has writes that the others lack")
-    if heads:
-        version = (_timeline_of(heads[0]), heads[0].revision)
-        observed = state.observed._replace(store=(version,))
-        if not rules.needs_explicit_source(observed) and rules.newest_data_version(observed)[0] == version[0]:
-            return heads[0]
-    choices = [*heads, *_list_older_choices(inventory)]
-    if not choices:
-        remedy = Message("restore a file: ", Options("--file", "PATH"))
-        if name := next((name for name, facts in state.facts.items() if facts.data_dir.database_bytes), None):
-            remedy += Message("; if there is none, salvage the damaged database: ", build_salvage_command(state, name))
-        raise Refused("no data can be read, neither on the hosts nor in the stores", remedy=remedy)
-    raise _choice_error(state, choices, "most hosts have no record of it")
-
-
-def _timeline_of(copy: DataCopy) -> int:
-    return copy.timeline or UNMANAGED_TIMELINE
-
-
-def _list_older_choices(inventory: Inventory) -> list[DataCopy]:
-    """The newest copies that were given up, and the newest data that hosts use in spite of that."""
-    superseded = set(inventory.superseded)
-    in_use = {
-        copy.cluster_id: copy
-        for copy, container in reversed(list(inventory.containers.items()))
-        if container in superseded and not copy.is_stored and copy not in superseded
-    }
-    given_up = [copy for copy in inventory.superseded if inventory.containers[copy] == copy]
-    return [*in_use.values(), *given_up[:_MAX_GIVEN_UP_CHOICES]]
-
-
-def _choice_error(state: ClusterState, choices: Iterable[DataCopy], reason: str) -> Refused:
-    """The error that lists copies with time, revision and number of keys, and the command that restores each."""
-    restores = [run_step(copy.details, build_restore_command(state, copy)) for copy in choices]
-    message = f"it is not certain which data is the cluster's newest, since {reason}"
-    return Refused(message).with_steps([NextStep("choose", "Choose the data to restore")], restores)
-
-
-def _add_comparison(fetched: FetchedSource, survey: DataSurvey, inventory: Inventory, head: DataCopy) -> FetchedSource:
-    """Add what the head was compared with."""
-    source = replace(fetched.source, timeline=max(fetched.source.timeline, _timeline_of(head)))
-    compared = [copy for copy in inventory.contained_in(head) if not copy.is_stored and copy.revision]
+def _add_comparison(fetched: FetchedSource, survey: RestoreSurvey, inventory: Inventory) -> FetchedSource:
+    """Add what the only head was compared with."""
+    (head,) = inventory.heads
+    source = replace(fetched.source, timeline=max(fetched.source.timeline, head.timeline or UNMANAGED_TIMELINE))
+    host_copies = [copy for copy in inventory.contained_in(head) if not copy.is_stored and not copy.is_left_behind]
+    compared = [copy for copy in host_copies if copy.revision]
     notes = fetched.notes
     if compared and not head.is_stored:
         revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
         notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
-    comparison = compare_only_head(survey.state, inventory, head, survey.matching_names, survey.unreadable_dirs)
-    read_dirs = tuple(filter(None, survey.read_dirs.values()))
+    comparison = compare_only_head(survey.state, inventory, survey.damaged_dirs)
+    read_dirs = tuple(filter(None, survey.copies.read_dirs.values()))
     return replace(fetched, source=source, notes=notes, comparison=comparison, read_dirs=read_dirs)
 
 

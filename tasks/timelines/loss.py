@@ -11,8 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from tasks.timelines.inventory import EMPTY_REVISION, DataCopy
-from tasks.timelines.record import MIN_REVISION_BUMP
+from tasks.timelines.record import EMPTY_REVISION, MIN_REVISION_BUMP
 
 UnreadReason = Literal["unreachable", "no-data", "outdated", "damaged", "no-log", "not-read", "store"]
 _EXPLANATIONS: dict[UnreadReason, str] = {
@@ -38,6 +37,7 @@ class ComparedCopy:
         history: The same for copies of which one contains the others.
         snapshot: Name of a snapshot that was verified to have its data; empty if there is none.
         is_assumed: Whether the common revision follows only from revisions and times, since hashes can't be compared.
+        is_outvoted: Whether it is the snapshot of a member's data from which a majority differed.
     """
 
     name: str
@@ -48,6 +48,7 @@ class ComparedCopy:
     history: str
     snapshot: str = ""
     is_assumed: bool = False
+    is_outvoted: bool = False
 
     @property
     def has_lost_writes(self) -> bool:
@@ -107,7 +108,8 @@ class ServedBackup:
         holders: Names of the members whose previous data has all its writes: by its hash, or else by revisions.
     """
 
-    snapshot: DataCopy
+    name: str
+    revision: int
     holders: frozenset[str] = frozenset()
 
 
@@ -189,7 +191,7 @@ class DataComparison:
         for backup in reversed(self.backups):
             lacking_hosts = read_hosts - backup.holders
             if len(lacking_hosts) > self.tolerated_failures:
-                missing_backups |= dict.fromkeys(lacking_hosts, backup.snapshot.name)
+                missing_backups |= dict.fromkeys(lacking_hosts, backup.name)
         return missing_backups
 
     @property
@@ -297,6 +299,8 @@ def describe_revisions(first: int, last: int) -> str:
 def describe_owners(copies: Sequence[ComparedCopy]) -> str:
     """Name the members that have these copies, or else the first copy."""
     hosts = ", ".join(sorted({copy.host for copy in copies if copy.host}))
+    if copies[0].is_outvoted:
+        return "a member that was outvoted"
     return hosts or ("an earlier state" if copies[0].snapshot else copies[0].name)
 
 

@@ -35,6 +35,8 @@ from tasks.untrusted_input import (
 #: A restore adds at least this to revisions (``--bump-revision``, etcd docs, "Disaster recovery"). Revisions of two
 #: timelines that are closer can't be distinguished by number.
 MIN_REVISION_BUMP = 1_000_000_000
+#: The revision of a cluster that has never accepted a write.
+EMPTY_REVISION = 1
 #: No more of a record is read from a host; see observe.sh.
 MAX_RECORD_BYTES = 65536
 

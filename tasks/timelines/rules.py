@@ -173,7 +173,7 @@ def find_current_timeline(view: TimelineView) -> int:
 def newest_data_version(view: TimelineView) -> DataVersion:
     """The newest data: of the highest timeline, that with the highest revision; (0, 0) if there is none.
 
-    A restore takes it without asking only if it is also the only head of :mod:`tasks.timelines.inventory`.
+    A restore takes it without asking only if it is also the only head of :mod:`tasks.copies.inventory`.
     """
     return max(reachable_data_versions(view), default=(0, 0))
 

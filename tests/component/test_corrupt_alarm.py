@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import re
 import shlex
 import subprocess
 import threading
@@ -18,6 +17,7 @@ import pytest
 from tasks.config.release import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import KILLED_CLI
+from tests.support.etcd.changed_values import overwrite_in_database
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 from tests.support.prefect.restore_deployment import data_dir
 
@@ -42,17 +42,7 @@ def overwrite_value(
     members: LoopbackCluster, name: str, old: bytes = b"good-value", new: bytes = b"evil-value"
 ) -> None:
     """Overwrite the value in the file, as a disk would. The member keeps running, so a leader stays the leader."""
-    path = data_dir(members, name) / "member/snap/db"
-
-    def overwrite() -> bool:
-        with path.open("r+b") as database:
-            for match in re.finditer(old, database.read()):
-                database.seek(match.start())
-                database.write(new)
-        time.sleep(0.5)  # etcd may have been copying the value to a new page
-        return old not in path.read_bytes()
-
-    wait_until("the value is overwritten", overwrite, 30)
+    overwrite_in_database(data_dir(members, name) / "member/snap/db", old, new)
 
 
 def find_leader(members: LoopbackCluster) -> str:

@@ -5,6 +5,7 @@ The tests share the hosts, and each leaves a healthy cluster.
 
 from __future__ import annotations
 
+import re
 import shlex
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,6 @@ from tests.support.cli.cluster_cli import (
     RunningCluster,
     bootstrap_with_store,
     etcdctl,
-    find_alternative,
     lose_data,
 )
 from tests.support.cli.fixtures import MakeProduct
@@ -32,6 +32,7 @@ from tests.support.timelines.splits import (
     CONFIRM,
     SNAPSHOTS,
     check,
+    confirm_current_data,
     corrupt_value,
     list_keys_in_snapshot,
     read_revision,
@@ -84,11 +85,6 @@ def write_until_stored(cluster: RunningCluster) -> None:
     wait_until("the change is stored", is_stored, 120)
 
 
-def keep_current_data(cluster: RunningCluster) -> None:
-    run_printed_command(cluster, find_alternative(check(cluster, "data-missing"), "snapshot-backup"))
-    check(cluster, "healthy", "--deep")
-
-
 def test_a_changed_value_is_never_called_healthy(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
     corrupt_value(hosts[1])
@@ -100,20 +96,20 @@ def test_a_changed_value_is_never_called_healthy(cluster: RunningCluster) -> Non
     compact(hosts)
     wait_until("all have compacted", lambda: product.run("check-cluster").json["diagnosis"] == "data-differs", 60)
     report = run_printed_command(cluster, check(cluster, "data-differs")["command"]).json
-    assert report["previous_data_verdict"] == "different"
-    keep_current_data(cluster)
+    assert report["previous_data_outvoted"]
+    confirm_current_data(cluster)
     compact(hosts)
     wait_until("all have compacted", lambda: list_levels(check(cluster, "healthy"), "data") == ["ok", "skipped"], 60)
 
 
-def test_the_writes_of_a_member_that_was_rebuilt_are_reported_as_missing(cluster: RunningCluster) -> None:
+def test_the_writes_of_a_member_that_was_rebuilt_are_reported_as_outvoted(cluster: RunningCluster) -> None:
     split_data(cluster.hosts, "rebuilt")
     assert check(cluster, "data-differs", "--deep")["members"] == [cluster.hosts[2].name]
     stored = run_printed_command(cluster, check(cluster, "data-differs")["command"]).json["previous_data"]
     assert len(list_keys_in_snapshot(cluster, stored, "third-rebuilt")) == 10
     compact(cluster.hosts)
-    assert stored in check(cluster, "data-missing")["headline"]
-    keep_current_data(cluster)
+    assert f"which is kept as {stored}" in str(check(cluster, "healthy")["findings"])
+    confirm_current_data(cluster)
 
 
 def test_a_reset_of_all_members_is_found_by_the_deep_check_and_stays_known(cluster: RunningCluster) -> None:
@@ -127,7 +123,7 @@ def test_a_reset_of_all_members_is_found_by_the_deep_check_and_stays_known(clust
     assert "skipped" in list_levels(check(cluster, "healthy"), "backups")
     assert backup in check(cluster, "data-missing", "--deep")["headline"]
     compact(hosts)
-    keep_current_data(cluster)
+    confirm_current_data(cluster)
 
 
 def test_a_restore_by_hand_of_the_newest_backup_is_recognized(cluster: RunningCluster, tmp_path: Path) -> None:
@@ -182,11 +178,12 @@ def test_clients_write_again_before_a_corrupt_member_is_copied(cluster: RunningC
     assert product.run(words[1], *words[3:], program=(*KILLED_CLI, "done/etcd-03/directory")).code < 0
     write_keys(hosts[0], "meanwhile", 1)
     run_printed_command(cluster, check(cluster, "member-not-listed")["command"])
-    restore_command = find_alternative(check(cluster, "data-missing"), "disaster-restore")
-    stored = shlex.split(restore_command)[4]
+    (stored,) = re.findall(
+        r"outvoted the data of etcd-03, which is kept as (\S+):", str(check(cluster, "healthy")["findings"])
+    )
     assert len(list_keys_in_snapshot(cluster, stored, "third-alarm")) == 10
     comparison = product.run_ok("restore-keys", "--from", stored, "--prefix", "third-alarm/").json
     assert comparison["counts"]["add"]["keys"] == 10
-    run_printed_command(cluster, restore_command)
+    product.run_ok("disaster-restore", "--snapshot", stored, "--accept", "corrupt", *CONFIRM)
     assert len(etcdctl(hosts[0], "get third-alarm/ --prefix --keys-only").split()) == 10
     check(cluster, "healthy", "--deep")

@@ -51,6 +51,8 @@ def site(make_product: MakeProduct) -> Site:
         pytest.param("empty 1 3; unplug 1 3 @7", marks=pytest.mark.extended),
         # A member that was cut off has writes which the others lack, and follows them with its own data.
         pytest.param("partition 3; reset 1 2; repair", marks=pytest.mark.extended),
+        # The only snapshot after the backups is that of a member which was outvoted.
+        pytest.param("change-value 2; advised; empty 1 2 3", marks=pytest.mark.extended),
         # The cluster has all data of the newest snapshot.
         pytest.param("backup; restore-by-hand 1 2 3", marks=pytest.mark.extended),
         # One host is left with the note that the last writes before a restore are not stored yet.

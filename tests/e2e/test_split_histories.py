@@ -162,7 +162,7 @@ def test_a_reset_is_noticed_although_the_revision_is_higher_again(cluster: Runni
         lose_data(host)
     refusal = product.run("disaster-restore", *CONFIRM).errors[0]
     commands = re.findall(
-        r"UTC, revision \d+, \d+ keys: `?(etcd-flows \S+ \S+ --snapshot \S+ --plan)", refusal["remedy"]
+        r"UTC, revision \d+, \d+ keys; [^:]+: `?(etcd-flows \S+ \S+ --snapshot \S+ --plan)", refusal["remedy"]
     )
     assert len(commands) == 2, refusal
     (lost,) = run_printed_command(cluster, commands[1]).json["loss"]["lost"]
@@ -228,6 +228,30 @@ def test_a_member_is_stored_before_it_is_rebuilt_if_its_hash_cannot_be_compared(
         "passed/3"
         in product.run_ok("etcdctl", stored, "--", "get", "passed/3", program=SNAPSHOTS, as_json=False).stdout
     )
+
+
+def test_without_a_store_the_directory_of_a_rebuilt_member_is_offered_when_all_other_data_is_gone(
+    cluster: RunningCluster,
+) -> None:
+    product, hosts = cluster.product, cluster.hosts
+    content = yaml.safe_load(product.file.read_text())
+    product.write({key: value for key, value in content.items() if key != "snapshots"})
+    write_keys(hosts[2], "left", 3)
+    left_dir = data_dir(hosts[2])
+    hosts[2].exec("systemctl stop etcd")
+    product.run_ok("replace-member", hosts[2].name, *CONFIRM)
+    check(cluster, "healthy")
+    hosts[2].exec(f"systemctl stop etcd; rm -r {data_dir(hosts[2])}/member")
+    lose_data(hosts[0])
+    lose_data(hosts[1])
+
+    remedy = product.run("disaster-restore", *CONFIRM).errors[0]["remedy"]
+    assert "replace-member or remove-member has left it behind" in remedy
+    assert f"--from-data-dir etcd-03:{left_dir} " in remedy
+    product.run_ok("disaster-restore", "--from-data-dir", f"etcd-03:{left_dir}", *CONFIRM)
+    assert count_keys(hosts[0], "left") == 3
+    product.write(content)
+    check(cluster, "healthy")
 
 
 def test_a_member_of_an_idle_cluster_is_compared_although_its_revision_is_that_of_the_compaction(

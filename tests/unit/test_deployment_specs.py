@@ -49,7 +49,7 @@ from tasks.config.schedule import expand_hashed_cron
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleErrors
 from tasks.output.plain import format_plain
-from tasks.snapshots.catalog.retention import max_backup_age_for_cron
+from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 from tests.support.cli.outputs import invoke
 from tests.support.config import etcd_specs
 from tests.support.ports import free_port

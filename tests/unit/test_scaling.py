@@ -14,9 +14,9 @@ from threading import Thread
 import pytest
 
 from tasks.backup.segment_writer import find_outdated_base_snapshot, find_resume_point
+from tasks.copies.latest import find_latest_stored_state, find_snapshot
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes
-from tasks.snapshots.catalog.find import find_snapshot, summarize_catalog
-from tasks.snapshots.catalog.latest import find_latest_stored_state
+from tasks.snapshots.catalog.find import summarize_catalog
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids, find_segments_before_base
 from tasks.snapshots.catalog.repository import newest_stored_time

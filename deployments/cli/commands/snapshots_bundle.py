@@ -18,6 +18,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.output import print_report
 from deployments.cli.ssh_config import read_configured_login, split_destination
+from tasks.backup.bundle_search import find_recovery_bundle
 from tasks.config.cluster import Cluster
 from tasks.config.load import ClusterFileError, parse_cluster
 from tasks.config.snapshots import parse_store_location
@@ -29,7 +30,7 @@ from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.overrides import Override
 from tasks.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
-from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, extract_recovery_bundle, find_recovery_bundle
+from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, extract_recovery_bundle
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.age_keys import load_decryption_keys
 

@@ -17,11 +17,11 @@ from deployments.cli.command_builder import (
     make_completer,
 )
 from deployments.cli.output import print_message, print_report
+from tasks.copies.latest import find_snapshot
 from tasks.errors import InputError
 from tasks.output.blocks import Block, Headline
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import format_size, plural, replace_unprintable
-from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import (

@@ -15,6 +15,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
+from tasks.copies.latest import find_snapshot
 from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
@@ -23,7 +24,6 @@ from tasks.snapshots.catalog.find import (
     describe_rebuilt_state,
     find_newer_ignored_manifest,
     find_skipped_newer_snapshots,
-    find_snapshot,
 )
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository

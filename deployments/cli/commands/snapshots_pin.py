@@ -15,13 +15,11 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_report
+from tasks.copies.latest import find_snapshot
 from tasks.errors import Refused
 from tasks.messages import Command, Message
 from tasks.output.blocks import Block, Headline
 from tasks.output.report import RenderOnly, Report
-from tasks.snapshots.catalog.find import (
-    find_snapshot,
-)
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 from tasks.snapshots.catalog.sidecars import (

@@ -19,13 +19,13 @@ from deployments.cli.command_builder import (
 from deployments.cli.commands.snapshots_list import ListedCopy
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_report
+from tasks.copies.latest import find_snapshot
 from tasks.messages import Message
 from tasks.output.blocks import Block, Text
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import format_duration, format_size, plural, replace_unprintable
 from tasks.snapshots.catalog.find import (
     describe_verification,
-    find_snapshot,
     format_revision_range,
     format_time_ago,
     group_snapshot_copies,

@@ -16,6 +16,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import store_option
 from deployments.cli.output import print_message, print_report
+from tasks.backup.undelete import find_snapshots_to_undelete, plan_undelete
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.messages import Command, Message
 from tasks.output.blocks import Block, CommandLine
@@ -27,7 +28,6 @@ from tasks.snapshots.catalog.repository import (
     SnapshotRepository,
     open_repository,
 )
-from tasks.snapshots.catalog.undelete import find_snapshots_to_undelete, plan_undelete
 from tasks.snapshots.stores.phase import apply_store_plan
 
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from tasks.config.cluster import Cluster
-from tasks.etcd.connect import find_reachable_members
+from tasks.etcd.connect import MemberAddress, find_reachable_members
 from tasks.hosts.lock import ClusterLock
 from tasks.output.progress import report_phase
 from tasks.run import task
-from tasks.snapshots.capture.comparison import warn_if_backup_lacks_data
-from tasks.snapshots.capture.member import open_snapshot_capture, read_source_hash
+from tasks.snapshots.capture.member import open_snapshot_capture
 from tasks.snapshots.capture.upload import (
     CompletedBackup,
     StoredSnapshot,
@@ -20,7 +20,8 @@ from tasks.snapshots.capture.upload import (
     capture_to_stores,
 )
 from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.format.manifest import SnapshotKind
+from tasks.snapshots.format.manifest import Manifest, SnapshotKind
+from tasks.snapshots.stores.base import SnapshotStore
 from tasks.timelines.record import Timeline
 
 
@@ -34,6 +35,7 @@ def take_snapshot(
     *,
     for_changes: bool = False,
     superseded_by: int = 0,
+    compare: Callable[[Cluster, Mapping[str, SnapshotStore], Manifest, MemberAddress], None] | None = None,
 ) -> CompletedBackup:
     """Store the members' current data in all stores, as one task of a flow that holds the cluster's lock.
 
@@ -42,6 +44,7 @@ def take_snapshot(
             would use an older snapshot. None to keep the lock.
         for_changes: Whether continuous-backup takes it, as the start of the changes that it stores.
         superseded_by: Number of the timeline that is about to replace this data; 0 if there is none.
+        compare: Gets the stores that have the snapshot, its manifest, and its member, to compare it with earlier ones.
 
     Raises:
         InputError: The cluster file has no store, or a key can't be used.
@@ -60,11 +63,9 @@ def take_snapshot(
         with report_phase(f"take a snapshot and write it to {', '.join(stores)}"):
             open_capture = partial(open_snapshot_capture, cluster)
             backup = capture_to_stores(request, stores, sources, open_capture, release_lock)
-        if for_changes:  # it takes the place of a scheduled backup
-            read_hash = partial(read_source_hash, sources.addresses[backup.source.name])
-            warn_if_backup_lacks_data(
-                cluster, {name: stores[name] for name in backup.manifests}, backup.manifest, read_hash
-            )
+        if compare:
+            stores_with_snapshot = {name: stores[name] for name in backup.manifests}
+            compare(cluster, stores_with_snapshot, backup.manifest, sources.addresses[backup.source.name])
         return backup
 
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.retention import is_future_dated
 
 
 class DrillRecord(NamedTuple):

@@ -12,7 +12,6 @@ from tasks.errors import InputError, Refused
 from tasks.messages import NO_COMMAND, Command, Message, join_messages
 from tasks.output.blocks import Table
 from tasks.output.units import format_age, format_size, format_time, plural, replace_unprintable
-from tasks.snapshots.catalog.inventory import find_latest_entry
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import (
     RECOVERY_TARGET_PREFIXES,
@@ -26,7 +25,7 @@ from tasks.snapshots.catalog.recovery_target import (
     parse_utc_time,
 )
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
+from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS, list_active_splits, list_valid_records
 from tasks.snapshots.format.manifest import (
     CORRUPT_ALARM_NOTE,
     Manifest,
@@ -110,7 +109,9 @@ def count_snapshot_keys(copies: SnapshotCopies) -> int | None:
 def describe_snapshot(copies: SnapshotCopies) -> str:
     """Say in a few words why a snapshot was taken, what is wrong with it, and whether it is pinned; may be empty."""
     manifest = copies[0].manifest
+    splits = list_active_splits(list_valid_records(sidecar for copy in copies for sidecar in copy.sidecars))
     notes = [
+        "OUTVOTED" if any(split.difference == "outvoted" for split in splits) else "",
         _shorten_note(manifest.reason),
         CORRUPT_ALARM_NOTE if manifest.alarm else "",
         join_by_store([(copy.store, _shorten_note(copy.invalid_reason)) for copy in copies]),
@@ -250,29 +251,23 @@ NO_TRUSTED_KEY_REMEDY = (
 )
 
 
-def find_snapshot(
-    catalogs: Sequence[Catalog], selector: str, *, damaged: bool = False, now: datetime | None = None
-) -> CatalogEntry:
+def find_named_snapshot(catalogs: Sequence[Catalog], selector: str, *, damaged: bool = False) -> CatalogEntry:
     """Find the snapshot that a selector names: its best verified copy, or of equal ones that in the first store.
 
     ``at`` names a recovery target (:mod:`tasks.snapshots.catalog.recovery_target`): the result includes the changes up
-    to that revision or time.
-
-    The inventory decides what ``latest`` is: see :func:`tasks.snapshots.catalog.inventory.find_latest_entry`.
-    ``before`` considers only valid scheduled and manual backups of the cluster itself.
+    to that revision or time. ``before`` considers only valid scheduled and manual backups of the cluster itself.
 
     Args:
         catalogs: The catalogs of all stores, in order of preference.
-        selector: ``latest``, ``before TIME`` (the newest that was complete by then), ``at TIME``, ``at revision N``, or
-            an id, its end or its start; ``ID@N`` is that snapshot at another revision.
+        selector: ``before TIME`` (the newest that was complete by then), ``at TIME``, ``at revision N``, or an id, its
+            end or its start; ``ID@N`` is that snapshot at another revision. For ``latest``, see
+            :func:`tasks.copies.latest.find_snapshot`.
         damaged: Whether snapshots that are known to be damaged may be found by id.
 
     Raises:
         InputError: No snapshot matches, or more than one.
-        Refused: The snapshot is damaged, a newer one was deleted, or it is unclear which is the latest.
+        Refused: The snapshot is damaged, or a newer one was deleted.
     """
-    if selector == "latest":
-        return find_latest_snapshot(catalogs, now, with_changes=False)
     if selector.startswith("before "):
         return _find_before(catalogs, parse_utc_time(selector.removeprefix("before ")))
     if selector.startswith(RECOVERY_TARGET_PREFIXES):
@@ -344,20 +339,6 @@ def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: R
         remedy=f"give only the revision ('at {target}'); if an earlier key of yours signed the changes, add it to "
         "snapshots.signing.trusted_keys",
     )
-
-
-def find_latest_snapshot(catalogs: Sequence[Catalog], now: datetime | None, *, with_changes: bool) -> CatalogEntry:
-    """Find ``latest``, with or without the changes that are stored after it.
-
-    Raises:
-        InputError: There is no valid backup.
-        Refused: It is unclear which one is the latest, or a newer one was deleted.
-    """
-    latest = find_latest_entry(catalogs, now or datetime.now(UTC), with_changes=with_changes)
-    if latest is None:
-        raise no_snapshot_error(catalogs)
-    check_nothing_newer_deleted(catalogs, latest)
-    return latest
 
 
 def _find_before(catalogs: Sequence[Catalog], until: datetime) -> CatalogEntry:

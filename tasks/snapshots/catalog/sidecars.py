@@ -10,9 +10,9 @@ Whether a sidecar counts depends on who signed it:
   retention remove valid snapshots.
 * A pin always counts, by its name: whoever can overwrite it must not be able to make retention remove the snapshot.
 
-A `split` says that the cluster was seen to have other data than the snapshot (rule 62), and a `continued` that a
-cluster with another id was seen to have all of it. A `failed-drill` records a drill whose failure says nothing about
-the snapshot. They have to be signed, too.
+A `split` says that the cluster was seen to lack data of the snapshot, and an `equal` that a cluster was seen to have
+all of it (:mod:`tasks.copies.marks`); release 0.1.0 called the latter `continued`. A `failed-drill` records a drill
+whose failure says nothing about the snapshot. They have to be signed, too.
 
 A sidecar contains the SHA-256 of the stored bytes: it does not count for other data.
 """
@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import getpass
 import socket
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime
 from importlib.metadata import version as installed_version
@@ -42,7 +42,13 @@ from tasks.untrusted_input import to_printable_text
 VerificationLevel = Literal["stream", "stored", "opened", "restored"]
 VERIFICATION_LEVELS: tuple[VerificationLevel, ...] = ("stream", "stored", "opened", "restored")
 
-SidecarKind = Literal["verification", "failed-drill", "pin", "unpin", "split", "continued"]
+SidecarKind = Literal["verification", "failed-drill", "pin", "unpin", "split", "equal", "continued"]
+#: The kinds that record the result of a comparison with the cluster.
+COMPARISON_KINDS: tuple[SidecarKind, ...] = ("split", "equal", "continued")
+#: The proof in a `split`; see :class:`tasks.copies.data_copy.Difference`.
+RecordedDifferenceKind = Literal["hash", "revision", "outvoted"]
+#: Start of the id of a pin that stands in for a `split`, so that machines which don't trust its signer know its reason.
+DIFFERENCE_PIN_PREFIX = "pin-difference-"
 
 
 @dataclass(frozen=True)
@@ -71,11 +77,14 @@ class Sidecar:
     contents: VerifiedContents | None = None
     seconds: float = 0.0
     is_for_copy: bool = False  # of a verification: whether it only passes on the level of the original
-    ends: tuple[str, ...] = ()  # of an unpin: ids of the pins that it ends
+    ends: tuple[str, ...] = ()  # of an unpin or an `equal`: ids of the pins, or of the `split`s, that it ends
     is_for_lost_keys: bool = False  # of a pin: whether a backup has set it, see tasks.snapshots.catalog.lost_keys
     is_for_uncompared_data: bool = False  # of a pin: whether it is that of a rebuilt member whose writes may be lost
-    cluster_id: str = ""  # of a `continued`: the etcd cluster that has the data
-    revision: int = 0  # of a `continued`: up to this one, since changes may be stored after the snapshot
+    cluster_id: str = ""  # of an `equal`: the etcd cluster that has the data
+    # The cluster has the data up to this revision; changes may be stored after the snapshot. 0 if hashes differ.
+    revision: int = 0
+    difference: RecordedDifferenceKind = "hash"  # of a `split`
+    since: Annotated[float, Field(allow_inf_nan=False)] = 0.0  # of a `split`: earlier copies may contain the snapshot
     tool_version: str = ""
 
 
@@ -99,7 +108,6 @@ class VerificationStatus:
     verified_at: float | None = None  # Unix time of the latest successful verification; None if there was none
     failure: str = ""  # why the latest verification failed, empty if it passed
     pins: tuple[str, ...] = ()  # ids of the active pins
-    is_split: bool = False  # whether the cluster was seen to have other data
 
 
 def make_verification_sidecar(
@@ -137,21 +145,43 @@ def make_uncompared_pin_sidecar(manifest: Manifest, now: datetime, member_name: 
     return replace(_make_sidecar("pin", manifest, now, reason), is_for_uncompared_data=True)
 
 
-def make_split_sidecar(manifest: Manifest, now: datetime) -> Sidecar:
+def make_difference_pin_sidecar(manifest: Manifest, now: datetime, reason: str) -> Sidecar:
+    """Create the pin with which a machine whose key is not listed keeps a snapshot that differs from the cluster."""
+    return replace(_make_sidecar("pin", manifest, now, reason), id=DIFFERENCE_PIN_PREFIX + new_snapshot_id(now))
+
+
+def make_split_sidecar(manifest: Manifest, now: datetime, difference: RecordedDifferenceKind, reason: str) -> Sidecar:
     """Create the sidecar that records that a snapshot is no earlier state of the cluster."""
-    return _make_sidecar("split", manifest, now, "the cluster lacks some of its writes")
+    return replace(_make_sidecar("split", manifest, now, reason), difference=difference)
 
 
-def make_continued_sidecar(manifest: Manifest, now: datetime, cluster_id: str, revision: int) -> Sidecar:
-    """Create the sidecar that records that another etcd cluster has a snapshot's data, up to a revision."""
-    sidecar = _make_sidecar("continued", manifest, now, "the cluster was restored from it without etcd-flows")
-    return replace(sidecar, cluster_id=cluster_id, revision=revision)
+def make_equal_sidecar(
+    manifest: Manifest, now: datetime, cluster_id: str, revision: int, ends: Iterable[str]
+) -> Sidecar:
+    """Create the sidecar that records that an etcd cluster has a snapshot's data, up to a revision.
+
+    Args:
+        ends: Ids of the `split`s that this refutes.
+    """
+    sidecar = _make_sidecar("equal", manifest, now, f"the cluster {cluster_id} has its data, up to revision {revision}")
+    return replace(sidecar, cluster_id=cluster_id, revision=revision, ends=tuple(ends))
 
 
-def find_continuing_clusters(sidecars: Iterable[StoredSidecar], revision: int) -> set[str]:
-    """Return the ids of the other etcd clusters that were seen to have a snapshot's data up to this revision."""
-    records = (stored.record for stored in sidecars if stored.record and not stored.ignored)
-    return {record.cluster_id for record in records if record.kind == "continued" and record.revision >= revision}
+def list_valid_records(sidecars: Iterable[StoredSidecar]) -> list[Sidecar]:
+    """Return the contents of the sidecars that count."""
+    return [stored.record for stored in sidecars if stored.record and not stored.ignored]
+
+
+def list_active_splits(records: Collection[Sidecar]) -> list[Sidecar]:
+    """Return the `split`s of a snapshot that no `equal` has ended."""
+    ended_ids = {split_id for record in records if record.kind == "equal" for split_id in record.ends}
+    return [record for record in records if record.kind == "split" and record.id not in ended_ids]
+
+
+def find_continuing_clusters(records: Iterable[Sidecar], revision: int) -> set[str]:
+    """Return the ids of the etcd clusters that were seen to have a snapshot's data up to this revision."""
+    equal_records = (record for record in records if record.kind in ("equal", "continued"))
+    return {record.cluster_id for record in equal_records if record.revision >= revision}
 
 
 def make_unpin_sidecar(manifest: Manifest, now: datetime, ends: Iterable[str], reason: str) -> Sidecar:
@@ -197,7 +227,7 @@ def match_sidecar_to_manifest(key: str, sidecar: Sidecar, manifest: Manifest) ->
 def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSidecar]) -> VerificationStatus:
     """Derive a snapshot's verification level and active pins from its manifest and sidecars."""
     sidecars = tuple(sidecars)
-    valid_sidecars = [stored.record for stored in sidecars if stored.record and not stored.ignored]
+    valid_sidecars = list_valid_records(sidecars)
     level: VerificationLevel = "stored" if manifest.proof in ("checksum", "read back") else "stream"
     verified_at, failure, failed_level = None, "", level
     for sidecar in sorted(
@@ -215,9 +245,8 @@ def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSide
     pins = {
         _sidecar_id_of(stored.key) for stored in sidecars if _sidecar_id_of(stored.key).startswith("pin-")
     } - ended_pins
-    is_split = any(sidecar.kind == "split" for sidecar in valid_sidecars)
     return VerificationStatus(
-        "stream" if failure else level, None if failure else verified_at, failure, tuple(sorted(pins)), is_split
+        "stream" if failure else level, None if failure else verified_at, failure, tuple(sorted(pins))
     )
 
 

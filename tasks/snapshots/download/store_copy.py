@@ -5,7 +5,7 @@ trusted key signed is copied. The manifest does not show how the *target* store 
 a sidecar. So a copy keeps the verification level of its original.
 
 Each store has its own retention: the next prune there removes a copy that no rule keeps, unless it is pinned. Active
-pins are copied too.
+pins are copied too, and so are the results of comparisons with the cluster.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_bundle import MAX_BUNDLE_BYTES, check_bundle_checksum, recovery_bundle_key
 from tasks.snapshots.catalog.segments import MAX_SEGMENT_BYTES
 from tasks.snapshots.catalog.sidecars import (
+    COMPARISON_KINDS,
     VERIFICATION_LEVELS,
     VerificationLevel,
+    list_valid_records,
     make_verification_sidecar,
     sidecar_key,
     write_sidecar,
@@ -100,12 +102,13 @@ def copy_snapshot(
         bundle = source.get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
         check_bundle_checksum(bundle, manifest.bundle_sha256)
         target.put(recovery_bundle_key(entry.id), bundle)
-    for name in entry.verification.pins:  # before the manifest: retention could remove a snapshot without its pins
-        pin_key = sidecar_key(entry.id, name)
+    comparison_ids = [record.id for record in list_valid_records(entry.sidecars) if record.kind in COMPARISON_KINDS]
+    for name in (*entry.verification.pins, *comparison_ids):  # before the manifest, or retention could remove it
+        mark_key = sidecar_key(entry.id, name)
         with suppress(ManifestError):  # one that no trusted key signed stays where it is
-            signed = source.get(pin_key)
-            verify_signed_object(pin_key, signed, trusted)
-            target.put(pin_key, signed)
+            signed = source.get(mark_key)
+            verify_signed_object(mark_key, signed, trusted)
+            target.put(mark_key, signed)
     if not existing:
         with suppress(StoreConflict):  # ids are unique, so another run has stored it in the meantime
             target.put(manifest_key(entry.id), document, only_new=True)

@@ -10,7 +10,6 @@ from tasks.findings import Finding
 from tasks.messages import Command, Message
 from tasks.output.units import format_time
 from tasks.snapshots.catalog.drills import list_recorded_drills
-from tasks.snapshots.catalog.latest import find_stores_without_newest_backup
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
@@ -22,7 +21,7 @@ RESTORE_CHECK = "restore"
 def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
     """Yield a store that lacks the newest backup, a drill that has failed, and whether anyone can decrypt backups."""
     backup_command = Command("snapshot-backup", cluster=cluster)
-    if store_names := find_stores_without_newest_backup(catalogs):
+    if store_names := _find_stores_without_newest_backup(catalogs):
         text = f"the newest backup is not in {', '.join(store_names)}"
         yield Finding("warning", RESTORE_CHECK, text, None, backup_command)
     drills = list_recorded_drills(catalogs)
@@ -37,6 +36,15 @@ def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Ite
         )
         yield Finding("error", RESTORE_CHECK, text, None, remedy)
     yield from decryption_findings(cluster, catalogs)
+
+
+def _find_stores_without_newest_backup(catalogs: Sequence[Catalog]) -> list[str]:
+    """Return the names of the stores that have no valid copy of the newest regular backup."""
+    backup_ids_by_store = {
+        catalog.store: {entry.id for entry in catalog.entries if entry.is_regular_backup} for catalog in catalogs
+    }
+    newest_id = max((backup_id for ids in backup_ids_by_store.values() for backup_id in ids), default=None)
+    return [store for store, ids in backup_ids_by_store.items() if newest_id and newest_id not in ids]
 
 
 def decryption_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:

@@ -20,6 +20,7 @@ import pytest
 from tasks.cluster.keyspace import ALL_KEYS_RANGE, Keyspace, current_keyspace, open_snapshot_keyspace
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
+from tasks.copies.latest import find_snapshot
 from tasks.errors import HostError, InputError, TransientHostError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
@@ -31,7 +32,6 @@ from tasks.keys.selection import KeySelection, build_key_selection
 from tasks.keys.source import KeySource, open_keyspaces
 from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.repository import open_repository
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.members import Member, raw_client

@@ -17,16 +17,16 @@ import pytest
 
 from flows.reports.prune import PruneReport
 from tasks.backup.pruning import PruneReview
+from tasks.backup.snapshot_removal import apply_prune_step, plan_prune, review_retention
 from tasks.config.snapshots import RetentionSettings
+from tasks.copies.latest import find_snapshot
 from tasks.errors import InputError, SnapshotError
 from tasks.etcd.members import HashKV
 from tasks.releases.etcd_tools import LocalEtcdBinaries
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tasks.snapshots.capture.importing import ImportableDatabase, import_database
 from tasks.snapshots.capture.upload import BackupRequest, UploadTarget
-from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.prune import apply_prune_step, plan_prune, review_retention
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.download.store_copy import copy_snapshot
 from tasks.snapshots.format.manifest import Manifest

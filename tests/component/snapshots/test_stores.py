@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from tasks.backup.snapshot_removal import plan_prune, prune_store, review_retention
+from tasks.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.config.snapshots import RetentionSettings
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing
 from tasks.run import Run
-from tasks.snapshots.catalog.prune import plan_prune, prune_store, review_retention
-from tasks.snapshots.catalog.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.stores.probe import probe_store

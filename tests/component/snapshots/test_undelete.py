@@ -11,14 +11,13 @@ from typing import Any
 import pytest
 
 from deployments.cli.commands.doctor_access import store_catalog_finding
+from tasks.backup.snapshot_removal import plan_prune, review_retention
+from tasks.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.config.snapshots import RetentionSettings
+from tasks.copies.latest import find_snapshot, find_stored_state
 from tasks.errors import InputError, Refused
-from tasks.snapshots.catalog.find import find_snapshot
-from tasks.snapshots.catalog.latest import find_stored_state
 from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.prune import plan_prune, review_retention
 from tasks.snapshots.catalog.segments import encode_segment, merge_segments
-from tasks.snapshots.catalog.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.snapshots.format.manifest import manifest_key, shorten_snapshot_id
 from tasks.snapshots.stores.s3 import S3Store
 from tests.support.cli.outputs import assert_matches_schema, invoke

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from tasks.cluster.keyspace import open_snapshot_keyspace
 from tasks.config.load import load_cluster
+from tasks.copies.latest import find_snapshot
 from tasks.etcd.connect import connect_to_members
 from tasks.keys.apply import KeyWriteProgress, TransactionLimits, apply_key_plan
 from tasks.keys.plan import key_plans_dir, load_key_plan
-from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.repository import open_repository
 
 

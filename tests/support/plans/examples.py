@@ -26,6 +26,7 @@ from flows.rotate_ca import plan_trust_stage
 from flows.snapshot_backup import plan_backup
 from flows.upgrade_cluster import plan_upgrade
 from tasks.backup.phases import Backup
+from tasks.backup.snapshot_removal import plan_prune, review_retention
 from tasks.cluster.keyspace import Keyspace
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
@@ -40,7 +41,6 @@ from tasks.pki.authority import create_ca
 from tasks.pki.rotation_files import prepare_rotation_stage, read_ca_rotation
 from tasks.plans.model import Plan, concatenate_plans
 from tasks.shared_steps.first_timeline import ClusterIdentity
-from tasks.snapshots.catalog.prune import plan_prune, review_retention
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.hosts.simulation import NOW, SimulatedHosts
 from tests.support.keys import plan_model

@@ -13,7 +13,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from tests.support.robustness.observations import CHANGED_PREFIX, LEASED_PREFIX, MARKER_PREFIX, Copy, Write
+from tests.support.robustness.observations import (
+    CHANGED_PREFIX,
+    CONSTANT_KEY,
+    LEASED_PREFIX,
+    MARKER_PREFIX,
+    Copy,
+    Write,
+)
 
 _MARKER = re.compile(MARKER_PREFIX.encode() + rb"(etcd-\d\d/\d{6})")
 _PAGE_BYTES = 4096
@@ -102,8 +109,16 @@ def _parse_database(name: str, data: bytes) -> tuple[Copy, int]:
     compacted = int.from_bytes(meta.get(b"scheduledCompactRev", b"")[:8], "big")
     applied_index = int.from_bytes(meta.get(b"consistent_index", b""), "big")
     leased_keys = frozenset(key for key in records if key.startswith(LEASED_PREFIX))
+    constant_value = records[CONSTANT_KEY][5].decode() if CONSTANT_KEY in records else ""
     copy = Copy(
-        name, revision, applied, values, compacted=compacted, changes=frozenset(changes), leased_keys=leased_keys
+        name,
+        revision,
+        applied,
+        values,
+        compacted=compacted,
+        changes=frozenset(changes),
+        leased_keys=leased_keys,
+        constant_value=constant_value,
     )
     return copy, applied_index
 

@@ -18,6 +18,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from tests.lab.hosts import LabHost
 from tests.lab.system import run
 from tests.support.cli.cluster_cli import STATE_FILE
+from tests.support.etcd.changed_values import overwrite_in_database
+from tests.support.robustness.observations import CONSTANT_VALUE
 from tests.support.robustness.site import (
     BY_HAND_UNIT,
     DATA_DISK,
@@ -167,6 +169,19 @@ def damage_log(site: Site, hosts: list[LabHost]) -> None:
     """Overwrite some of the first records of the write-ahead log."""
     overwrite = 'yes | head -c 256 | dd of="$(ls member/wal/*.wal | tail -1)" bs=256 seek=1 conv=notrunc'
     _while_stopped(site, hosts, f"cd {_get_data_dir(site)}; {overwrite}")
+
+
+def change_value(site: Site, hosts: list[LabHost]) -> None:
+    """Change a value in a member's database, which neither that member nor the others notice."""
+    (host,) = hosts
+    site.switch_on(host)
+    path = host.exec_result(f"realpath -e {_get_data_dir(site)}/member/snap/db").stdout.strip()
+    if not path:
+        site.note("  it has no database")
+        return
+    changed_value = CONSTANT_VALUE.replace("creator", host.name)  # no two disks fail in the same way
+    overwrite_in_database(host.root / path.lstrip("/"), CONSTANT_VALUE.encode(), changed_value.encode())
+    host.sync_disks()
 
 
 def make_read_only(site: Site, hosts: list[LabHost]) -> None:

@@ -92,6 +92,7 @@ EVENT_KINDS: dict[str, FaultKind | FlowKind] = {
     "empty": FaultKind(faults.empty_data_disk, _ANY_HOSTS, 6),
     "damage-database": FaultKind(faults.damage_database, _ANY_HOSTS, 2),
     "damage-log": FaultKind(faults.damage_log, _ANY_HOSTS, 2),
+    "change-value": FaultKind(faults.change_value, (1,), 4),
     "read-only": FaultKind(faults.make_read_only, _ANY_HOSTS, 2),
     "fill-disk": FaultKind(faults.fill_disk, _ANY_HOSTS, 2),
     "images": FaultKind(faults.take_images, (0,), 1),

@@ -79,6 +79,8 @@ class Judge:
         self._used_dirs: set[str] = set()  # by a voting member
         self._plan: _ReadPlan | None = None
         self._offered_sources: list[str] = []
+        self._outvoted_ids: set[str] = set()  # the snapshots that were called that, until the operator decides
+        self._reminded: set[Write] = set()  # in those snapshots of which the last check has reminded
 
     # --- what happens -------------------------------------------------------------------------------------------
 
@@ -128,6 +130,9 @@ class Judge:
             self._check_success(command, report)
         if report.get("applied") and (command[0] == "replace-member" or "current-data" in command):
             self._note_declined(offered_sources, observation)
+        if report.get("applied") and command[0] == "snapshot-backup" and "current-data" in command:
+            self._note_declined(self._outvoted_ids, observation)
+            self._outvoted_ids.clear()
         self._check_served_writes(command)
 
     def check_end(self, members: Sequence[MemberReport], observation: SiteObservation) -> None:
@@ -167,7 +172,7 @@ class Judge:
             self._check_missing_writes(stored_writes - collect_logged_writes(end.member_copies.values()), end)
 
     def _check_missing_writes(self, missing_writes: set[Write], observation: SiteObservation) -> None:
-        if unannounced := missing_writes - self._excused:
+        if unannounced := missing_writes - self._excused - self._reminded:
             places = sorted(copy.name for copy in observation.copies.values() if copy.writes & unannounced)
             evidence = f"the healthy cluster lacks {describe_writes(unannounced)}; copies: {places}"
             raise Violation(Rule.LOSS_ANNOUNCED, evidence)
@@ -278,11 +283,16 @@ class Judge:
             self._offered_sources = statements.list_offered_sources(report)
             offered_copies = [copy for name, copy in truth.copies.items() if name in self._offered_sources]
             self._before_reset -= collect_writes(offered_copies)
+            statements.check_outvoted_data(report, self._outvoted_ids, truth)
+            reminded_ids = statements.list_reminded_snapshots(report, truth)
+            self._reminded = collect_writes(truth.start.copies[snapshot_id] for snapshot_id in reminded_ids)
         elif command[0] == "snapshot-backup":
             statements.check_backup(report, truth)
         elif command[0] in ("add-member", "replace-member"):
             statements.check_rebuilt_member(report, truth)
             self._announced |= statements.list_uncompared_writes(report, truth)
+            if report["previous_data"] and report.get("previous_data_outvoted"):
+                self._outvoted_ids.add(report["previous_data"])
             if not self._has_fault_in_run:
                 statements.check_rebuilt_member_verdict(report, truth)
         elif command[0] == "bootstrap-cluster" and report["loss"]:
@@ -352,6 +362,8 @@ class Judge:
         """If a restore has switched a host without a report, its plan covers the writes that it has announced."""
         new_copies = [copy for copy in observation.member_copies.values() if copy.timeline not in self._used_timelines]
         self._used_timelines |= {copy.timeline for copy in new_copies}
+        if new_copies and "disaster-restore" in self._last_command:
+            self._note_restore_decision()
         if not new_copies or self._plan is None:
             return
         plan, self._plan = self._plan, None
@@ -362,6 +374,14 @@ class Judge:
         truth = replace(truth, start=plan.truth.start)
         lost_writes -= statements.find_uncovered_writes(plan.loss, lost_writes, truth)
         self._give_up(plan.command, lost_writes, restored_writes, truth)
+
+    def _note_restore_decision(self) -> None:
+        """A restore that has switched a host has decided about all outvoted data; only the operator may do that."""
+        is_store_readable = all(STORE not in observation.unreachable for observation in self._run)
+        readable_ids = self._outvoted_ids & self._run[0].copies.keys()
+        if readable_ids and is_store_readable and not statements.find_source(self._last_command):
+            raise Violation(Rule.OUTVOTED_IS_NAMED, f"a restore has not asked about {min(readable_ids)}")
+        self._outvoted_ids.clear()
 
     def _give_up(
         self, command: Sequence[str], lost_writes: set[Write], restored_writes: set[Write], truth: Truth

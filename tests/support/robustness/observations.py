@@ -12,6 +12,8 @@ MARKER_PREFIX = "written/"
 CHANGED_PREFIX = "changed/"
 #: Some also create a key with a lease, such as ``leased/3600/etcd-01/000006`` with a TTL of 3600 seconds.
 LEASED_PREFIX = "leased/"
+#: This key is written once, before the first backup. Only a fault changes its value, and without a new revision.
+CONSTANT_KEY, CONSTANT_VALUE = "constant", "value-of-creator"
 #: The place of all snapshots; other places are hosts.
 STORE = "local"
 #: The directories of a host that have etcd's settings, certificates, unit and programs.
@@ -73,6 +75,7 @@ class Copy:
         compacted: The revision up to which the database is compacted; 0 if it never was.
         changes: The revision and the key of each record in the database. They also show leases that have expired.
         leased_keys: The database's keys below :data:`LEASED_PREFIX`.
+        constant_value: The value of :data:`CONSTANT_KEY`; empty if it lacks that key.
         previous_name: Its name before etcd-flows moved it out of another tool's data directory; empty if it did not.
     """
 
@@ -88,6 +91,7 @@ class Copy:
     compacted: int = 0
     changes: frozenset[tuple[int, str]] = frozenset()
     leased_keys: frozenset[str] = frozenset()
+    constant_value: str = ""
     previous_name: str = ""
 
     @property
@@ -107,6 +111,8 @@ class Copy:
 
     def contains(self, other: Copy) -> bool:
         """Return whether this copy has all writes of another one, and its other changes that are not compacted."""
+        if other.constant_value not in ("", self.constant_value):
+            return False
         compacted = max(self.compacted, other.compacted)
         lacks_changes = any(revision > compacted for revision, _key in other.changes - self.changes)
         return self.writes >= other.writes and self.revision >= other.revision and not lacks_changes

@@ -79,7 +79,9 @@ def _check_previous_data(report: Document, text: str) -> None:
     _require_line(text, report["previous_data"])
     if report["previous_data_verdict"] != "equal":
         _forbid(text, "have all writes")
-    if report["previous_data_dir"] and report["previous_data_verdict"] != "equal":
+    if report["previous_data_dir"] and report["previous_data_outvoted"]:
+        _require_line(text, "outvoted")
+    elif report["previous_data_dir"] and report["previous_data_verdict"] != "equal":
         _require_line(text, "had writes that the other members lack")
 
 

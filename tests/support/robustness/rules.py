@@ -42,6 +42,7 @@ class Rule(StrEnum):
     LOSS_STORED = "writes that the operator gives up, or that only a rebuilt member had, are stored as a snapshot"
     LOST_IS_TRUE = "data that is called lost or missing is not in the cluster"
     UNKNOWN_IS_TRUE = "a copy that is called unknown or not compared can't be compared, for the reason that is given"
+    OUTVOTED_IS_NAMED = "data that a majority has outvoted is called that until a decision, and is never the default"
 
     # README: "Snapshots are signed and verified". Rules 22 and 62.
     STORED_IS_TRUE = "a snapshot has the data that is said to be stored in it"

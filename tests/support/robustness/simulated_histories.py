@@ -274,6 +274,39 @@ def rebuild_a_member(
         report.update(previous_data_verdict=verdict)
 
 
+def rebuild_changed_member(site: Simulation, *, verdict: str = "different") -> None:
+    site.change(THIRD, constant_value="changed")
+    with site.run("replace-member F etcd-03") as report:
+        site.store("previous", THIRD)
+        site.change("previous", constant_value="changed")
+        site.switch(FIRST, "/1-2", HOSTS[2:])
+        report.update(applied=True, member="etcd-03", previous_data="previous", previous_data_verdict=verdict)
+        report.update(previous_data_outvoted=verdict == "different")
+
+
+def remind_of_outvoted_data(site: Simulation, *, text: str = "previous was outvoted") -> None:
+    rebuild_changed_member(site)
+    with site.run("check-cluster F") as report:
+        report.update(describe_healthy_cluster("the same up to revision 10"))
+        report["findings"].append({"check": "backups", "level": "warning", "text": text})
+
+
+def offer_outvoted_data(
+    site: Simulation, *, offered: Sequence[str] = ("backup", "previous"), text: str = "OUTVOTED"
+) -> None:
+    rebuild_changed_member(site)
+    with site.run("check-cluster F") as report:
+        steps = [{"command": f"etcd-flows disaster-restore F --snapshot {name}", "text": text} for name in offered]
+        report.update(ok=False, findings=[], alternatives=steps)
+
+
+def restore_despite_outvoted_data(site: Simulation, *, command: str = RESTORE_BACKUP) -> None:
+    rebuild_changed_member(site)
+    with site.run(command) as report:
+        site.restore("backup")
+        report.update(describe_restore("backup", 10, describe_loss(name_lost("previous", None, 10, "previous"))))
+
+
 def rebuild_without_comparison(site: Simulation, *, compacted: int = 12) -> None:
     split_the_cluster(site)
     site.change(FIRST, compacted=compacted)

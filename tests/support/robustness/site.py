@@ -24,6 +24,7 @@ from tasks.config.release import DEFAULT_ETCD_VERSION
 from tests.lab.hosts import DiskImage, LabHost
 from tests.lab.system import LabError, wait_until
 from tests.support.cli.cluster_cli import CLI, PAUSED_CLI, TIMEOUT, CliResult, ClusterCli
+from tests.support.robustness.observations import CONSTANT_KEY, CONSTANT_VALUE
 from tests.support.robustness.other_tool import install_with_other_tool
 from tests.support.robustness.rules import Rule, Violation
 
@@ -153,6 +154,7 @@ class Site:
         public_key = product.run_ok("key", program=(*CLI, "snapshots")).json["public_key"]
         content["snapshots"]["signing"] = {"trusted_keys": [public_key]}  # or the cluster is never called healthy
         product.write(content)
+        self.hosts[0].exec(f"etcdctl put {CONSTANT_KEY} {CONSTANT_VALUE}")
         for _ in range(2):  # so that one is left if the newest is damaged
             product.run_ok("snapshot-backup")
         run_on_hosts(self.hosts, LabHost.power_cut)

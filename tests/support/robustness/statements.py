@@ -119,6 +119,9 @@ def check_rebuilt_member_verdict(report: Document, truth: Truth) -> None:
     is_contained = snapshot is not None and all(copy.contains(snapshot) for copy in other_copies)
     if report["previous_data_verdict"] == "different" and is_contained:
         raise Violation(Rule.LOST_IS_TRUE, f"the other members have the data of {previous_copy.name}")
+    other_values = {"", *(copy.constant_value for copy in other_copies)}
+    if report["previous_data_verdict"] == "equal" and previous_copy.constant_value not in other_values:
+        raise Violation(Rule.OUTVOTED_IS_NAMED, f"{previous_copy.name} has a changed value, and is called equal")
 
 
 def list_uncompared_writes(report: Document, truth: Truth) -> set[Write]:
@@ -139,6 +142,29 @@ def list_offered_sources(report: Document) -> list[str]:
     """Return the copies that check-cluster offers to restore as an alternative."""
     sources = [find_source(shlex.split(step["command"])) for step in report["alternatives"]]
     return [source for source in sources if source]
+
+
+def list_reminded_snapshots(report: Document, truth: Truth) -> list[str]:
+    """Return the snapshots of which check-cluster says that they were outvoted."""
+    reminders = " ".join(finding["text"] for finding in report["findings"] if "outvoted" in finding["text"])
+    return [snapshot.name for snapshot in truth.start.snapshots if snapshot.name in reminders]
+
+
+def check_outvoted_data(report: Document, outvoted_ids: Collection[str], truth: Truth) -> None:
+    """Check what check-cluster says about snapshots that were outvoted, and about which nobody has decided."""
+    offered_ids = list_offered_sources(report)
+    reminded_ids = list_reminded_snapshots(report, truth)
+    for snapshot in truth.start.snapshots:
+        if snapshot.name not in outvoted_ids or any(copy.contains(snapshot) for copy in truth.member_copies):
+            continue
+        if report["ok"] and STORE not in truth.unreachable and snapshot.name not in reminded_ids:
+            raise Violation(Rule.OUTVOTED_IS_NAMED, f"nothing reminds of {snapshot.name}")
+        if snapshot.name not in offered_ids:
+            continue
+        if later_ids := set(offered_ids[offered_ids.index(snapshot.name) :]).difference(outvoted_ids):
+            raise Violation(Rule.OUTVOTED_IS_NAMED, f"{snapshot.name} is offered before {min(later_ids)}")
+        if any(snapshot.name in step["command"] and "OUTVOTED" not in step["text"] for step in report["alternatives"]):
+            raise Violation(Rule.OUTVOTED_IS_NAMED, f"{snapshot.name} is offered without a mark")
 
 
 def check_missing_data(report: Document, truth: Truth) -> None:

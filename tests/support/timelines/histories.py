@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import count
 from typing import Any, NamedTuple
 
 from tasks.config.snapshots import RetentionSettings
-from tasks.etcd.members import HashKV
-from tasks.snapshots.catalog.inventory import (
-    find_snapshots_that_heads_need,
-    list_stored_copies,
-    select_hashes_to_compare,
-)
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.host_copies import RunningMembers
+from tasks.copies.inventory import Inventory
+from tasks.copies.missing_data import MissingData, compare_backup_with_earlier_ones, compare_serving_cluster
+from tasks.copies.retention import assess_snapshots
+from tasks.copies.retention_rules import decide_retention
+from tasks.copies.stored_copies import list_stored_copies
+from tasks.copies.survey import CopySurvey
+from tasks.etcd.members import HashKV, MemberStatus
+from tasks.run import Run
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.prune import make_retention_candidate
-from tasks.snapshots.catalog.retention import decide_retention
 from tasks.snapshots.catalog.sidecars import VerificationStatus
-from tasks.timelines.inventory import Inventory
 from tasks.timelines.record import Timeline, TimelineSource, new_timeline
 from tests.support.config import etcd_specs
 from tests.support.snapshots.store_builder import NOW, make_manifest
@@ -40,6 +42,19 @@ class Data(NamedTuple):
     def hash_at(self, revision: int) -> int:
         """Stands for etcd's hash."""
         return zlib.crc32(repr(self.writes[:revision]).encode())
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ModelMembers(RunningMembers):
+    """Members that answer from a history."""
+
+    history: History
+
+    def read_hash(self, name: str, revision: int) -> HashKV | None:
+        return self.history.read_hash(revision)
+
+    def read_cluster_revision(self) -> int:
+        return self.history.revision
 
 
 @dataclass
@@ -77,6 +92,25 @@ class History:
         """The inventory of the store."""
         return list_stored_copies([self.catalog]).take_inventory(self.now)
 
+    @property
+    def revision(self) -> int:
+        """The cluster's revision."""
+        return len(self.data.writes)
+
+    def read_hash(self, revision: int) -> HashKV | None:
+        """Return the cluster's hash at a revision; None if it has none."""
+        has_hash = self.has_hashes and revision <= self.revision
+        return HashKV(revision, -1, self.data.hash_at(revision)) if has_hash else None
+
+    def check(self) -> MissingData | None:
+        """Compare the cluster with the store as check-cluster does; returns what it lacks."""
+        self.now += timedelta(minutes=1)
+        cluster_id, revision, time = self.data.cluster_id, self.revision, self.now.timestamp()
+        copy = DataCopy("a", "member", cluster_id, 0, revision, time, cluster_revision=revision, host="a")
+        status = MemberStatus("a", "", "1", "1", cluster_id, "3.7.4", 1, 1, None, 1, 1, 1, False, revision, ())
+        with self._survey(_ModelMembers(statuses={"a": status}, copies={"a": copy}, history=self)) as survey:
+            return compare_serving_cluster(survey).missing
+
     def write(self, amount: int) -> None:
         """Apply ``amount`` writes of clients."""
         new_writes = (next(self.numbers) for _ in range(amount))
@@ -101,10 +135,8 @@ class History:
             self.required_writes.clear()
         new_id = self._store(self.data, keys=1, is_confirmed=is_confirmed)
         self.required_writes.update(self.data.writes[1:])
-        for snapshot_id, expected in select_hashes_to_compare(self.inventory, new_id).items():
-            if self.data.hash_at(expected.revision) != expected.value:
-                split = VerificationStatus("stored", is_split=True)
-                self.entries[snapshot_id] = replace(self.entries[snapshot_id], verification=split)
+        with self._survey(RunningMembers()) as survey:
+            compare_backup_with_earlier_ones(survey, new_id, self.read_hash, lambda: self.revision)
         return new_id
 
     def back_up_without_quorum(self, lag: int) -> None:
@@ -125,15 +157,22 @@ class History:
     def prune(self, keep_every: int) -> None:
         """Prune with the default retention, and name all but every n-th snapshot for removal; protected ones stay."""
         named_ids = [snapshot_id for index, snapshot_id in enumerate(self.entries, 1) if index % keep_every]
-        candidates = [make_retention_candidate(entry) for entry in self.entries.values()]
-        removable = decide_retention(candidates, RetentionSettings(), self.now, named_ids).ids_to_remove[::-1]
-        needed_ids = find_snapshots_that_heads_need(self.catalog, removable, self.now)
-        for snapshot_id in set(removable) - needed_ids:
+        candidates = assess_snapshots(self.catalog, (), RetentionSettings(), self.now, named_ids)
+        for snapshot_id in decide_retention(candidates, RetentionSettings(), self.now, named_ids).ids_to_remove:
             del self.entries[snapshot_id]
 
     def writes_in(self, snapshot_ids: Collection[str]) -> set[int]:
         """Return the writes that any of these snapshots contains."""
         return {write for snapshot_id in snapshot_ids for write in self.contents[snapshot_id].writes}
+
+    @contextmanager
+    def _survey(self, members: RunningMembers) -> Iterator[CopySurvey]:
+        """A plan has its marks only in its catalog; they are taken from there."""
+        with Run() as run:
+            run.is_plan_only = True
+            survey = CopySurvey(_CLUSTER, [self.catalog], members)
+            yield survey
+        self.entries |= {entry.id: entry for entry in survey.catalogs[0].entries}
 
     def _new_timeline(self) -> Timeline:
         self.now += timedelta(minutes=1)

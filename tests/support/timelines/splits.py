@@ -6,7 +6,7 @@ import json
 import secrets
 import shlex
 import shutil
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -44,20 +44,20 @@ def start(hosts: Iterable[LabHost], serving: Iterable[LabHost]) -> None:
         host.exec("until etcdctl endpoint health; do sleep 0.2; done")
 
 
-def save_images(hosts: list[LabHost]) -> None:
+def save_images(hosts: list[LabHost], name: str = "image") -> None:
     """Stop all members, copy their data and state for :func:`reset_to_images`, and start them."""
     for host in hosts:
         host.exec("systemctl kill -s KILL etcd; systemctl stop etcd")
     for host in hosts:
-        host.exec(f"rm -rf /root/image; mkdir /root/image; cd /; cp -a --parents {IMAGE_PATHS} /root/image")
+        host.exec(f"rm -rf /root/{name}; mkdir /root/{name}; cd /; cp -a --parents {IMAGE_PATHS} /root/{name}")
     start(hosts, hosts)
 
 
-def reset_to_images(hosts: list[LabHost]) -> None:
+def reset_to_images(hosts: list[LabHost], name: str = "image") -> None:
     """Reset members to the copies of :func:`save_images`, and wait until they serve."""
     for host in hosts:
         host.exec(f"systemctl kill -s KILL etcd; systemctl stop etcd; cd /; rm -rf {IMAGE_PATHS}")
-        host.exec(f"cd /root/image; cp -a --parents {IMAGE_PATHS} /")
+        host.exec(f"cd /root/{name}; cp -a --parents {IMAGE_PATHS} /")
     start(hosts, hosts)
 
 
@@ -76,6 +76,18 @@ def check(cluster: RunningCluster, diagnosis: str, *options: str) -> dict[str, A
     result = cluster.product.run("check-cluster", *options)
     assert (result.json["diagnosis"], result.code) == (diagnosis, int(diagnosis != "healthy")), result.output
     return result.json
+
+
+def confirm_current_data(cluster: RunningCluster) -> dict[str, Any]:
+    """Decide that the cluster's data is right, after which it has to be healthy; returns the report of that backup."""
+    report = cluster.product.run_ok("snapshot-backup", "--accept", "current-data").json
+    check(cluster, "healthy", "--deep")
+    return report
+
+
+def list_snapshot_ids(cluster: RunningCluster) -> list[str]:
+    """Return the ids of the snapshots that have a manifest in the store."""
+    return [path.stem for path in cluster.product.store_dir.glob("*/manifests/*.json")]
 
 
 def list_keys_in_snapshot(cluster: RunningCluster, snapshot_id: str, prefix: str) -> list[str]:
@@ -99,15 +111,19 @@ def compact_history(host: LabHost) -> None:
     etcdctl(host, f"compact {read_revision(host)} --physical")
 
 
-def split_data(hosts: list[LabHost], name: str) -> int:
+def split_data(hosts: list[LabHost], name: str, before_reset: Callable[[], object] = lambda: None) -> int:
     """Reset two members while the third is cut off, and reconnect it; returns the first revision that differs.
 
     The third has the shorter log, so it gets the rest of theirs, and keeps its own ten writes. With a longer one, their
     leader would panic.
+
+    Args:
+        before_reset: Is called while all members have these ten writes.
     """
     save_images(hosts)
     first_revision = read_revision(hosts[0]) + 1
     write_keys(hosts[2], f"third-{name}", 10)
+    before_reset()
     term = read_status(hosts[2])["raftTerm"]
     hosts[2].partition_from(*hosts[:2])
 

@@ -11,10 +11,12 @@ from typing import Any, cast
 import pytest
 
 from tasks.advice.diagnoses import DIAGNOSES, diagnose
-from tasks.advice.evidence import DataDifference, Evidence, Membership, MissingData, NewestBackup
+from tasks.advice.evidence import DataDifference, Evidence, Membership, NewestBackup
 from tasks.advice.live import require_healthy_cluster
 from tasks.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
 from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.missing_data import MissingData
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable
 from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
 from tasks.etcd.members import HashKV, MemberListEntry
@@ -27,7 +29,6 @@ from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
 from tasks.next_steps import NextStep
 from tasks.preflight.probe import ListeningSocket
-from tasks.timelines.inventory import DataCopy
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_state_with_versions
 
 BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))

@@ -8,7 +8,7 @@ import pytest
 
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
-from tasks.advice.known_data import find_newest_backup
+from tasks.advice.newest_backup import find_newest_backup
 from tasks.checks.backups import newest_backup_finding
 from tasks.snapshots.format.signing import ensure_signing_key
 from tasks.snapshots.stores.directory import DirectoryStore

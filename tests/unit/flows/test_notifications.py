@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -24,6 +25,7 @@ from flows.restore_drill import restore_drill
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.snapshot_backup import snapshot_backup
 from flows.verify_snapshots import verify_snapshots
+from tasks.backup.earlier_backups import compare_new_backup
 from tasks.checks.interrupted_restore import report_interrupted_restore
 from tasks.config.load import load_cluster
 from tasks.config.snapshots import SigningSettings
@@ -31,7 +33,6 @@ from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.output.events import EVENT_NAME_PREFIX
 from tasks.plans.model import NoLock, Outcome, RunContext
 from tasks.restore.events import publish_start_and_failure
-from tasks.snapshots.capture.comparison import compare_new_backup
 from tasks.snapshots.format.signing import ensure_signing_key
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.ports import free_port
@@ -69,15 +70,17 @@ def fail_restore(_file: Path) -> None:
 
 
 def back_up_emptied_cluster(file: Path) -> None:
-    """The second backup has fewer keys, and an earlier revision."""
+    """The last backup lacks the writes of another cluster, and most keys of its own. No member is asked for that."""
     cluster, now = load_cluster(str(file)).cluster, datetime.now(UTC)
     cluster = replace(cluster, snapshots=cluster.snapshots.replace(signing=SigningSettings()))
     (file.parent / "backups").mkdir()
     store = DirectoryStore("local", file.parent / "backups", cluster.name)
     key = ensure_signing_key(cluster)
-    add_stored_snapshot(store, now - timedelta(hours=2), key=key, keys=5000)
-    manifest = add_stored_snapshot(store, now - timedelta(hours=1), key=key, keys=1, revision_min=2, revision_max=2)
-    compare_new_backup(cluster, {store.name: store}, manifest, lambda _revision: None)
+    add_backup = partial(add_stored_snapshot, store, key=key, revision_min=2, revision_max=2, etcd_cluster_id="2")
+    add_stored_snapshot(store, now - timedelta(hours=3), key=key)
+    add_backup(now - timedelta(hours=2), keys=5000)
+    manifest = add_backup(now - timedelta(hours=1), keys=1)
+    compare_new_backup(cluster, {store.name: store}, manifest, cluster.hosts[0])
 
 
 EVENT_SOURCES: dict[str, EventSource] = {

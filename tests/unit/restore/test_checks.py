@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from tasks.advice.known_data import HeadComparison
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Cluster, RestoreHooks
 from tasks.config.secrets import SecretRef
+from tasks.copies.missing_data import ClusterComparison
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.install.host_steps import pending_hooks_path, unstored_data_path
@@ -40,7 +40,7 @@ NEWEST, NAMED = SnapshotChoice(), SnapshotChoice(SNAPSHOT)
 def _ask_no_host(monkeypatch: pytest.MonkeyPatch) -> None:
     """These hosts exist only as facts."""
     monkeypatch.setattr("tasks.advice.live.probe_members", lambda *_: {})
-    monkeypatch.setattr("tasks.advice.live.compare_with_heads", lambda *_: HeadComparison())
+    monkeypatch.setattr("tasks.advice.live.compare_with_heads", lambda *_: ClusterComparison())
 
 
 def refused_with(message: str) -> AbstractContextManager[object]:

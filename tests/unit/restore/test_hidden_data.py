@@ -15,6 +15,7 @@ import pytest
 from tasks.config.cluster import Cluster
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import S3Settings, SigningSettings, StoreSettings
+from tasks.copies.latest import find_stored_state
 from tasks.errors import PkiError, Refused, StoreCorrupt, StoreError, StoreMissing
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.pki.certificates import private_key_to_pem
@@ -22,7 +23,6 @@ from tasks.restore.fetch_source import fetch_source
 from tasks.restore.model import SnapshotChoice
 from tasks.snapshots.capture.member import SnapshotCapture
 from tasks.snapshots.capture.upload import BackupRequest, UploadTarget, describe_emptied_store, store_snapshot
-from tasks.snapshots.catalog.latest import find_stored_state
 from tasks.snapshots.catalog.repository import open_cluster_stores, open_repository, read_repository
 from tasks.snapshots.format.manifest import manifest_key, new_snapshot_id
 from tasks.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key

@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
+from tasks.backup.snapshot_removal import resolve_snapshot_names
+from tasks.copies.latest import find_snapshot
 from tasks.errors import InputError, Refused
 from tasks.snapshots.capture.member import SnapshotCapture, build_source_facts
 from tasks.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
-from tasks.snapshots.catalog.prune import resolve_snapshot_names
+from tasks.snapshots.catalog.find import find_skipped_newer_snapshots
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.sidecars import (
     VerifiedContents,

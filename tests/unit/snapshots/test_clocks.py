@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from tasks.backup.pruning import choose_retention_time
+from tasks.backup.snapshot_removal import review_retention
 from tasks.config.snapshots import RetentionSettings
+from tasks.copies.latest import find_snapshot
 from tasks.errors import Refused
-from tasks.snapshots.catalog.find import find_skipped_newer_snapshots, find_snapshot
+from tasks.snapshots.catalog.find import find_skipped_newer_snapshots
 from tasks.snapshots.catalog.listing import find_recoverable_snapshots
-from tasks.snapshots.catalog.prune import review_retention
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog
@@ -38,9 +39,9 @@ def test_latest_goes_by_revision_while_one_is_from_the_future(store: DirectorySt
 def test_latest_is_refused_if_revisions_are_of_different_clusters(store: DirectoryStore) -> None:
     future_snapshot = add_stored_snapshot(store, NOW + 5 * HOUR, revision_min=1000, revision_max=1000)
     restored = add_stored_snapshot(store, NOW, etcd_cluster_id="0123456789abcdef", revision_min=2000, revision_max=2000)
-    with pytest.raises(Refused, match=f"it is unclear which snapshot is the latest.*{future_snapshot.id}") as excinfo:
+    with pytest.raises(Refused, match="it is unclear which snapshot is the latest") as excinfo:
         find_snapshot([read_store_catalog(store)], "latest", now=NOW)
-    assert "give the id" in str(excinfo.value.remedy)
+    assert all(snapshot.id in str(excinfo.value.remedy) for snapshot in (future_snapshot, restored))
     assert find_snapshot([read_store_catalog(store)], restored.id, now=NOW).manifest == restored
 
 

@@ -14,11 +14,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from tasks.copies.latest import find_snapshot
 from tasks.errors import StoreError, StoreUnavailable
 from tasks.snapshots.capture import fanout, pipeline
 from tasks.snapshots.capture.member import SnapshotCapture
 from tasks.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.snapshots.catalog.find import find_snapshot
 from tasks.snapshots.catalog.repository import read_repository
 from tasks.snapshots.format.manifest import new_snapshot_id
 from tasks.snapshots.stores import directory

@@ -11,12 +11,7 @@ from typing import Any
 import pytest
 
 from tasks.backup.pruning import apply_retention, review_stores
-from tasks.config.cluster import Cluster
-from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
-from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
-from tasks.plans.model import Plan
-from tasks.snapshots.catalog.find import find_snapshot, summarize_catalog
-from tasks.snapshots.catalog.prune import (
+from tasks.backup.snapshot_removal import (
     MAX_CAPTURE_DURATION,
     RetentionReview,
     apply_prune_step,
@@ -24,6 +19,12 @@ from tasks.snapshots.catalog.prune import (
     resolve_snapshot_names,
     review_retention,
 )
+from tasks.config.cluster import Cluster
+from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
+from tasks.copies.latest import find_snapshot
+from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
+from tasks.plans.model import Plan
+from tasks.snapshots.catalog.find import summarize_catalog
 from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.base import ObjectInfo

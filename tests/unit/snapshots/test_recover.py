@@ -13,17 +13,13 @@ from typing import Any
 import pytest
 
 from deployments.cli.ssh_config import read_configured_login
+from tasks.backup.bundle_search import find_recovery_bundle
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.config.values import PathContext
 from tasks.errors import InputError, ManifestError, Refused
 from tasks.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
-from tasks.snapshots.catalog.recovery_bundle import (
-    CLIENT_CERTIFICATE_FILES,
-    RecoveryBundle,
-    find_recovery_bundle,
-    recovery_bundle_key,
-)
+from tasks.snapshots.catalog.recovery_bundle import CLIENT_CERTIFICATE_FILES, RecoveryBundle, recovery_bundle_key
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.format.signing import SigningKey, format_public_key

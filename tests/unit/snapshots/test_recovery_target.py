@@ -18,11 +18,12 @@ from tasks.backup.segment_writer import (
     find_resume_point,
     merge_and_verify_segments,
 )
+from tasks.backup.snapshot_removal import review_retention
 from tasks.config.snapshots import RetentionSettings
+from tasks.copies.latest import find_snapshot
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
-from tasks.snapshots.catalog.find import describe_rebuilt_state, find_snapshot
+from tasks.snapshots.catalog.find import describe_rebuilt_state
 from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.prune import review_retention
 from tasks.snapshots.catalog.recovery_target import (
     find_base_snapshot_ids,
     find_recovery_windows,

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from tasks.backup.snapshot_removal import find_expired_segments, review_retention
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.prune import find_expired_segments, review_retention
 from tasks.snapshots.catalog.recovery_target import (
     find_base_snapshot_ids,
     find_recovery_windows,

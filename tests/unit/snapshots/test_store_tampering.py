@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from tasks.copies.latest import find_latest_stored_state, stale_backup_error
 from tasks.errors import ManifestError, Refused, StoreError, StoreMissing
 from tasks.snapshots.catalog.find import lost_snapshots_remedy
-from tasks.snapshots.catalog.latest import find_latest_stored_state, stale_backup_error
 from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.segments import encode_segment, parse_segment_listing, read_segment
 from tasks.snapshots.download.store_copy import copy_signed_objects, copy_snapshot

@@ -10,7 +10,6 @@ import pytest
 from flows.reports.restore import LossModel
 from tasks.output.blocks import LabelledLines
 from tasks.output.plain import format_plain
-from tasks.timelines.inventory import DataCopy
 from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy, describe_loss
 from tasks.timelines.loss_summary import summarize_loss
 from tests.support.robustness.printed_text import check_text
@@ -19,7 +18,6 @@ HOSTS = ("a", "b", "c")
 UNKNOWN = "UNKNOWN whether {} had writes that the restored data lacks: {}"
 CRASH_CAVEAT = "if the members have crashed together, their very last write may be in no copy"
 NOT_COMPARED = "the data of {} is not newer than the restored data, but could not be compared with it by hash; {}"
-BACKUP = DataCopy("b1", "backup", "c1", 1, 20, 0.0)
 RESET = "the data may lack writes of a backup, as after a reset; nothing shows what was written after snapshot b1"
 
 
@@ -109,15 +107,15 @@ REPORTS = {
         ],
     ),
     "all members are behind the backup": (
-        compare(*(member(host, 5) for host in HOSTS), backups=(ServedBackup(BACKUP),)),
+        compare(*(member(host, 5) for host in HOSTS), backups=(ServedBackup("b1", 20),)),
         ["the restored data has all writes that were found on a, b, c", UNKNOWN.format("a, b, c", RESET)],
     ),
     "a majority is behind the backup": (
-        compare(member("a", 5), member("b", 5), member("c"), backups=(ServedBackup(BACKUP, frozenset("c")),)),
+        compare(member("a", 5), member("b", 5), member("c"), backups=(ServedBackup("b1", 20, frozenset("c")),)),
         ["the restored data has all writes that were found on a, b, c", UNKNOWN.format("a, b", RESET)],
     ),
     "a minority is behind the backup": (
-        compare(member("a", 5), member("b"), member("c"), backups=(ServedBackup(BACKUP, frozenset("bc")),)),
+        compare(member("a", 5), member("b"), member("c"), backups=(ServedBackup("b1", 20, frozenset("bc")),)),
         ["nothing was lost: the restored data has all writes of a, b, c"],
     ),
 }

@@ -12,34 +12,28 @@ from dataclasses import dataclass, replace
 from datetime import MAXYEAR, datetime, timedelta
 
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
+from tasks.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
+from tasks.copies.retention_rules import RetentionDecision, RetentionDecisions, decide_retention
 from tasks.errors import InputError, Refused
 from tasks.messages import Command, Message, Options, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size, format_time, plural
 from tasks.overrides import Override
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
+from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.find import (
     build_store_copy_command,
     describe_lost_snapshots,
     lost_snapshots_remedy,
 )
-from tasks.snapshots.catalog.inventory import find_snapshots_that_heads_need, list_stored_copies
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
-from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids, find_segments_before_base
-from tasks.snapshots.catalog.retention import (
-    RetentionCandidate,
-    RetentionDecision,
-    RetentionDecisions,
-    decide_retention,
-    is_future_dated,
-)
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.recovery_target import find_segments_before_base
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.catalog.sidecars import sidecar_key_prefix
 from tasks.snapshots.format.manifest import (
     check_name_unambiguous,
     manifest_key,
-    parse_snapshot_id_time,
     shorten_snapshot_id,
 )
 from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore
@@ -72,6 +66,7 @@ class RetentionReview:
     # Objects without a manifest that are old enough to remove, by the snapshot's id
     orphans: dict[str, tuple[ObjectInfo, ...]]
     reviewed_at: datetime
+    may_expire_changes: bool = True
 
     @property
     def store(self) -> str:
@@ -84,28 +79,32 @@ class RetentionReview:
 
 
 def review_retention(
-    store: SnapshotStore, catalog: Catalog, settings: RetentionSettings, now: datetime, named: Collection[str] = ()
+    store: SnapshotStore,
+    catalog: Catalog,
+    settings: RetentionSettings,
+    now: datetime,
+    named: Collection[str] = (),
+    other_catalogs: Sequence[Catalog] = (),
 ) -> RetentionReview:
     """Decide which snapshots of a store to remove. Checks the locks of these only, with one request per object.
 
     Args:
         named: Ids that the operator wants to remove; those that are not in this store are ignored.
+        other_catalogs: Of the other stores that could be read.
 
     Raises:
-        Refused: A named snapshot must never be removed: it is the newest, one of the newest verified ones, or pinned.
+        Refused: A named snapshot must not be removed; see :mod:`tasks.copies.retention`.
         StoreError: The store failed.
     """
-    candidates = _retention_candidates(catalog)
-    oldest_first = decide_retention(candidates, settings, now, named).ids_to_remove[::-1]
-    needed_ids = find_snapshots_that_heads_need(catalog, oldest_first, now)
-    candidates = [replace(candidate, is_needed_by_heads=candidate.id in needed_ids) for candidate in candidates]
+    candidates = assess_snapshots(catalog, other_catalogs, settings, now, named)
     preliminary = decide_retention(candidates, settings, now, named)
     _check_named_snapshots_removable(catalog, preliminary, named)
     locks = {snapshot_id: _find_lock_expiry(store, catalog, snapshot_id) for snapshot_id in preliminary.ids_to_remove}
     decisions = decide_retention(
         [replace(candidate, locked_until=locks.get(candidate.id)) for candidate in candidates], settings, now, named
     )
-    return RetentionReview(catalog, decisions, _find_old_orphans(store, catalog, now), now)
+    orphans = _find_old_orphans(store, catalog, now)
+    return RetentionReview(catalog, decisions, orphans, now, may_expire_changes(catalog, other_catalogs, now))
 
 
 def resolve_snapshot_names(catalogs: Iterable[Catalog], names: Collection[str]) -> list[str]:
@@ -116,7 +115,7 @@ def resolve_snapshot_names(catalogs: Iterable[Catalog], names: Collection[str]) 
     Raises:
         InputError: No store has one of them, or a name matches several.
     """
-    known_ids = sorted({candidate.id for catalog in catalogs for candidate in _retention_candidates(catalog)})
+    known_ids = sorted({candidate.id for catalog in catalogs for candidate in list_retention_candidates(catalog)})
     named_ids = []
     for name in names:
         ids = [snapshot_id for snapshot_id in known_ids if name in (snapshot_id, shorten_snapshot_id(snapshot_id))]
@@ -142,7 +141,7 @@ def find_valid_copies_of_damaged(catalogs: Iterable[Catalog], named: Collection[
     copies = [
         (catalog.store, candidate)
         for catalog in catalogs
-        for candidate in _retention_candidates(catalog)
+        for candidate in list_retention_candidates(catalog)
         if candidate.id in named
     ]
     invalid_ids = {candidate.id for _, candidate in copies if candidate.invalid_reason}
@@ -170,7 +169,9 @@ def plan_prune(
         _orphan_removal_step(review, snapshot_id) for review in reviews for snapshot_id in sorted(review.orphans)
     ]
     expired = [
-        (review, find_expired_segments(review.catalog, changes, review.reviewed_at)) for review in reviews if changes
+        (review, find_expired_segments(review.catalog, changes, review.reviewed_at))
+        for review in reviews
+        if changes and review.may_expire_changes
     ]
     phases = [
         _removal_phase("remove snapshots", tuple(removals)),
@@ -241,47 +242,10 @@ def apply_prune_step(store: SnapshotStore, step: Step) -> bool:
 
 def find_expired_segments(catalog: Catalog, settings: ContinuousBackupSettings, now: datetime) -> list[ChangeSegment]:
     """Return the segments that are too old to keep. If continuous backup is off, only their age counts."""
-    if len(list_stored_copies([catalog]).take_inventory(now).heads) > 1:
-        return []  # the last changes of an abandoned history may be a head
     keep_seconds = settings.keep.total_seconds()
     if settings.interval:
         return find_segments_before_base(catalog, keep_seconds, now.timestamp())
     return [segment for segment in catalog.segments if segment.ended < now.timestamp() - keep_seconds]
-
-
-def _retention_candidates(catalog: Catalog) -> list[RetentionCandidate]:
-    base_ids = find_base_snapshot_ids(catalog)
-    entries = [make_retention_candidate(entry, base=entry.id in base_ids) for entry in catalog.entries]
-    return entries + [_candidate_for_ignored_manifest(catalog, ignored) for ignored in catalog.ignored if ignored.id]
-
-
-def make_retention_candidate(entry: CatalogEntry, *, base: bool = False) -> RetentionCandidate:
-    """Convert a catalog entry for retention; ``base`` is whether stored changes need the snapshot."""
-    return RetentionCandidate(
-        entry.id,
-        entry.taken_at,
-        entry.kind,
-        entry.verified,
-        entry.invalid_reason,
-        entry.pinned,
-        lineage=entry.manifest.etcd_cluster_id,
-        revision=entry.manifest.revision_min,
-        has_reason=bool(entry.manifest.reason),
-        is_base_snapshot=base,
-    )
-
-
-def _candidate_for_ignored_manifest(catalog: Catalog, ignored: IgnoredManifest) -> RetentionCandidate:
-    """A snapshot whose manifest is ignored can only be removed by its id. Any pin counts: its unpin was not read."""
-    pin_prefix = f"{sidecar_key_prefix(ignored.id)}pin-"
-    pinned = any(entry.key.startswith(pin_prefix) for entry in catalog.objects.get(ignored.id, ()))
-    return RetentionCandidate(
-        ignored.id,
-        parse_snapshot_id_time(ignored.id),
-        "manual",
-        invalid_reason="its manifest can't be used",
-        pinned=pinned,
-    )
 
 
 def _check_named_snapshots_removable(catalog: Catalog, decisions: RetentionDecisions, named: Collection[str]) -> None:
@@ -290,7 +254,7 @@ def _check_named_snapshots_removable(catalog: Catalog, decisions: RetentionDecis
             remedy: str | Message = (
                 "unpin it first" if decision.candidate.pinned else "take or verify a newer one first"
             )
-            if decision.candidate.is_needed_by_heads:
+            if decision.candidate.inventory_reason:
                 confirmation = Command("snapshot-backup", "--accept", Override.CURRENT_DATA)
                 remedy = Message("if the cluster's data is right, confirm that first: ", confirmation)
             raise Refused(

@@ -2,40 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from tasks.timelines.inventory import EMPTY_REVISION, DataCopy, DataHash, Inventory
-from tasks.timelines.record import Timeline
-
-#: Returns the hash of one copy's data at a revision; None if it has no such revision, or can't be asked.
-HashReader = Callable[[int], DataHash | None]
+from tasks.copies.containment import Containment, are_comparable
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.hash_readers import HashReader
+from tasks.copies.inventory import Inventory
+from tasks.timelines.record import EMPTY_REVISION, Timeline
 
 
 class CommonRevision(NamedTuple):
     """The last revision of a copy whose writes are all in another one; 0 if that is unknown.
 
     Args:
-        is_assumed: Whether it follows only from revisions and times. It is then too high if the history was split
-            unnoticed, for example by a reset of machines to images.
+        containment: Whether the other copy contains the state at that revision, or only presumably does.
     """
 
     revision: int
-    is_assumed: bool = False
-
-
-def read_comparable_hash(read_hash: HashReader, revision: int, own_hash: DataHash | None) -> DataHash | None:
-    """Read another copy's hash at a revision, in the form that ``own_hash`` has if there is a choice.
-
-    For the revision of its last compaction, a member answers with the hash from before that. An idle cluster stays at
-    that revision, and 0 asks for a new hash of it (source: hashStorage.HashByRev).
-    """
-    other_hash = read_hash(revision)
-    if own_hash and other_hash and other_hash.compact_revision < own_hash.compact_revision == revision:
-        newest_hash = read_hash(0)
-        if newest_hash and newest_hash.revision == revision:
-            return newest_hash
-    return other_hash
+    containment: Containment = Containment.CONTAINS
 
 
 def search_common_revision(read_hash: HashReader, read_other_hash: HashReader, highest: int) -> int | None:
@@ -51,9 +36,7 @@ def search_common_revision(read_hash: HashReader, read_other_hash: HashReader, h
     def is_equal_at(revision: int) -> bool | None:
         data_hash = read_hash(revision)
         other_hash = read_other_hash(revision) if data_hash else None
-        if data_hash is None or other_hash is None or data_hash.compact_revision != other_hash.compact_revision:
-            return None
-        return data_hash.value == other_hash.value
+        return data_hash == other_hash if are_comparable(data_hash, other_hash) else None
 
     is_equal, highest_hash = is_equal_at(highest), read_hash(highest)
     if is_equal is None or highest_hash is None:
@@ -72,28 +55,6 @@ def search_common_revision(read_hash: HashReader, read_other_hash: HashReader, h
     return common if is_equal_at(common) else 0
 
 
-def group_by_history(copies: Iterable[DataCopy], readers: Mapping[str, HashReader]) -> list[list[DataCopy]]:
-    """Group the running members of which nothing shows that their data differs; in each group, the newest is first.
-
-    Args:
-        readers: By the name of the copy.
-    """
-
-    def contains(newest: DataCopy, copy: DataCopy) -> bool:
-        if newest.cluster_id != copy.cluster_id or newest.is_split or copy.is_split:
-            return False
-        data_hash = readers[copy.name](copy.revision)
-        return data_hash is None or not data_hash.contradicts(readers[newest.name](copy.revision))
-
-    groups = list[list[DataCopy]]()
-    for copy in sorted(copies, key=lambda copy: (-copy.revision, copy.name)):
-        if group := next((group for group in groups if contains(group[0], copy)), None):
-            group.append(copy)
-        else:
-            groups.append([copy])
-    return groups
-
-
 class _State(NamedTuple):
     """A revision in a history, which is represented by the copy that contains all others."""
 
@@ -108,8 +69,8 @@ def infer_common_revision(
 ) -> CommonRevision:
     """Return the last revision of a copy whose writes are all in the source, according to the inventory.
 
-    This is for copies whose hashes can't be compared, such as those of different timelines. The result is an
-    assumption, unless the records of restores lead from both to the very same copy.
+    This is for copies whose hashes can't be compared, such as those of different timelines. The result is a
+    presumption, unless the records of restores lead from both to the very same copy.
 
     Args:
         timelines: The known records, by number; they say what each timeline was restored from.
@@ -126,7 +87,8 @@ def infer_common_revision(
         revision = min(state.revision, source_state.revision)
         if later_state and revision == state.revision:
             revision = timelines[later_state.timeline].first_revision or revision
-        return CommonRevision(revision, is_assumed=state.name != source_state.name)
+        is_same_snapshot = state.name == source_state.name
+        return CommonRevision(revision, Containment.CONTAINS if is_same_snapshot else Containment.PRESUMABLY_CONTAINS)
     return CommonRevision(0)
 
 
@@ -138,19 +100,6 @@ def may_have_branched_off(copy: DataCopy, snapshot: DataCopy) -> bool:
     is_unread = not copy.revision
     is_behind = copy.timeline == snapshot.timeline and copy.revision < snapshot.revision
     return is_behind and (is_unread or copy.time > snapshot.time)
-
-
-def has_snapshot_data(copy: DataCopy, read_hash: HashReader, snapshot: DataCopy, inventory: Inventory) -> bool:
-    """Whether a member's data has all writes of a snapshot: by its hash if possible, otherwise by the inventory."""
-    if copy.revision < snapshot.revision:
-        return False
-    own_hash = read_hash(snapshot.hash.revision) if snapshot.hash else None
-    if own_hash and snapshot.hash and own_hash.compact_revision == snapshot.hash.compact_revision:
-        return own_hash == snapshot.hash
-    listed_copy, listed_snapshot = inventory.find(copy.name), inventory.find_state(snapshot.name)
-    if listed_copy is None or listed_snapshot is None:
-        return False
-    return inventory.containers[listed_copy] == inventory.containers[listed_snapshot]
 
 
 def _trace_origins(

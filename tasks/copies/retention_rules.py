@@ -1,9 +1,9 @@
-"""Decide which snapshots of one store to keep, and how old the newest may be. Pure functions: no clock, no store.
+"""The rules by which snapshots are kept, by their number and age; :mod:`.retention` applies them to a store. Pure.
 
 There are three kinds of rules, the strongest first:
 
 1. **Never removed, whatever the settings are**: the newest snapshot, the newest ``min_verified`` verified ones,
-   pinned ones, and those without which the inventory would have other heads.
+   pinned ones, and those that the inventory needs (:mod:`.retention`).
 2. **Removed only by id, never automatically**: invalid snapshots (a damaged manifest, missing data, an untrusted
    signature, a failed verification) and imported ones. If invalid snapshots counted as backups, a forger or a bad disk
    could push out valid ones; if they were removed, that could destroy the last trace of an intrusion, or the last data
@@ -11,7 +11,7 @@ There are three kinds of rules, the strongest first:
 3. **Kept while a rule needs them**: the last N, one for each of the last hours, days, weeks and months (these are kept
    one more day, since a restore may be planned with them). Safety snapshots, taken before a restore, are kept for
    :data:`SAFETY_SNAPSHOT_KEEP_DAYS`; they count for no other rule, since a few attempts at a restore would otherwise
-   push out scheduled snapshots. The last snapshot before the cluster was restored or re-created is kept until
+   push out scheduled snapshots. The last backup before the cluster was restored or re-created is kept until
    :data:`SAFETY_SNAPSHOT_KEEP_DAYS` after the next restore or re-creation: if the cluster was started empty, it is the
    last one with its data. A manual backup that was given a reason is kept for as long as a safety snapshot: someone
    wants this very state, which no later backup replaces.
@@ -19,8 +19,8 @@ There are three kinds of rules, the strongest first:
 ``max_age`` overrides rule 3, and rule 2 for imported snapshots, but never rule 1.
 
 While a valid snapshot is **dated in the future**, a clock was or is wrong, and neither age nor order can be trusted:
-newer backups would look older than it, and would be removed immediately. So snapshots are removed only by id. Two
-snapshots count as the newest then: the newest that is not dated in the future, and the one with the highest revision.
+newer backups would look older than it, and would be removed immediately. So snapshots are removed only by id. The
+newest is then the newest that is not dated in the future; the one with the highest revision is a head, and stays, too.
 
 **The rules for hours, days, weeks and months** (UTC; weeks start on Monday, ISO 8601):
 
@@ -35,59 +35,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from itertools import islice, pairwise
 from typing import Literal
 
-from cronsim import CronSim, CronSimError
-
 from tasks.config.snapshots import RetentionSettings
-from tasks.errors import InputError
 from tasks.messages import Message, Options
 from tasks.output.units import format_duration, plural
+from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.format.manifest import IMPORTED_KINDS, SnapshotKind
-
-#: Clocks that are synchronized by NTP differ by less. A larger value would hide a wrong order of frequent backups.
-CLOCK_SKEW_TOLERANCE = timedelta(minutes=10)
-
-
-def is_future_dated(taken_at: datetime, now: datetime) -> bool:
-    """Whether a time is in the future, so that a clock was wrong then, or is wrong now.
-
-    A snapshot's time is that of the machine that took it. While one is dated in the future, the newest by time may not
-    be the newest: snapshots taken since with a correct clock look older. For the same cluster id, etcd's revision only
-    grows, so it shows the order; across a restore, which creates a new id, nothing does. Times in the past are trusted.
-    """
-    return taken_at > now + CLOCK_SKEW_TOLERANCE
-
-
-#: A backup is overdue if it is late by half of the schedule's longest interval, and by at least ten minutes: a run has
-#: to wait for a worker, and takes some time.
-OVERDUE_MARGIN_RATIO, MIN_OVERDUE_MARGIN = 0.5, timedelta(minutes=10)
-#: Runs of a schedule that are checked for its longest interval: a week of hourly ones.
-_SAMPLED_RUNS = 170
-#: A fixed time, so that a schedule always gives the same result.
-_SAMPLE_START = datetime(2026, 1, 1, tzinfo=UTC)
-
-
-def max_backup_age_for_cron(cron: str) -> timedelta:
-    """Return the maximum time without a backup: the schedule's longest interval plus a margin.
-
-    Args:
-        cron: Five fields, UTC.
-
-    Raises:
-        InputError: The schedule is invalid.
-    """
-    try:
-        runs = list(islice(CronSim(cron, _SAMPLE_START), _SAMPLED_RUNS))
-    except CronSimError as error:
-        raise InputError(
-            f"{cron!r} is not a schedule: {error}", remedy="correct snapshots.schedule in the cluster file"
-        ) from None
-    longest = max((later - earlier for earlier, later in pairwise(runs)), default=timedelta(days=1))
-    return longest + max(longest * OVERDUE_MARGIN_RATIO, MIN_OVERDUE_MARGIN)
-
 
 #: How long to keep a safety snapshot: by then, daily work has shown whether the restore was the right one.
 SAFETY_SNAPSHOT_KEEP_DAYS = 30
@@ -112,11 +68,10 @@ class RetentionCandidate:
     invalid_reason: str = ""  # why it does not count as a backup; empty if it does
     pinned: bool = False
     locked_until: datetime | None = None  # the store refuses its removal until then (object lock), UTC
-    lineage: str = ""  # etcd's cluster id, within which revisions only grow
-    revision: int = 0  # lower bound of its revision
+    ends_history: bool = False  # whether the next backup does not contain it, as after a restore or a reset
     has_reason: bool = False  # whether the one who asked for it has said why
     is_base_snapshot: bool = False  # whether stored changes can't be restored without it
-    is_needed_by_heads: bool = False  # see tasks.snapshots.catalog.inventory.find_snapshots_that_heads_need
+    inventory_reason: str = ""  # why the inventory needs it; empty if it does not
 
     @property
     def is_regular_backup(self) -> bool:
@@ -193,9 +148,9 @@ def _protected_snapshots(
     """The snapshots that are never removed, and why."""
     reasons_by_id: KeepReasonsById = {}
     for group in (regular, [candidate for candidate in ordered if not candidate.invalid_reason]):
-        for candidate in _newest_candidates(group, now):
-            if candidate.id not in reasons_by_id:
-                reasons_by_id[candidate.id] = ["the newest"]
+        newest = next((candidate for candidate in group if not is_future_dated(candidate.taken_at, now)), None)
+        if newest:
+            reasons_by_id[newest.id] = ["the newest"]
     plausible_first = sorted(regular, key=lambda candidate: is_future_dated(candidate.taken_at, now))
     count = settings.min_verified
     verified_reason = "the newest verified" if count == 1 else f"one of the {count} newest verified"
@@ -204,18 +159,9 @@ def _protected_snapshots(
     for candidate in ordered:
         if candidate.pinned:
             reasons_by_id.setdefault(candidate.id, []).append("pinned")
-        if candidate.is_needed_by_heads:
-            reasons_by_id.setdefault(candidate.id, []).append("needed to keep, or to find, the newest data")
+        if candidate.inventory_reason:
+            reasons_by_id.setdefault(candidate.id, []).append(candidate.inventory_reason)
     return reasons_by_id
-
-
-def _newest_candidates(valid: Sequence[RetentionCandidate], now: datetime) -> list[RetentionCandidate]:
-    """The newest snapshot; two if a clock was wrong: by time, and by revision. ``valid`` has the newest first."""
-    past = [candidate for candidate in valid if not is_future_dated(candidate.taken_at, now)]
-    if len(past) == len(valid):
-        return past[:1]
-    same_lineage = [candidate for candidate in (*past, *valid) if candidate.lineage == valid[0].lineage]
-    return [*past[:1], max(same_lineage, key=lambda candidate: candidate.revision)]
 
 
 def _snapshots_kept_by_rules(
@@ -271,11 +217,7 @@ def _snapshots_around_restores(regular: Sequence[RetentionCandidate], now: datet
     cluster id is the same, only its lower revision shows what happened.
     """
     reasons_by_id: KeepReasonsById = {}
-    restores = (
-        (last, first)
-        for first, last in pairwise(regular)
-        if last.lineage != first.lineage or last.revision > first.revision
-    )
+    restores = ((last, first) for first, last in pairwise(regular) if last.ends_history)
     next_restore_at = now
     for last, first in restores:
         if now - next_restore_at <= timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS):

@@ -13,15 +13,14 @@ from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
 from tasks.config.snapshots import RetentionSettings
-from tasks.snapshots.catalog.retention import (
+from tasks.copies.retention_rules import (
     RETENTION_GRACE_PERIOD,
     SAFETY_SNAPSHOT_KEEP_DAYS,
     RetentionCandidate,
     RetentionDecisions,
     decide_retention,
-    is_future_dated,
-    max_backup_age_for_cron,
 )
+from tasks.snapshots.catalog.backup_age import is_future_dated, max_backup_age_for_cron
 from tasks.snapshots.format.manifest import SnapshotKind
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
@@ -63,8 +62,7 @@ def stores(draw: st.DrawFn) -> list[RetentionCandidate]:
             invalid_reason=draw(st.sampled_from([""] * 8 + ["damaged", "not signed"])),
             pinned=draw(st.integers(0, 9)) == 9,
             locked_until=draw(locks),
-            lineage=draw(st.sampled_from("aaaaab")),
-            revision=draw(st.integers(0, 2)),
+            ends_history=draw(st.integers(0, 3)) == 3,
         )
         for number, taken in enumerate(draw(st.lists(times, max_size=40)))
     ]
@@ -108,9 +106,7 @@ def test_the_newest_the_verified_and_the_pinned_are_never_removed(
     regular = [candidate for candidate in valid_candidates if candidate.kind in ("scheduled", "manual")]
     verified = [candidate for candidate in regular if candidate.verified]
     for group in filter(None, (valid_candidates, regular)):
-        if is_in_the_future(group[0]):  # then all are, and their revisions decide which one is the newest
-            assert {candidate.id for candidate in group} - removed
-        else:
+        if not is_in_the_future(group[0]):  # otherwise all are, and only the inventory knows the newest
             assert group[0].id not in removed
     assert not removed & {candidate.id for candidate in verified[: settings.min_verified]}
     assert not removed & {candidate.id for candidate in store if candidate.pinned}
@@ -176,9 +172,8 @@ def test_a_snapshot_that_is_removed_today_would_be_removed_later_too(
 def test_time_alone_removes_no_backup_when_there_is_no_max_age(
     store: list[RetentionCandidate], settings: RetentionSettings, wait: timedelta
 ) -> None:
-    common_fields = {"locked_until": None, "lineage": "", "revision": 0}
     unlocked_candidates = [
-        replace(candidate, **common_fields)  # type: ignore[arg-type]
+        replace(candidate, locked_until=None, ends_history=False)
         for candidate in store
         if candidate.kind != "safety" and not is_in_the_future(candidate)
     ]
@@ -347,34 +342,6 @@ def test_a_safety_snapshot_is_kept_for_a_month_regardless_of_other_rules(kind: s
     assert verdicts["s"] == verdict
 
 
-@pytest.mark.parametrize("lineage", ["a", "b"], ids=["same-cluster-id", "other-cluster-id"])
-@pytest.mark.parametrize("days", [1, 40])
-def test_backups_of_an_empty_cluster_do_not_push_out_the_last_one_with_data(lineage: str, days: int) -> None:
-    """All data was lost on Friday evening; the cluster was started empty, and its keys are restored days later."""
-    loss_time = NOW - timedelta(days=days)
-    old = [
-        candidate_at(f"{loss_time - timedelta(hours=n):%Y-%m-%d %H:%M}", lineage="a", revision=900 - n)
-        for n in (2, 8, 14)
-    ]
-    new = [
-        candidate_at(f"{loss_time + timedelta(hours=n):%Y-%m-%d %H:%M}", lineage=lineage, revision=n)
-        for n in range(1, 20)
-    ]
-    decisions = decide_retention([*old, *new], minimal_settings(last=12, daily=14), NOW)
-    assert old[0].id in decisions.ids_to_keep
-    second_decisions = decide_retention(
-        remaining_candidates([*old, *new], decisions), minimal_settings(last=12, daily=14), NOW + timedelta(days=20)
-    )
-    assert old[0].id in second_decisions.ids_to_keep
-    restored = [
-        candidate_at("2026-11-24 13:00", lineage="c", revision=1),
-        candidate_at("2026-11-24 14:00", lineage="d", revision=1),
-    ]
-    for wait, is_kept in ((0, True), (29, True), (31, False)):
-        later = decide_retention([*old, *new, *restored], minimal_settings(last=2), NOW + timedelta(days=wait))
-        assert (old[0].id in later.ids_to_keep) == is_kept, "it stays for a month after the first attempt to recover"
-
-
 def test_an_imported_snapshot_is_removed_only_by_max_age_or_id() -> None:
     old = candidate_at("2020-01-01 00:00", kind="imported", verified=True)
     store = [candidate_at("2026-11-24 01:00"), old]
@@ -391,7 +358,7 @@ SAFETY_TIME = timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS)
     [
         ({}, "remove"),
         ({"is_base_snapshot": True}, "keep"),
-        ({"is_needed_by_heads": True}, "keep"),
+        ({"inventory_reason": "it is a head"}, "keep"),
         ({"kind": "imported"}, "keep"),
         ({"kind": "salvaged"}, "keep"),
         ({"kind": "safety", "taken_at": NOW - SAFETY_TIME}, "keep"),
@@ -401,15 +368,6 @@ SAFETY_TIME = timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS)
 def test_an_old_snapshot_is_kept_only_while_something_needs_it(changes: dict[str, object], verdict: str) -> None:
     store = [candidate_at("2026-11-24 01:00"), candidate_at("2026-01-01 00:00", **changes)]
     assert [decision.verdict for decision in decide_retention(store, minimal_settings(), NOW).all] == ["keep", verdict]
-
-
-def test_the_snapshots_that_show_a_reset_with_the_same_cluster_id_are_kept() -> None:
-    """Without the first one afterwards, the revisions would grow again, and the next prune would remove the other."""
-    store = [
-        candidate_at(f"2026-11-2{day} 01:00", revision=revision) for day, revision in enumerate((70, 80, 2, 85, 90))
-    ]
-    kept_ids = decide_retention(store, minimal_settings(), NOW).ids_to_keep
-    assert [candidate.revision for candidate in store if candidate.id in kept_ids] == [80, 2, 90]
 
 
 @pytest.mark.parametrize(
@@ -457,8 +415,8 @@ def test_max_age_is_exact_to_the_second() -> None:
 
 def test_a_future_dated_snapshot_stops_all_automatic_removals() -> None:
     """A clock was five hours ahead: snapshots taken after its correction would look older, and be removed."""
-    first = candidate_at("2026-11-24 14:00", revision=7)
-    ahead, newest = candidate_at("2026-11-24 19:00", revision=8), candidate_at("2026-11-24 14:20", revision=9)
+    first = candidate_at("2026-11-24 14:00")
+    ahead, newest = candidate_at("2026-11-24 19:00"), candidate_at("2026-11-24 14:20")
     store = [first, ahead, newest]
     assert decide_retention(store, minimal_settings(max_age="1m"), NOW).ids_to_remove == ()
     decisions = decide_retention(store, minimal_settings(), NOW, [candidate.id for candidate in store])
@@ -467,17 +425,6 @@ def test_a_future_dated_snapshot_stops_all_automatic_removals() -> None:
         decision.reasons for decision in decide_retention(store, minimal_settings(), NOW).all if decision.id == first.id
     )
     assert str(reasons[0]).startswith(f"{ahead.id} is dated in the future")
-
-
-def test_the_highest_revision_is_kept_if_the_local_clock_is_behind() -> None:
-    store = [
-        candidate_at("2026-11-24 10:00", revision=1),
-        candidate_at("2026-11-25 10:00", revision=2),
-        candidate_at("2026-11-26 10:00", revision=3),
-    ]
-    assert decide_retention(store, minimal_settings(), NOW, [candidate.id for candidate in store]).ids_to_remove == (
-        store[1].id,
-    )
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Comparing the data to restore with the cluster's other copies (:mod:`tasks.timelines.loss`); changes nothing."""
+"""Which writes of the other copies the data to restore lacks; :mod:`tasks.timelines.loss` puts that into words."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from tasks.cluster.inventory import RunningMembers, read_running_members, take_inventory
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, StoreCorrupt
-from tasks.etcd.tasks import get_member_status
-from tasks.output.progress import ProgressMeter
-from tasks.snapshots.catalog.inventory import StoredCopies, list_stored_copies
-from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.download.fetch import VerifyingSnapshotReader
-from tasks.snapshots.verify.hashes import open_hash_reader, serve_database
-from tasks.timelines.history import (
+from tasks.copies.common_revision import (
     CommonRevision,
-    HashReader,
-    group_by_history,
-    has_snapshot_data,
     infer_common_revision,
     may_have_branched_off,
     search_common_revision,
 )
+from tasks.copies.containment import Containment, Purpose, compare_copies, contains, is_enough
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader, serve_database
+from tasks.copies.host_copies import RunningMembers, read_running_members
+from tasks.copies.inventory import Inventory
+from tasks.copies.stored_copies import StoredCopies
+from tasks.copies.survey import CopySurvey
+from tasks.errors import EtcdFlowsError, StoreCorrupt
+from tasks.etcd.tasks import get_member_status
+from tasks.output.progress import ProgressMeter
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.repository import open_cluster_stores
+from tasks.snapshots.download.fetch import VerifyingSnapshotReader
 from tasks.timelines.host_timelines import known_timeline_numbers
-from tasks.timelines.inventory import DataCopy, Inventory
 from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy
 from tasks.timelines.record import Timeline
 
@@ -72,20 +72,23 @@ class SourceComparer:
             inventory, self.timelines, (copy.name, copy.revision), (self.source.name, self.source.revision)
         )
 
-    def compare_heads(self, inventory: Inventory, stored: StoredCopies) -> Iterator[ComparedCopy]:
-        """Compare the heads that no member has: snapshots, and directories that a restore has prepared."""
+    def compare_heads(
+        self, heads: Iterable[DataCopy], inventory: Inventory, stored: StoredCopies
+    ) -> Iterator[ComparedCopy]:
+        """Compare those of the heads and outvoted copies that no member has: snapshots, and prepared directories."""
         source_copy = inventory.find_state(self.source.name)
-        for head in inventory.heads:
+        for head in heads:
             if head.kind in ("member", "directory") or head.name == self.source.name:
                 continue
             revision = head.revision
             if head.is_stored:  # under load, a manifest has only a range of revisions
                 revision = max(revision, stored.entries[head.name].manifest.revision_max)
             with open_hash_reader(None, head.hash) as read_hash:
-                common_revision, is_assumed = self.find_common_revision(head, read_hash, inventory)
-            if is_assumed and common_revision < revision and source_copy and may_have_branched_off(source_copy, head):
-                common_revision = 0
-            copy = ComparedCopy(head.name, "", head.timeline, revision, common_revision, head.name, "", is_assumed)
+                common = self.find_common_revision(head, read_hash, inventory)
+            is_presumed = not is_enough(common.containment, Purpose.SAY_NOTHING_LOST)
+            if is_presumed and common.revision < revision and source_copy and may_have_branched_off(source_copy, head):
+                common = common._replace(revision=0)
+            copy = to_compared_copy(replace(head, host="", revision=revision), common, head.name)
             # A snapshot is named as the place of writes only if they are lost; it is opened for that.
             yield replace(copy, snapshot=head.name) if head.is_stored and copy.has_lost_writes else copy
 
@@ -113,7 +116,10 @@ def compare_named_source(
     Directories of members that do not run are read only after the restore, which must not depend on them.
     """
     members = read_running_members(state.cluster, state, state.views)
-    inventory, stored = take_inventory(catalogs, members, state), list_stored_copies(catalogs)
+    survey = CopySurvey(state.cluster, catalogs, members, state)
+    survey.compare_members_with_stores()
+    survey.warn_about_recording_errors()
+    inventory, stored = survey.take_inventory(), survey.stored
     readers = members.create_hash_readers()
     if source.database is None and source.name in readers:
         source = _catch_up_with_member(source, members)
@@ -121,20 +127,19 @@ def compare_named_source(
     with open_source_comparer(state, source, stored, scratch) as comparer:
         if source.name in readers:
             comparer = replace(comparer, read_hash=readers[source.name])
-        for copies in group_by_history(members.copies.values(), readers):
-            common_revision = comparer.find_common_revision(copies[0], readers[copies[0].name], inventory)
-            for copy in copies:
-                is_verified = copy == copies[0] or _has_hash_of(
-                    readers[copies[0].name], readers[copy.name], copy.revision
-                )
-                own_revision = common_revision if is_verified else common_revision._replace(is_assumed=True)
-                compared.append(to_compared_copy(copy, own_revision, copies[0].name))
-        other_heads = [head for head in inventory.heads if not _is_on_member(head, readers.values())]
-        compared += comparer.compare_heads(replace(inventory, heads=tuple(other_heads)), stored)
+        for history in group_by_history(members.copies.values(), readers):
+            newest = history[0]
+            common = comparer.find_common_revision(newest, readers[newest.name], inventory)
+            for copy in history:
+                is_verified = contains(newest, copy, Purpose.SAY_NOTHING_LOST)
+                own_common = common if is_verified else common._replace(containment=Containment.PRESUMABLY_CONTAINS)
+                compared.append(to_compared_copy(copy, own_common, newest.name))
+        other_heads = [head for head in inventory.heads if not _is_on_member(head, members)]
+        compared += comparer.compare_heads([*other_heads, *inventory.outvoted], inventory, stored)
     unread = [
         UnreadCopy(copy.name, "not-read")
-        for copy in inventory.containers
-        if copy.kind == "directory" and copy not in inventory.superseded
+        for copy in inventory.undecided
+        if copy.kind == "directory" and not copy.is_left_behind
     ]
     damaged = [copy for copy in compared if _is_damaged_snapshot(state.cluster, catalogs, source, copy)]
     unread += [UnreadCopy(copy.name, "damaged") for copy in damaged]
@@ -144,10 +149,37 @@ def compare_named_source(
         holders = [
             copy.host
             for copy in members.copies.values()
-            if has_snapshot_data(copy, readers[copy.name], backup, inventory)
+            if has_backup_data(inventory.get(copy.name), readers[copy.name], backup)
         ]
-        backups.append(ServedBackup(backup, frozenset(holders)))
+        backups.append(ServedBackup(backup.name, backup.revision, frozenset(holders)))
     return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
+
+
+def group_by_history(copies: Iterable[DataCopy], readers: Mapping[str, HashReader]) -> list[list[DataCopy]]:
+    """Group the running members so that the first of each group contains the others, at least presumably.
+
+    Args:
+        readers: By the name of the copy.
+
+    Returns:
+        The copies, with the hashes that were read for that.
+    """
+    groups = list[list[DataCopy]]()
+    for member in sorted(copies, key=lambda copy: (-copy.revision, copy.name)):
+        copy = member.with_hashes(readers[member.name](member.revision)) if groups else member
+        for group in groups:
+            group[0] = add_hashes_for(group[0], readers[group[0].name], copy)
+            if contains(group[0], copy, Purpose.PASS_OVER):
+                group.append(copy)
+                break
+        else:
+            groups.append([copy])
+    return groups
+
+
+def has_backup_data(copy: DataCopy, read_hash: HashReader, backup: DataCopy) -> bool:
+    """Whether a member's data has all writes of a backup, at least presumably; both are from an inventory."""
+    return contains(add_hashes_for(copy, read_hash, backup), backup, Purpose.PASS_OVER)
 
 
 def _is_damaged_snapshot(
@@ -182,56 +214,54 @@ def _catch_up_with_member(source: RestoredState, members: RunningMembers) -> Res
     return replace(source, revision=get_member_status(members.addresses[copy.host]).revision)
 
 
-def _has_hash_of(read_hash: HashReader, read_other_hash: HashReader, revision: int) -> bool:
-    other_hash = read_other_hash(revision)
-    return other_hash is not None and other_hash == read_hash(revision)
-
-
-def _is_on_member(head: DataCopy, readers: Iterable[HashReader]) -> bool:
+def _is_on_member(head: DataCopy, members: RunningMembers) -> bool:
     """Whether a running member has the data of a snapshot, so that the statement about that member covers it."""
-    if head.hash is None or head.hash.revision != head.revision:
+    if not head.is_stored:
         return False
-    return any(read_hash(head.revision) == head.hash for read_hash in readers)
+    readers = members.create_hash_readers()
+    member_copies = (add_hashes_for(copy, readers[copy.name], head) for copy in members.copies.values())
+    return any(contains(copy, head, Purpose.SAY_NOTHING_LOST) for copy in member_copies)
 
 
 def to_compared_copy(copy: DataCopy, common: CommonRevision, history: str) -> ComparedCopy:
-    """Describe a member's data; see :class:`~tasks.timelines.loss.ComparedCopy` for the arguments."""
-    common_revision = min(common.revision, copy.revision)
+    """Describe a previous copy; see :class:`~tasks.timelines.loss.ComparedCopy` for the arguments."""
     return ComparedCopy(
-        copy.name, copy.host, copy.timeline, copy.revision, common_revision, history, is_assumed=common.is_assumed
+        copy.name,
+        copy.host,
+        copy.timeline,
+        copy.revision,
+        common_revision=min(common.revision, copy.revision),
+        history=history,
+        is_assumed=not is_enough(common.containment, Purpose.SAY_NOTHING_LOST),
+        is_outvoted=copy.is_outvoted,
     )
 
 
-def compare_only_head(
-    state: ClusterState,
-    inventory: Inventory,
-    head: DataCopy,
-    matching_names: Collection[str],
-    damaged_dirs: Collection[str],
-) -> DataComparison:
+def compare_only_head(state: ClusterState, inventory: Inventory, damaged_dirs: Collection[str]) -> DataComparison:
     """Describe the restore of the only head, which was compared with all copies that it contains. Pure.
 
     Args:
-        matching_names: The copies whose hashes it has. That it contains the others is an assumption.
         damaged_dirs: The directories that could not be read, as ``HOST:PATH``.
     """
-    copies = [copy for copy in inventory.contained_in(head) if copy.kind in ("member", "directory") and copy.revision]
+    (head,) = inventory.heads
+    on_hosts = [copy for copy in inventory.contained_in(head) if copy.kind in ("member", "directory")]
+    copies = [copy for copy in on_hosts if copy.revision and not copy.is_left_behind]
     unread = [UnreadCopy(name, "damaged") for name in damaged_dirs]
     unread += [UnreadCopy(copy.name, "no-log") for copy in copies if copy.lacks_log]
     other_hosts = {copy.host for copy in inventory.containers if copy.is_in_use}
     unread += [UnreadCopy(name, "outdated") for name in sorted(other_hosts - {copy.host for copy in copies})]
     compared = []
     for copy in copies:
-        is_assumed = copy != head and copy.name not in matching_names
-        history = copy.name if is_assumed else head.name
-        compared.append(to_compared_copy(copy, CommonRevision(copy.revision, is_assumed), history))
+        result = compare_copies(head, copy)
+        history = head.name if is_enough(result, Purpose.SAY_NOTHING_LOST) else copy.name
+        compared.append(to_compared_copy(copy, CommonRevision(copy.revision, result), history))
+    backups = []
     for backup in inventory.newest_backups:
-        if head.kind != "backup" and backup != head and backup.name not in matching_names:
-            compared.append(to_compared_copy(backup, CommonRevision(backup.revision, is_assumed=True), backup.name))
-    backups = [
-        ServedBackup(backup, frozenset(copy.host for copy in copies if copy.revision >= backup.revision))
-        for backup in inventory.newest_backups
-    ]
+        result = compare_copies(head, backup)
+        if head.kind != "backup" and not is_enough(result, Purpose.SAY_NOTHING_LOST):
+            compared.append(to_compared_copy(backup, CommonRevision(backup.revision, result), backup.name))
+        holders = frozenset(copy.host for copy in copies if contains(copy, backup, Purpose.PASS_OVER))
+        backups.append(ServedBackup(backup.name, backup.revision, holders))
     return _build_comparison(state, compared, unread, backups)
 
 

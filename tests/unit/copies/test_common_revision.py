@@ -6,16 +6,18 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.timelines.history import (
+from tasks.copies.common_revision import (
     CommonRevision,
-    HashReader,
-    group_by_history,
-    has_snapshot_data,
     infer_common_revision,
     may_have_branched_off,
     search_common_revision,
 )
-from tasks.timelines.inventory import DataCopy, DataHash, build_inventory
+from tasks.copies.containment import Containment
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.hash_readers import HashReader
+from tasks.copies.inventory import build_inventory
+from tasks.copies.restored_data import group_by_history, has_backup_data
+from tasks.etcd.members import HashKV
 from tasks.timelines.record import TimelineSource
 from tests.support.members.member_facts import CURRENT_TIMELINE
 
@@ -23,10 +25,10 @@ from tests.support.members.member_facts import CURRENT_TIMELINE
 def make_reader(writes: str, compacted: int = -1) -> HashReader:
     """Each letter is one revision, starting with 1."""
 
-    def read_hash(revision: int) -> DataHash | None:
+    def read_hash(revision: int) -> HashKV | None:
         if not compacted <= revision <= len(writes):
             return None
-        return DataHash(revision, compacted, int(writes[:revision], 36))
+        return HashKV(revision, compacted, int(writes[:revision], 36))
 
     return read_hash
 
@@ -57,6 +59,7 @@ def test_a_member_that_is_behind_has_the_same_history_unless_its_hash_differs() 
     assert [[copy.name for copy in group] for group in groups] == [["ahead", "behind"], ["other", "other, behind"]]
 
 
+PRESUMED = Containment.PRESUMABLY_CONTAINS
 ORIGIN = TimelineSource("snapshot", "origin", 1, 20)
 #: Timeline 2 was restored from the snapshot ``origin``.
 TIMELINES = {2: replace(CURRENT_TIMELINE, number=2, etcd_id="c2", source=ORIGIN, first_revision=1000)}
@@ -77,13 +80,13 @@ COPIES = {
 @pytest.mark.parametrize(
     ("copy", "source", "expected"),
     [
-        ("safety", "older", CommonRevision(10, is_assumed=True)),
-        ("older", "safety", CommonRevision(10, is_assumed=True)),
-        ("restored", "older", CommonRevision(10, is_assumed=True)),
+        ("safety", "older", CommonRevision(10, PRESUMED)),
+        ("older", "safety", CommonRevision(10, PRESUMED)),
+        ("restored", "older", CommonRevision(10, PRESUMED)),
         ("restored", "origin", CommonRevision(1000)),
-        ("restored", "safety", CommonRevision(1000, is_assumed=True)),
-        ("safety", "restored", CommonRevision(20, is_assumed=True)),
-        ("older", "restored", CommonRevision(10, is_assumed=True)),
+        ("restored", "safety", CommonRevision(1000, PRESUMED)),
+        ("safety", "restored", CommonRevision(20, PRESUMED)),
+        ("older", "restored", CommonRevision(10, PRESUMED)),
         ("origin", "restored", CommonRevision(20)),
         ("by hand", "origin", CommonRevision(0)),
         ("by hand", "restored", CommonRevision(0)),
@@ -115,7 +118,7 @@ def test_a_member_has_the_data_of_a_backup_by_its_hash_or_else_by_the_inventory(
     copy = DataCopy("a:/data", "directory", cluster_id, 1, len(writes), 2.0)
     inventory = build_inventory([backup, copy], (), 100.0)
     assert inventory.newest_backups == [backup]
-    assert has_snapshot_data(copy, make_reader(writes, compacted), backup, inventory) == expected
+    assert has_backup_data(copy, make_reader(writes, compacted), backup) == expected
 
 
 @pytest.mark.parametrize(

@@ -11,14 +11,15 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tasks.config.snapshots import RetentionSettings
+from tasks.copies.retention import assess_snapshots
+from tasks.copies.retention_rules import decide_retention
 from tasks.errors import InputError, StoreError
 from tasks.messages import Command, Message
 from tasks.output.units import format_size, plural
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
+from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.listing import find_deleted_changes, find_recoverable_snapshots, read_original_catalog
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.prune import make_retention_candidate
-from tasks.snapshots.catalog.retention import decide_retention, is_future_dated
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.format.manifest import manifest_key, shorten_snapshot_id
@@ -67,9 +68,9 @@ def find_snapshots_to_undelete(
         intact = [entry for entry in catalog.entries if not entry.invalid_reason]
         lost = find_recoverable_snapshots(catalog, originals)  # others dated in the future were removed for that reason
         recoverable = tuple(entry for entry in recoverable if entry in lost or not is_future_dated(entry.taken_at, now))
-        kept_ids = decide_retention(
-            [make_retention_candidate(entry) for entry in (*intact, *recoverable)], settings, now
-        ).ids_to_keep
+        entries = sorted((*intact, *recoverable), key=lambda entry: entry.taken_at, reverse=True)
+        candidates = assess_snapshots(replace(catalog, entries=tuple(entries), ignored=()), (), settings, now)
+        kept_ids = decide_retention(candidates, settings, now).ids_to_keep
         chosen = tuple(entry for entry in recoverable if entry.id in kept_ids)
     objects = {entry.id: tuple(info.key for info in originals.objects.get(entry.id, ())) for entry in chosen}
     if named:

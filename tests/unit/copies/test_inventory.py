@@ -11,8 +11,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from tasks.snapshots.catalog.inventory import list_stored_copies
-from tasks.timelines.inventory import CopyKind, DataCopy, DataHash, Decision, build_inventory, restore_decisions
+from tasks.copies.data_copy import CopyKind, DataCopy, Difference
+from tasks.copies.inventory import Decision, build_inventory, list_restore_decisions
+from tasks.copies.stored_copies import list_stored_copies
+from tasks.etcd.members import HashKV
 from tests.support.members.member_facts import CURRENT_TIMELINE
 from tests.support.timelines.histories import CREATION, History
 
@@ -29,6 +31,8 @@ def copy_on_host(name: str, revision: int, time: float, **changes: Any) -> DataC
 
 
 RESTORED: dict[str, Any] = {"cluster_id": "c2", "timeline": 2}
+OUTVOTED: dict[str, Any] = {"kind": "snapshot", "cluster_revision": None, "difference": Difference("outvoted")}
+LEFT: dict[str, Any] = {"is_left_behind": True, "known_since": 2}
 RESTORE = Decision(10, "c2")
 EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
     "a safety snapshot is newer than the backup": (
@@ -89,20 +93,27 @@ EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
     ),
     "but no copy of it is left": ([stored_copy("a", 27, 1, continued_by=frozenset({"c3"}))], [], "a"),
     "the hashes of one revision differ": (
-        [stored_copy("a", 27, 1, hash=DataHash(27, -1, 1)), stored_copy("b", 27, 2, hash=DataHash(27, -1, 2))],
+        [stored_copy("a", 27, 1, hash=HashKV(27, -1, 1)), stored_copy("b", 27, 2, hash=HashKV(27, -1, 2))],
         [],
         "b a",
     ),
     "a compaction changes the hash": (
-        [stored_copy("a", 27, 1, hash=DataHash(27, -1, 1)), stored_copy("b", 27, 2, hash=DataHash(27, 20, 2))],
+        [stored_copy("a", 27, 1, hash=HashKV(27, -1, 1)), stored_copy("b", 27, 2, hash=HashKV(27, 20, 2))],
         [],
         "b",
     ),
-    "a member has served on its own": ([stored_copy("a", 27, 1), copy_on_host("b", 80, 2, is_split=True)], [], "b a"),
+    "a member has served on its own": (
+        [stored_copy("a", 27, 1), copy_on_host("b", 80, 2, difference=Difference("served-alone"))],
+        [],
+        "b a",
+    ),
     "two members have served on their own, together": (
         [
             stored_copy("a", 80, 1),
-            *(copy_on_host(name, 27, 2, hash=DataHash(27, -1, 1), is_split=True) for name in "bc"),
+            *(
+                copy_on_host(name, 27, 2, hash=HashKV(27, -1, 1), difference=Difference("served-alone"))
+                for name in "bc"
+            ),
         ],
         [],
         "c a",
@@ -149,6 +160,52 @@ EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
         [],
         "b a",
     ),
+    "a backup has the hash of one of two earlier ones": (
+        [
+            stored_copy("a", 27, 1, hash=HashKV(27, -1, 1)),
+            stored_copy("b", 27, 2, hash=HashKV(27, -1, 2)),
+            stored_copy("c", 90, 3),
+        ],
+        [],
+        "c a",
+    ),
+    "a snapshot differs from one member, and so from the one that is ahead of it": (
+        [
+            stored_copy("a", 27, 1, hash=HashKV(27, -1, 1)),
+            copy_on_host("b", 80, 2, other_hashes=frozenset({HashKV(27, -1, 2)})),
+            copy_on_host("c", 81, 3),
+        ],
+        [],
+        "c a",
+    ),
+    "an outvoted copy is no head, even if it is the newest": (
+        [stored_copy("a", 27, 1), stored_copy("b", 80, 2, **OUTVOTED)],
+        [],
+        "a",
+    ),
+    "nor if it is the only one": ([stored_copy("a", 80, 2, **OUTVOTED)], [], ""),
+    "a directory that was left behind is newer than the backup": (
+        [stored_copy("a", 27, 1), copy_on_host("b", 80, 2, **LEFT)],
+        [],
+        "b",
+    ),
+    "or is the only copy": ([copy_on_host("a", 80, 2, **LEFT)], [], "a"),
+    "or differs from a member": (
+        [
+            copy_on_host("a", 80, 3, other_hashes=frozenset({HashKV(27, -1, 1)})),
+            copy_on_host("b", 27, 2, hash=HashKV(27, -1, 2), **LEFT),
+        ],
+        [],
+        "a b",
+    ),
+    "but not if it is as new as a member": ([copy_on_host("a", 27, 1), copy_on_host("b", 27, 2, **LEFT)], [], "a"),
+    "nor if its revision is compacted": ([copy_on_host("a", 80, 3), copy_on_host("b", 27, 2, **LEFT)], [], "a"),
+    "nor if it is of another cluster": (
+        [copy_on_host("a", 27, 3), copy_on_host("b", 80, 2, cluster_id="c3", **LEFT)],
+        [],
+        "a",
+    ),
+    "nor if it was not read": ([stored_copy("a", 1, 3), copy_on_host("b", 0, 2, cluster_id="c3", **LEFT)], [], "a"),
     "a backup in the future shows no rollback": ([stored_copy("a", 80, 1), stored_copy("b", 27, NOW + 1)], [], "a"),
 }
 
@@ -179,7 +236,7 @@ def test_a_copy_lacks_each_head_that_has_other_writes(other: DataCopy, missing: 
 
 def test_a_restore_supersedes_all_earlier_copies_except_those_of_its_own_cluster() -> None:
     """The clock of the machine that took the backup "b" is behind."""
-    (decision,) = restore_decisions([CURRENT_TIMELINE])
+    (decision,) = list_restore_decisions([CURRENT_TIMELINE])
     earlier = decision.time - 5
     copies = [
         stored_copy("a", 80, earlier),
@@ -213,7 +270,17 @@ def test_a_backup_from_a_machine_whose_clock_is_ahead_is_no_rollback() -> None:
 
 
 Event = tuple[str, int]
-OWN_EVENTS = ("write", "write", "save_image", "back_up", "back_up_without_quorum", "restore", "prune", "confirm")
+OWN_EVENTS = (
+    "write",
+    "write",
+    "save_image",
+    "back_up",
+    "back_up_without_quorum",
+    "restore",
+    "prune",
+    "confirm",
+    "check",
+)
 ALL_EVENTS = (*OWN_EVENTS, "reset", "reset", "restore_by_hand")
 
 
@@ -224,8 +291,8 @@ def events_of(names: Iterable[str]) -> st.SearchStrategy[list[Event]]:
 def apply_event(history: History, name: str, number: int) -> None:
     if name in ("back_up", "confirm"):
         history.back_up(is_confirmed=name == "confirm")
-    elif name == "save_image":
-        history.save_image()
+    elif name in ("save_image", "check"):
+        getattr(history, name)()
     elif name == "prune":
         history.prune(keep_every=number + 2)
     else:
@@ -257,6 +324,67 @@ def test_without_hashes_a_backup_with_a_lower_revision_is_enough(events: list[Ev
             history.back_up()
             history.data = after
         assert_heads_have_all_writes(history)
+
+
+@given(events_of(ALL_EVENTS))
+@example([("write", 1), ("back_up", 0), ("reset", 0), ("write", 5), ("back_up", 0), ("prune", 5)])
+def test_without_hashes_a_check_that_sees_a_lower_revision_is_enough(events: list[Event]) -> None:
+    """As above; but a check leaves no snapshot that shows the reset, only its mark."""
+    history = History(has_hashes=False)
+    for name, number in events:
+        apply_event(history, name, number)
+        if name == "reset":
+            after, history.data = history.data, history.data._replace(writes=(CREATION,))
+            history.check()
+            history.data = after
+        assert_heads_have_all_writes(history)
+        lacks_writes = not history.required_writes <= set(history.data.writes)
+        assert history.check() or not lacks_writes
+
+
+def test_an_equal_hash_ends_a_recorded_difference() -> None:
+    history = History()
+    history.write(3)
+    snapshot_id = history.back_up()
+    history.save_image()
+    history.reset(0)
+    assert history.check()
+    history.reset(1)
+    history.has_hashes = False
+    assert history.check(), "the revision alone does not"
+    history.has_hashes = True
+    assert history.check() is None
+    history.has_hashes = False
+    assert history.check() is None
+    assert history.inventory.get(snapshot_id).difference is None
+
+
+def test_a_lower_revision_is_remembered_after_the_marked_snapshot_is_damaged() -> None:
+    history = History(has_hashes=False)
+    history.write(3)
+    older_id = history.back_up()
+    history.write(3)
+    newest_id = history.back_up()
+    history.reset(0)
+    history.check()
+    history.entries[newest_id] = replace(history.entries[newest_id], problem="its data is missing")
+    history.write(20)
+    missing = history.check()
+    assert missing
+    assert [head.name for head in missing.heads] == [older_id]
+
+
+def test_repeated_checks_make_no_further_heads_of_one_lost_history() -> None:
+    history = History()
+    for _ in range(6):
+        history.write(1)
+        history.back_up()
+    history.reset(0)
+    history.write(20)
+    assert history.check()
+    heads = history.inventory.heads
+    history.check()
+    assert history.inventory.heads == heads
 
 
 @given(events_of(OWN_EVENTS), st.booleans())

@@ -1,0 +1,24 @@
+"""The copies of a cluster's data, and everything that is decided by comparing them.
+
+The data exists many times: on members, in directories, in snapshots. After a reset to images, a restore by hand or a
+damaged disk, the copy with the highest revision need not contain the others. Read the modules in this order:
+
+What is there
+    * :mod:`.data_copy`: one copy, and what is known about it.
+    * :mod:`.stored_copies`, :mod:`.host_copies`: the copies in stores, and on hosts.
+
+What contains what
+    * :mod:`.containment`: **the one comparison, and the table of which result is enough for which decision.**
+    * :mod:`.inventory`: all copies, compared. Those that no other contains, and that nobody has given up, are *heads*.
+    * :mod:`.survey`, :mod:`.hash_readers`: reading hashes, which turn a presumption into proof.
+    * :mod:`.marks`: recording proof in the stores, before later writes and compactions hide it.
+
+The decisions
+    * :mod:`.retention`, :mod:`.retention_rules`: **whether a snapshot may be deleted.**
+    * :mod:`.restore_choice`, :mod:`.latest`: **which copy a restore takes**, without a source and for ``latest``.
+    * :mod:`.restored_data`, :mod:`.common_revision`: which writes of the other copies the restored one lacks.
+    * :mod:`.missing_data`: whether the serving cluster has all data that counts.
+    * :mod:`.old_directories`: what happens to the data of a member that is rebuilt, and to a directory that is deleted.
+
+``docs/design.md`` has the evidence for these rules (62 and 73).
+"""

@@ -1,0 +1,128 @@
+"""What ``latest`` means, and signs that there was a newer state which can't be used here. Pure.
+
+``latest`` is the newest backup in the only head of the stores' inventory; hosts are not looked at. With several heads,
+the operator has to choose. An outvoted copy is never ``latest``.
+
+A newer safety snapshot is passed over, unless the head has no backup, or no host has data: it has the data from which
+the operator wanted to get away, and an interrupted command must restore the same data when it is run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from tasks.copies.data_copy import DataCopy
+from tasks.copies.inventory import Inventory, explain_candidate
+from tasks.copies.stored_copies import list_stored_copies
+from tasks.errors import Refused
+from tasks.messages import Message, Options, join_messages
+from tasks.snapshots.catalog.find import (
+    check_nothing_newer_deleted,
+    find_named_snapshot,
+    find_newer_ignored_manifest,
+    lost_snapshots_remedy,
+    no_snapshot_error,
+)
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.snapshots.format.manifest import parse_snapshot_id_time
+
+#: Untrusted changes count as newer than the latest backup only if they end more than this many seconds after it.
+UNTRUSTED_CHANGE_SLACK_SECONDS = 120.0
+
+
+def find_snapshot(
+    catalogs: Sequence[Catalog], selector: str, *, damaged: bool = False, now: datetime | None = None
+) -> CatalogEntry:
+    """Like :func:`~tasks.snapshots.catalog.find.find_named_snapshot`, but the selector may be ``latest``, too.
+
+    Raises:
+        InputError: No snapshot matches, or more than one.
+        Refused: The snapshot is damaged, a newer one was deleted, or it is unclear which is the latest.
+    """
+    if selector == "latest":
+        return find_latest_stored_state(catalogs, now, with_changes=False)
+    return find_named_snapshot(catalogs, selector, damaged=damaged)
+
+
+def find_stored_state(catalogs: Sequence[Catalog], selector: str, now: datetime | None = None) -> CatalogEntry:
+    """Like :func:`find_snapshot`, but ``latest`` includes all later changes."""
+    if selector == "latest":
+        return find_latest_stored_state(catalogs, now)
+    return find_named_snapshot(catalogs, selector)
+
+
+def find_latest_stored_state(
+    catalogs: Sequence[Catalog],
+    now: datetime | None = None,
+    *,
+    with_changes: bool = True,
+    is_data_lost: bool = False,
+    option: str = "",
+) -> CatalogEntry:
+    """Find ``latest``.
+
+    Args:
+        with_changes: Whether to include the changes after it, from the store that has the newest ones.
+        is_data_lost: Whether no host has data, so that a safety snapshot is not passed over.
+        option: The one with which the operator names a snapshot; empty if it is an argument.
+
+    Raises:
+        InputError: There is no valid backup.
+        Refused: The operator has to choose, or a newer snapshot was deleted.
+    """
+    stored = list_stored_copies(catalogs)
+    inventory = stored.take_inventory(now or datetime.now(UTC))
+    if not inventory.heads and not inventory.outvoted:
+        raise no_snapshot_error(catalogs)
+    if len(inventory.heads) != 1:
+        raise _build_choice_error(inventory, option)
+    (head,) = inventory.heads
+    newest_backup = stored.entries[select_newest_backup(inventory, head, with_changes=with_changes).name]
+    check_nothing_newer_deleted(catalogs, newest_backup)
+    return stored.entries[head.name] if is_data_lost else newest_backup
+
+
+def select_newest_backup(inventory: Inventory, head: DataCopy, *, with_changes: bool = True) -> DataCopy:
+    """Return the newest scheduled or manual backup that a head contains; the head itself if there is none."""
+    backups = [copy for copy in inventory.contained_in(head) if copy.kind == "backup"]
+    return next((copy for copy in backups if with_changes or not copy.is_replayed), head)
+
+
+def _build_choice_error(inventory: Inventory, option: str) -> Refused:
+    reason = "each of several has writes that the others lack" if inventory.heads else "there is only outvoted data"
+    candidates = [
+        Message(Options(option, copy.name) if option else copy.name, f" ({explain_candidate(copy, inventory)})")
+        for copy in (*inventory.heads, *inventory.outvoted)
+    ]
+    return Refused(
+        f"it is unclear which snapshot is the latest, since {reason}",
+        remedy=Message("choose one: ", join_messages("; or ", candidates)),
+    )
+
+
+def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry) -> Refused | None:
+    """Return an error if there is, or was, data newer than ``latest`` that can't be used here; else None."""
+    if newer := find_newer_ignored_manifest(catalogs, latest):
+        return Refused(
+            Message(f"{newer.id} in {newer.store} is newer than {latest.name}, but can't be used: ", newer.reason),
+            remedy=newer.remedy,
+        )
+    readable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}
+    for catalog in catalogs:
+        lost = catalog.missing
+        if lost and lost.id not in readable_ids and parse_snapshot_id_time(lost.id).timestamp() > latest.as_of:
+            return Refused(
+                f"{lost.id} is newer than {latest.name}, but is missing; it was in {lost.where}",
+                remedy=lost_snapshots_remedy(catalog),
+            )
+        if catalog.untrusted_changes_until > latest.as_of + UNTRUSTED_CHANGE_SLACK_SECONDS:
+            return Refused(
+                f"changes after {latest.name} in {catalog.store}, until "
+                f"{RecoveryTarget(time=catalog.untrusted_changes_until)}, are "
+                "signed by a key that is not trusted here",
+                remedy="add the key of the machine that stored them (`snapshots key` prints it there) to "
+                "snapshots.signing.trusted_keys in the cluster file",
+            )
+    return None

@@ -1,0 +1,159 @@
+"""Whether retention may delete a snapshot. Pure.
+
+It may if both of these are true; ``max_age`` and ``--remove`` override only the second:
+
+1. **The inventory does not need it.** It needs:
+
+   * each snapshot that was seen to differ from the cluster, also an outvoted one, until the operator has decided;
+   * each head, since no other snapshot contains it, not even presumably;
+   * the evidence: a backup without which other snapshots would count, since it shows a lower revision, a restore or a
+     confirmation.
+
+   That is so for the store alone, which may be the only one that survives, and for all stores together.
+2. **No rule keeps it**: see :mod:`.retention_rules`, which also lists those that nothing overrides, such as pins.
+
+Stored changes expire by their age, but not while the operator has to decide between copies: they may be a head.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+from datetime import datetime
+from itertools import pairwise
+
+from tasks.config.snapshots import RetentionSettings
+from tasks.copies.containment import Purpose, contains
+from tasks.copies.inventory import Inventory
+from tasks.copies.retention_rules import RetentionCandidate, decide_retention
+from tasks.copies.stored_copies import list_stored_copies
+from tasks.snapshots.catalog.model import Catalog, IgnoredManifest
+from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids
+from tasks.snapshots.catalog.sidecars import sidecar_key_prefix
+from tasks.snapshots.format.manifest import parse_snapshot_id_time
+
+
+def assess_snapshots(
+    catalog: Catalog,
+    other_catalogs: Sequence[Catalog],
+    settings: RetentionSettings,
+    now: datetime,
+    named: Collection[str] = (),
+) -> list[RetentionCandidate]:
+    """Return the snapshots of a store, with what the inventory says of each, for ``decide_retention``.
+
+    Args:
+        other_catalogs: Of the other stores that could be read.
+        named: Ids that the operator wants to remove.
+    """
+    views = _list_views(catalog, other_catalogs)
+    inventories = [list_stored_copies(catalogs).take_inventory(now) for catalogs in views]
+    reasons = dict[str, str]()
+    for inventory in inventories:
+        reasons |= _find_undecided_differences(inventory)
+    last_ids = set(_find_ends_of_histories(catalog, inventories[-1]))
+    candidates = [
+        replace(candidate, ends_history=candidate.id in last_ids, inventory_reason=reasons.get(candidate.id, ""))
+        for candidate in list_retention_candidates(catalog)
+    ]
+    oldest_first = decide_retention(candidates, settings, now, named).ids_to_remove[::-1]
+    needed_ids = _find_heads_and_evidence(views, oldest_first, now)
+    return [
+        replace(candidate, inventory_reason="needed to keep, or to find, the newest data")
+        if candidate.id in needed_ids
+        else candidate
+        for candidate in candidates
+    ]
+
+
+def may_expire_changes(catalog: Catalog, other_catalogs: Sequence[Catalog], now: datetime) -> bool:
+    """Whether old changes may be removed from a store: not while those of an abandoned history may be a head."""
+    for catalogs in _list_views(catalog, other_catalogs):
+        inventory = list_stored_copies(catalogs).take_inventory(now)
+        if len(inventory.heads) > 1 or any(head.difference for head in inventory.heads):
+            return False
+    return True
+
+
+def list_retention_candidates(catalog: Catalog) -> list[RetentionCandidate]:
+    """Return the snapshots of a store, also those whose manifests are ignored, without comparing them."""
+    base_ids = find_base_snapshot_ids(catalog)
+    candidates = [
+        RetentionCandidate(
+            entry.id,
+            entry.taken_at,
+            entry.kind,
+            entry.verified,
+            entry.invalid_reason,
+            entry.pinned,
+            has_reason=bool(entry.manifest.reason),
+            is_base_snapshot=entry.id in base_ids,
+        )
+        for entry in catalog.entries
+    ]
+    return candidates + [_describe_ignored_manifest(catalog, ignored) for ignored in catalog.ignored if ignored.id]
+
+
+def _describe_ignored_manifest(catalog: Catalog, ignored: IgnoredManifest) -> RetentionCandidate:
+    """A snapshot whose manifest is ignored can only be removed by its id. Any pin counts: its unpin was not read."""
+    pin_prefix = f"{sidecar_key_prefix(ignored.id)}pin-"
+    pinned = any(entry.key.startswith(pin_prefix) for entry in catalog.objects.get(ignored.id, ()))
+    return RetentionCandidate(
+        ignored.id,
+        parse_snapshot_id_time(ignored.id),
+        "manual",
+        invalid_reason="its manifest can't be used",
+        pinned=pinned,
+    )
+
+
+def _list_views(catalog: Catalog, other_catalogs: Sequence[Catalog]) -> list[list[Catalog]]:
+    """The store alone; and then all stores, if there are others."""
+    return [[catalog], [catalog, *other_catalogs]] if other_catalogs else [[catalog]]
+
+
+def _find_undecided_differences(inventory: Inventory) -> dict[str, str]:
+    """Why the snapshots that differ from the cluster are kept, by id."""
+    return {
+        copy.snapshot_id: f"kept until you have decided which data is right: {copy.difference.explanation}"
+        for copy in inventory.undecided
+        if copy.difference
+    }
+
+
+def _find_ends_of_histories(catalog: Catalog, inventory: Inventory) -> Iterator[str]:
+    """Yield the id of each backup that the next one does not contain."""
+    backups = [inventory.find(entry.id) for entry in catalog.entries if entry.is_regular_backup]
+    for later, earlier in pairwise(filter(None, backups)):
+        if not contains(later, earlier, Purpose.PASS_OVER):
+            yield earlier.name
+
+
+def _find_heads_and_evidence(
+    views: Sequence[Sequence[Catalog]], removable_ids: Sequence[str], now: datetime
+) -> set[str]:
+    """Return those of the snapshots without which an inventory would have other heads, or other differences.
+
+    Args:
+        removable_ids: In the order in which they are given up.
+    """
+
+    def list_what_counts(without_ids: Collection[str]) -> list[tuple[set[str], set[str]]]:
+        results = []
+        for catalogs in views:
+            remaining = [replace(catalog, objects={}).without_snapshots(without_ids) for catalog in catalogs]
+            inventory = list_stored_copies(remaining).take_inventory(now)
+            results.append(({head.name for head in inventory.heads}, set(_find_undecided_differences(inventory))))
+        return results
+
+    if not removable_ids:
+        return set()
+    expected = list_what_counts(())
+    removed_ids, groups = set[str](), [removable_ids]
+    while groups:  # usually, all can go at once; otherwise the group is halved until the needed ones are found
+        group = groups.pop()
+        if list_what_counts({*removed_ids, *group}) == expected:
+            removed_ids.update(group)
+        elif len(group) > 1:
+            groups += [group[len(group) // 2 :], group[: len(group) // 2]]
+    return set(removable_ids) - removed_ids
