@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
@@ -20,6 +21,7 @@ from tasks.advice.steps import (
     remedy_steps,
     remove_member_step,
 )
+from tasks.cluster.state import ClusterState
 from tasks.copies.data_copy import DataCopy
 from tasks.copies.inventory import explain_head
 from tasks.copies.missing_data import (
@@ -108,8 +110,13 @@ def advise_on_different_data(evidence: Evidence) -> Advice | None:
         return Advice(headline, (remove_member_step(state.cluster, learner.member_id, text),), (finding.host,))
     rebuild = rebuild_step(state.cluster, finding.host, f"Rebuild {finding.host}; its data stays on its host")
     minorities = [side for side in sides if len(side.names) < state.quorum.majority]
-    restores = tuple(member_restore_step(state, side.names[0]) for side in minorities)
+    restores = tuple(_outvoted_restore_step(state, side.names[0]) for side in minorities)
     return Advice(headline, (rebuild,), (finding.host,), restores, details)
+
+
+def _outvoted_restore_step(state: ClusterState, name: str) -> NextStep:
+    text = f"If the others were reset, keep the OUTVOTED data of {name}, and restore it on all members"
+    return replace(member_restore_step(state, name), text=text)
 
 
 def advise_on_missing_data(evidence: Evidence) -> Advice | None:

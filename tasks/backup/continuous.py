@@ -33,6 +33,7 @@ from tasks.cluster.locking import capture_lock
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
 from tasks.config.load import load_cluster
+from tasks.copies.inventory import ClusterRevision
 from tasks.copies.marks import list_revision_marks
 from tasks.copies.survey import CopySurvey
 from tasks.errors import EtcdFlowsError, HostError, InputError
@@ -284,10 +285,12 @@ class ChangeRecorder:
             backlog=backlog,
             encryption_keys=load_encryption_keys(cluster.snapshots),
         )
+        asked_at = datetime.now(UTC)
         newest_revision = members.call_with_failover(lambda client: client.newest_revision())
         if point and newest_revision < point.after:  # by the time that a new snapshot is stored, it may have passed it
             survey = CopySurvey(cluster, repository.catalogs)
-            survey.record(list_revision_marks(survey.catalogs, members.cluster_id, newest_revision, datetime.now(UTC)))
+            seen = ClusterRevision(members.cluster_id, asked_at.timestamp(), newest_revision)
+            survey.record(list_revision_marks(survey.catalogs, seen, asked_at))
             survey.warn_about_recording_errors()
         self.status.last_error = ""
         if point is None:

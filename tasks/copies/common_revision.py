@@ -1,4 +1,8 @@
-"""Up to which revision two copies of a cluster's data have the same history. Pure, apart from reading hashes."""
+"""Up to which revision two copies of a cluster's data have the same history. Pure, apart from reading hashes.
+
+This only counts the writes that a restore loses, for its plan and its report. Which copy is restored, kept or deleted
+does not depend on it.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Whether one copy has all writes of another, and which answer is enough for which decision. Pure.
 
-Only equal hashes prove it, and etcd has those only for copies that were compacted at the same revision. Kubernetes
-compacts every five minutes. So the usual answer is a presumption, from cluster ids, revisions and times. It is wrong
-only if the history was split and nobody saw that in time, as when all machines are reset to images.
+Unless one copy was made from the other, only equal hashes prove it, and etcd has those only for copies that were
+compacted at the same revision. Kubernetes compacts every five minutes. So the usual answer is a presumption, from
+cluster ids, revisions and times. It is wrong only if the history was split and nobody saw that in time, as when all
+machines are reset to images.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Containment(Enum):
 class Purpose(Enum):
     """What is done with a copy because another one contains it."""
 
-    #: It is no head. So a restore and ``latest`` pass over it, retention may delete it by its rules, and
+    #: It is no head. So a restore and ``latest`` pass over it, retention does not keep it as a head, and
     #: check-cluster and backups don't report it as missing.
     PASS_OVER = auto()
     #: Its member is rebuilt although no store accepts it. The directory stays on its host.
@@ -42,6 +43,8 @@ class Purpose(Enum):
     STORE_WITHOUT_WARNING = auto()
     #: A restore says that it loses none of its writes.
     SAY_NOTHING_LOST = auto()
+    #: The copy that contains outvoted data differs from the majority, too.
+    SHARE_DIFFERENCE = auto()
     #: A recorded difference ends without a decision of the operator.
     END_DIFFERENCE = auto()
 
@@ -56,6 +59,7 @@ SUFFICIENT_RESULTS = {
     Purpose.SKIP_STORING: _PROOF,
     Purpose.STORE_WITHOUT_WARNING: _PROOF,
     Purpose.SAY_NOTHING_LOST: _PROOF,
+    Purpose.SHARE_DIFFERENCE: _PROOF,
     Purpose.END_DIFFERENCE: _PROOF,
 }
 

@@ -58,7 +58,7 @@ class DataCopy:
         hash: The one that came with it, in a manifest or when its directory was read.
         other_hashes: Those that this run has read from it, to compare it with other copies.
         keys: Number of live keys; None if unknown.
-        known_since: Unix time from which a restore or a confirmation supersedes it; never for data that is in use.
+        supersedable_since: A restore or a confirmation after this Unix time supersedes it; infinite if it is in use.
         difference: None unless it was seen to differ from the cluster that it has the id of.
         continued_by: Ids of the other etcd clusters that were seen to have its data, after a restore by hand.
         host: Name of the member or host that has it; empty for a snapshot.
@@ -81,7 +81,7 @@ class DataCopy:
     hash: HashKV | None = None
     other_hashes: frozenset[HashKV] = frozenset()
     keys: int | None = None
-    known_since: float = math.inf
+    supersedable_since: float = math.inf
     difference: Difference | None = None
     continued_by: frozenset[str] = frozenset()
     host: str = ""
@@ -110,7 +110,7 @@ class DataCopy:
     @property
     def is_in_use(self) -> bool:
         """Whether a member runs on it, or would be started on it."""
-        return self.known_since == math.inf
+        return self.supersedable_since == math.inf
 
     @property
     def is_serving(self) -> bool:

@@ -208,11 +208,11 @@ def describe_data_dirs(
                         cluster_id="",
                         timeline=source.timeline,
                         revision=source.revision,
-                        time=copy.known_since,
+                        time=copy.supersedable_since,
                     )
             elif is_current:
                 ids = facts.data_dir.ids  # someone may have put other data next to the record
-                yield replace(copy, cluster_id=ids.cluster if ids else copy.cluster_id, known_since=math.inf)
+                yield replace(copy, cluster_id=ids.cluster if ids else copy.cluster_id, supersedable_since=math.inf)
             else:
                 yield copy
 
@@ -228,7 +228,7 @@ def _describe_unused_directory(host_name: str, directory: DataDir, timeline_numb
         timeline=timeline_number,
         revision=0,
         time=directory.last_written or created,
-        known_since=created,
+        supersedable_since=created,
         host=host_name,
     )
 
@@ -242,7 +242,9 @@ def _describe_left_directory(host_name: str, facts: HostFacts, directory: DataDi
     copy = _describe_unused_directory(host_name, directory, record.number if record else unmanaged)
     used_timelines = [get_data_dir_timeline(other) for other in facts.data_dir.all if not other.prepared]
     has_later_timeline = any(timeline and timeline.number > copy.timeline for timeline in used_timelines)
-    return replace(copy, is_left_behind=True, known_since=copy.known_since if has_later_timeline else copy.time)
+    return replace(
+        copy, is_left_behind=True, supersedable_since=copy.supersedable_since if has_later_timeline else copy.time
+    )
 
 
 def describe_read_data_dir(read_dir: DataDirCopy, timeline_number: int) -> DataCopy:
@@ -270,7 +272,7 @@ def add_directory_contents(unread: DataCopy, read_dir: DataDirCopy) -> DataCopy:
         name=unread.name,
         kind=unread.kind,
         cluster_id=copy.cluster_id or unread.cluster_id,
-        known_since=unread.known_since,
+        supersedable_since=unread.supersedable_since,
         is_left_behind=unread.is_left_behind,
     )
 

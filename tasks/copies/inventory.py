@@ -10,7 +10,8 @@ and that nobody has given up? Each copy is the first of these that applies:
    But the majority may have been reset, so it counts until the operator has decided.
 3. **Contained** in another copy, at least presumably (:func:`~tasks.copies.containment.compare_copies`).
 4. A **head**, with two exceptions. A copy without any write is one only if there is no other. A directory that
-   replace-member or remove-member has left behind is one only if it was read, and can be compared with another head.
+   replace-member or remove-member has left behind is one only if it was read, and if it can be compared with another
+   head, or there is no other.
 
 ``tests/unit/copies/test_inventory.py`` compares the heads with the writes that each copy really has.
 """
@@ -160,7 +161,7 @@ def build_inventory(
         recorded_revisions: From marks in the stores.
     """
     past_decisions = {decision for decision in decisions if decision.time <= now}
-    all_recorded_revisions = list(recorded_revisions)
+    past_revisions = [revision for revision in recorded_revisions if revision.time <= now]
     copies_by_cluster = dict[str, list[DataCopy]]()
     for copy in _complete_origins(list(copies)):
         dated_copy = copy if copy.time <= now else replace(copy, cluster_revision=None)
@@ -170,10 +171,12 @@ def build_inventory(
     for cluster_id, cluster_copies in copies_by_cluster.items():
         times = (decision.time for decision in past_decisions if decision.cluster_id != cluster_id)
         decided_at = max(times, default=-math.inf)
-        revisions = [revision for revision in all_recorded_revisions if revision.cluster_id == cluster_id]
-        marked_copies = _add_lower_revisions(_add_different_hashes(cluster_copies, decided_at), revisions)
+        revisions = [revision for revision in past_revisions if revision.cluster_id == cluster_id]
+        marked_copies = _share_outvoted_data(cluster_copies, decided_at)
+        marked_copies = _add_different_hashes(marked_copies, decided_at)
+        marked_copies = _add_lower_revisions(marked_copies, revisions)
         containers |= _find_containers(marked_copies, decided_at)
-        superseded.update(copy for copy in marked_copies if copy.known_since < decided_at)
+        superseded.update(copy for copy in marked_copies if copy.supersedable_since < decided_at)
 
     uncontained = [copy for copy, container in containers.items() if copy == container and copy not in superseded]
     outvoted = [copy for copy in uncontained if copy.is_outvoted]
@@ -205,6 +208,23 @@ def _complete_origins(copies: Sequence[DataCopy]) -> list[DataCopy]:
     ]
 
 
+def _share_outvoted_data(copies: Sequence[DataCopy], decided_at: float) -> list[DataCopy]:
+    """Give a difference to each copy that has outvoted data, although it was not compared with the majority itself.
+
+    The member's directory, or a second snapshot of it, is outvoted, too. A backup is not: the cluster has served that
+    data, and lacks it now. Running members are left out, since an equal hash of theirs may end the difference.
+    """
+    outvoted = [copy for copy in copies if copy.is_outvoted and copy.supersedable_since >= decided_at]
+    marked_copies = []
+    for copy in copies:
+        has_outvoted_data = any(contains(copy, other, Purpose.SHARE_DIFFERENCE) for other in outvoted)
+        if has_outvoted_data and copy.kind != "member" and copy.difference is None:
+            marked_copies.append(replace(copy, difference=Difference("hash" if copy.kind == "backup" else "outvoted")))
+        else:
+            marked_copies.append(copy)
+    return marked_copies
+
+
 def _add_different_hashes(copies: Sequence[DataCopy], decided_at: float) -> list[DataCopy]:
     """Give a difference to each copy of a cluster whose hash is not that of the most current copy at some revision.
 
@@ -212,7 +232,7 @@ def _add_different_hashes(copies: Sequence[DataCopy], decided_at: float) -> list
     """
 
     def rank(copy: DataCopy) -> tuple[bool, bool, bool, bool, bool, int, float]:
-        counts = copy.known_since >= decided_at
+        counts = copy.supersedable_since >= decided_at
         is_unmarked = copy.difference is None
         return is_unmarked, counts, copy.is_serving, copy.is_in_use, not copy.is_left_behind, copy.revision, copy.time
 
@@ -251,13 +271,15 @@ def _add_lower_revisions(copies: Sequence[DataCopy], recorded_revisions: Iterabl
 
 def _find_containers(copies: Sequence[DataCopy], decided_at: float) -> dict[DataCopy, DataCopy]:
     """See :attr:`Inventory.containers`; all copies are of one etcd cluster."""
-    served_copies = {copy for copy in copies if copy.cluster_revision is not None and copy.known_since >= decided_at}
+    served_copies = {
+        copy for copy in copies if copy.cluster_revision is not None and copy.supersedable_since >= decided_at
+    }
     served_revisions = {copy.revision for copy in served_copies}
     from_earlier_logs = _find_copies_of_earlier_logs(copies)
 
     def rank(copy: DataCopy) -> tuple[int, bool, tuple[bool, bool, bool, int], bool, int, float, str]:
         # With equal revisions: what a cluster has served since a decision counts, but not data that was left behind.
-        is_superseded = copy.known_since < decided_at
+        is_superseded = copy.supersedable_since < decided_at
         is_decisive = not is_superseded if copy.revision in served_revisions else is_superseded
         raft_index = 0 if copy in from_earlier_logs else copy.raft_index
         completeness = (not copy.is_left_behind, not copy.is_replayed, not copy.lacks_log, raft_index)

@@ -10,8 +10,9 @@ whoever sees it writes it down. Only these are proof, and only within one etcd c
 A difference counts until the operator has decided (:mod:`.inventory`), or until the serving cluster is seen to have the
 snapshot's hash after all. An equal hash is also recorded if the cluster has another id, after a restore by hand.
 
-A plan writes nothing. Other machines ignore the marks of one whose key the cluster file does not list, so such a
-machine also sets a pin, which counts by its name.
+A store that has missed a mark gets it from the next run. A plan writes nothing. Other machines ignore the marks of
+one whose key the cluster file does not list, so such a machine also sets a pin, which counts by its name, and which
+only ``snapshots unpin`` ends.
 """
 
 from __future__ import annotations
@@ -23,13 +24,14 @@ from datetime import UTC, datetime
 from tasks.config.cluster import Cluster
 from tasks.copies.containment import Purpose, contains
 from tasks.copies.data_copy import DataCopy, Difference
-from tasks.copies.inventory import Inventory
+from tasks.copies.inventory import ClusterRevision, Inventory
 from tasks.copies.stored_copies import StoredCopies, find_time_after, list_stored_copies
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.run import current_run
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.catalog.sidecars import (
+    COMPARISON_KINDS,
     Sidecar,
     StoredSidecar,
     make_difference_pin_sidecar,
@@ -55,10 +57,14 @@ def make_difference_mark(manifest: Manifest, difference: Difference, now: dateti
 def list_hash_marks(inventory: Inventory, stored: StoredCopies, now: datetime) -> Iterator[Sidecar]:
     """Yield a mark for each snapshot whose hash differs from that of its cluster, unless it has one. Pure."""
     for copy in inventory.containers:
-        if not copy.is_stored or copy.is_replayed or copy.difference is None:
+        if not copy.is_stored or copy.difference is None or copy.difference.kind != "hash" or stored.list_splits(copy):
             continue
-        if copy.difference.kind == "hash" and not stored.list_splits(copy):
-            yield make_difference_mark(stored.entries[copy.name].manifest, copy.difference, now)
+        mark = make_difference_mark(stored.entries[copy.name].manifest, copy.difference, now)
+        snapshot = inventory.get(copy.snapshot_id)
+        if not copy.is_replayed:
+            yield mark
+        elif snapshot.difference is None:  # only the changes after it differ
+            yield replace(mark, revision=snapshot.revision)
 
 
 def list_equality_marks(
@@ -82,15 +88,16 @@ def list_equality_marks(
                 yield make_equal_sidecar(manifest, now, current.cluster_id, copy.revision, ended_ids)
 
 
-def list_revision_marks(catalogs: Sequence[Catalog], cluster_id: str, revision: int, now: datetime) -> list[Sidecar]:
+def list_revision_marks(catalogs: Sequence[Catalog], seen: ClusterRevision, now: datetime) -> list[Sidecar]:
     """Return the marks which record that a cluster has only this revision; none if they are there, or not needed. Pure.
 
     One mark covers all earlier snapshots with a higher revision. Each store gets it on its own newest data, so that it
     is not lost with another store.
 
     Args:
-        revision: From a linearizable read that was made after the catalogs were listed.
+        seen: From a linearizable read that was made after the catalogs were listed, and not before its time.
     """
+    cluster_id, time, revision = seen
 
     def is_ahead(copy: DataCopy) -> bool:
         return copy.is_stored and copy.cluster_id == cluster_id and copy.revision > revision and not copy.is_outvoted
@@ -106,21 +113,40 @@ def list_revision_marks(catalogs: Sequence[Catalog], cluster_id: str, revision: 
             is_recorded = any(split.revision <= revision for split in stored.list_splits(head))
             if head.name in copies_ahead and not is_recorded:
                 marks[head.snapshot_id] = make_difference_mark(stored.entries[head.name].manifest, difference, now)
+    return [replace(mark, at=time) for mark in marks.values()]
+
+
+def list_missed_marks(catalogs: Sequence[Catalog], inventory: Inventory, stored: StoredCopies) -> list[Sidecar]:
+    """Return the marks of undecided snapshots that a store lacks, for example since it was down. Pure."""
+    undecided_ids = {copy.snapshot_id for copy in inventory.undecided if copy.is_stored}
+    entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id in undecided_ids]
+    marks = {
+        mark.id: mark
+        for entry in entries
+        for mark in stored.marks[entry.id]
+        if mark.kind in COMPARISON_KINDS and _lacks_mark(entry, mark)
+    }
     return list(marks.values())
+
+
+def _lacks_mark(entry: CatalogEntry, mark: Sidecar) -> bool:
+    """Whether a mark is about this snapshot, whose store has no file with its name."""
+    key = sidecar_key(entry.id, mark.id)
+    return mark.snapshot == entry.id and all(sidecar.key != key for sidecar in entry.sidecars)
 
 
 def add_marks(catalogs: Sequence[Catalog], marks: Sequence[Sidecar]) -> list[Catalog]:
     """Return the catalogs as they are once the stores have these marks. Pure."""
 
     def add_to_entry(entry: CatalogEntry) -> CatalogEntry:
-        sidecars = [StoredSidecar(sidecar_key(entry.id, mark.id), mark) for mark in marks if mark.snapshot == entry.id]
+        sidecars = [StoredSidecar(sidecar_key(entry.id, mark.id), mark) for mark in marks if _lacks_mark(entry, mark)]
         return replace(entry, sidecars=(*entry.sidecars, *sidecars)) if sidecars else entry
 
     return [replace(catalog, entries=tuple(map(add_to_entry, catalog.entries))) for catalog in catalogs]
 
 
 def write_marks(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[Sidecar]) -> None:
-    """Write marks to each store that has their snapshot, unless the current run is only a plan.
+    """Write marks to each store that has their snapshot and lacks them, unless the current run is only a plan.
 
     Raises:
         StoreError: A store did not accept a mark, or this machine can't sign. The other stores have got theirs.
@@ -155,11 +181,12 @@ def _write_to_all_stores(
 
 def _list_sidecars_of_store(catalog: Catalog, marks: Sequence[Sidecar], *, needs_pins: bool) -> Iterator[Sidecar]:
     """A mark has the same id in all stores, so that one `equal` ends it everywhere."""
-    manifests = {entry.id: entry.manifest for entry in catalog.entries}
+    entries = {entry.id: entry for entry in catalog.entries}
     for mark in marks:
-        manifest = manifests.get(mark.snapshot)
-        if manifest is None:
+        entry = entries.get(mark.snapshot)
+        if entry is None or not _lacks_mark(entry, mark):
             continue
+        manifest = entry.manifest
         if needs_pins and mark.kind == "split":  # first, since this machine repeats nothing once the mark is there
             yield make_difference_pin_sidecar(manifest, datetime.now(UTC), mark.reason)
         yield replace(mark, object_sha256=manifest.object_sha256)

@@ -5,15 +5,16 @@ A member's data is compared with the cluster's, and stored as a snapshot, which 
 =====================  ==============================================================================================
 the cluster            the snapshot
 =====================  ==============================================================================================
-contains it            ages out like any safety snapshot.
-presumably does        is pinned, with a warning. It is no head: after any outage of ten minutes, a routine repair
-                       would make all backups fail.
+contains it            ages out: it has the kind ``safety``, which is kept for 30 days.
+presumably does        is pinned, with a warning, but not marked: after any outage of ten minutes, a routine repair
+                       would make all backups fail. It is compared like any other snapshot.
 has diverged from it   is marked as outvoted if a majority has another hash; otherwise as different, and so a head.
 is behind it           is marked with the cluster's revision, and so a head.
 has another id         is a head. If the cluster contains it nevertheless, it is not stored at all.
 =====================  ==============================================================================================
 
-A directory is deleted only if it is no head, and if a verified snapshot contains it.
+prune-data-dirs deletes a directory only if it is no head (:func:`find_heads_on_hosts`), and stores it first unless a
+verified snapshot contains it (:func:`is_directory_stored`).
 """
 
 from __future__ import annotations
@@ -127,6 +128,9 @@ def _compare_with_cluster(
     cluster_data = peers.serving
     if cluster_data and not data.cluster_id and data.timeline == cluster_data.timeline:  # a database has no id
         data = replace(data, cluster_id=cluster_data.cluster_id)
+    if cluster_data and compare_copies(cluster_data, data) == Containment.BEHIND:
+        # Only this is proof. By the time that the data is stored, a busy cluster has passed its revision.
+        cluster_data = replace(cluster_data, revision=peers.read_cluster_revision())
     if cluster_data and data.hash:
         cluster_hash = read_comparable_hash(peers.read_cluster_hash, data.hash.revision, data.hash)
         cluster_data = replace(cluster_data, hash=cluster_hash)
@@ -157,7 +161,10 @@ def _record_result(member: _RebuiltMember, snapshot_id: str) -> None:
     survey = CopySurvey(state.cluster, catalogs, peers)
     if member.result == Containment.DIVERGED:
         survey.record([make_difference_mark(manifest, Difference("outvoted" if member.is_outvoted else "hash"), now)])
-    # This records a lower revision. Also, a backup may agree with the member: the next check may be too late for that.
+    elif member.result == Containment.BEHIND and (cluster_data := member.cluster_data):
+        difference = Difference("revision", cluster_data.time, cluster_data.revision)
+        survey.record([make_difference_mark(manifest, difference, datetime.fromtimestamp(cluster_data.time, UTC))])
+    # A backup may agree with the member, and the next check may be too late to see that.
     survey.compare_members_with_stores()
     snapshot = survey.take_inventory().find(snapshot_id)
     if snapshot is None or snapshot.difference is None:
@@ -200,6 +207,6 @@ def is_directory_stored(name: str, last_written: float, entries: Iterable[Catalo
         name: ``HOST:PATH``.
         last_written: Unix time of the last write to it.
     """
-    directory = DataCopy(name, "directory", "", 0, 0, last_written, known_since=last_written)
+    directory = DataCopy(name, "directory", "", 0, 0, last_written, supersedable_since=last_written)
     snapshots = (describe_entry(entry) for entry in entries if entry.verified and not entry.invalid_reason)
     return any(contains(snapshot, directory, Purpose.SKIP_STORING) for snapshot in snapshots)

@@ -99,16 +99,17 @@ def build_restore_command(state: ClusterState, copy: DataCopy) -> Command:
 def list_directories_to_read(inventory: Inventory) -> list[DataCopy]:
     """Return the directories that have not been read, and may have the newest data. Pure.
 
-    One that was left behind is not among them if it has a snapshot, or if its cluster was seen to serve after its last
-    write: most hosts that were ever repaired have one, and clients would wait for the copy.
+    One that was left behind is not among them if it has a snapshot, or if a later state of the serving cluster stands
+    in for it: most hosts that were ever repaired have one, and clients would wait for the copy.
     """
+    snapshots = [copy for copy in inventory.containers if copy.is_stored]
+    served_copies = [copy for copy in inventory.containers if copy.cluster_revision is not None and not copy.difference]
 
     def is_outdated(directory: DataCopy) -> bool:
-        return any(
-            (copy.cluster_revision is not None and copy.time > directory.time and not copy.difference)
-            or (copy.is_stored and contains(copy, directory, Purpose.SKIP_STORING))
-            for copy in inventory.containers
-        )
+        if any(contains(snapshot, directory, Purpose.SKIP_STORING) for snapshot in snapshots):
+            return True
+        later_copies = [copy for copy in served_copies if copy.time > directory.time]
+        return any(contains(copy, directory, Purpose.PASS_OVER) for copy in later_copies)
 
     unread = [copy for copy in inventory.undecided if copy.kind == "directory" and not copy.revision]
     directories = [copy for copy in unread if not (copy.is_left_behind and is_outdated(copy))]

@@ -1,6 +1,7 @@
 """Whether retention may delete a snapshot. Pure.
 
-It may if both of these are true; ``max_age`` and ``--remove`` override only the second:
+Backups and prune-snapshots delete only what :func:`assess_snapshots` and ``decide_retention`` allow. They allow it if
+both of these are true; ``max_age`` and ``--remove`` override only the second:
 
 1. **The inventory does not need it.** It needs:
 

@@ -4,7 +4,7 @@ There are three kinds of rules, the strongest first:
 
 1. **Never removed, whatever the settings are**: the newest snapshot, the newest ``min_verified`` verified ones,
    pinned ones, and those that the inventory needs (:mod:`.retention`).
-2. **Removed only by id, never automatically**: invalid snapshots (a damaged manifest, missing data, an untrusted
+2. **Not removed by their number, or by a schedule**: invalid snapshots (a damaged manifest, missing data, an untrusted
    signature, a failed verification) and imported ones. If invalid snapshots counted as backups, a forger or a bad disk
    could push out valid ones; if they were removed, that could destroy the last trace of an intrusion, or the last data
    to salvage. Imported snapshots were added by an operator, and no schedule replaces them.
@@ -14,7 +14,7 @@ There are three kinds of rules, the strongest first:
    push out scheduled snapshots. The last backup before the cluster was restored or re-created is kept until
    :data:`SAFETY_SNAPSHOT_KEEP_DAYS` after the next restore or re-creation: if the cluster was started empty, it is the
    last one with its data. A manual backup that was given a reason is kept for as long as a safety snapshot: someone
-   wants this very state, which no later backup replaces.
+   wants this very state, which no later backup replaces. A snapshot that stored changes start from is kept with them.
 
 ``max_age`` overrides rule 3, and rule 2 for imported snapshots, but never rule 1.
 

@@ -7,7 +7,7 @@ those from a CORRUPT alarm, which may be of the damaged member, unless a differe
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
@@ -21,7 +21,7 @@ from tasks.snapshots.catalog.sidecars import (
     VERIFICATION_LEVELS,
     Sidecar,
     find_continuing_clusters,
-    list_active_splits,
+    list_splits,
     list_valid_records,
 )
 from tasks.snapshots.format.manifest import IMPORTED_KINDS, Manifest
@@ -62,7 +62,7 @@ class StoredCopies:
 
     def list_splits(self, copy: DataCopy) -> list[Sidecar]:
         """Return the marks that record a difference between a stored copy and its cluster."""
-        return _select_splits(self.marks[copy.snapshot_id], copy.revision)
+        return list_splits(self.marks[copy.snapshot_id], copy.revision)
 
 
 def find_time_after(copies: Iterable[DataCopy], now: datetime) -> float:
@@ -83,9 +83,7 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
     for entry in all_entries:
         marks.setdefault(entry.id, []).extend(list_valid_records(entry.sidecars))  # a store may have missed some
     for entry in all_entries:
-        for split in list_active_splits(marks[entry.id]):
-            if split.difference == "revision":
-                recorded_revisions.add(ClusterRevision(_get_cluster_id(entry.manifest), split.since, split.revision))
+        recorded_revisions.update(_list_recorded_revisions(entry.manifest, marks[entry.id]))
 
     entries = dict[str, CatalogEntry]()
     for catalog in catalogs:
@@ -110,9 +108,9 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCo
     was_up_to_date = manifest.keys is not None and not manifest.written and not has_changes
     # Not as_of: within a catch-up, the last write may be later than that.
     last_write = entry.recovery_target.time + SEGMENT_TIME_SLACK_SECONDS if entry.recovery_target else entry.as_of
-    known_since = manifest.started
+    supersedable_since = manifest.started
     if manifest.superseded_by:
-        known_since = min(known_since, timeline_start_time(manifest.superseded_by).timestamp())
+        supersedable_since = min(supersedable_since, timeline_start_time(manifest.superseded_by).timestamp())
     return DataCopy(
         name=entry.name,
         kind="backup" if entry.is_regular_backup else "snapshot",
@@ -123,8 +121,8 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCo
         cluster_revision=manifest.revision_max if was_up_to_date else None,
         hash=manifest.hashkv,
         keys=None if has_changes else manifest.keys,
-        known_since=known_since,
-        difference=_describe_difference(_select_splits(marks, entry.revision)),
+        supersedable_since=supersedable_since,
+        difference=_describe_difference(list_splits(marks, entry.revision)),
         continued_by=frozenset(find_continuing_clusters(marks, entry.revision)),
         source=manifest.source,
         taken_at=manifest.started,
@@ -133,11 +131,19 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCo
     )
 
 
+def _list_recorded_revisions(manifest: Manifest, marks: Sequence[Sidecar]) -> Iterator[ClusterRevision]:
+    """The first time is right after the copies that were listed, and needs no clock. The second covers other stores."""
+    for split in list_splits(marks):
+        if split.difference == "revision":
+            for time in (split.since, split.at):
+                yield ClusterRevision(_get_cluster_id(manifest), time, split.revision)
+
+
 def _is_in_inventory(entry: CatalogEntry, marks: Sequence[Sidecar]) -> bool:
     manifest = entry.manifest
     has_origin = bool(manifest.etcd_cluster_id or manifest.origin_cluster_id or manifest.timeline)
     is_imported_file = entry.kind in IMPORTED_KINDS and manifest.timeline is None
-    is_suspect = manifest.alarm and not list_active_splits(marks)
+    is_suspect = manifest.alarm and not list_splits(marks, entry.revision)
     return has_origin and not is_imported_file and not entry.invalid_reason and not is_suspect
 
 
@@ -148,11 +154,6 @@ def _verification_rank(entry: CatalogEntry) -> int:
 def _get_cluster_id(manifest: Manifest) -> str:
     timeline_id = manifest.timeline.etcd_id if manifest.timeline else ""
     return manifest.etcd_cluster_id or manifest.origin_cluster_id or timeline_id
-
-
-def _select_splits(marks: Sequence[Sidecar], revision: int) -> list[Sidecar]:
-    """A cluster may lack the changes after a snapshot, and still have the revision of the snapshot itself."""
-    return [split for split in list_active_splits(marks) if split.revision < revision]
 
 
 def _describe_difference(splits: Sequence[Sidecar]) -> Difference | None:

@@ -24,8 +24,15 @@ from tasks.copies.hash_readers import (
     read_comparable_hash,
 )
 from tasks.copies.host_copies import RunningMembers, add_directory_contents, describe_data_dirs, list_host_decisions
-from tasks.copies.inventory import Inventory
-from tasks.copies.marks import add_marks, list_equality_marks, list_hash_marks, list_revision_marks, write_marks
+from tasks.copies.inventory import ClusterRevision, Inventory
+from tasks.copies.marks import (
+    add_marks,
+    list_equality_marks,
+    list_hash_marks,
+    list_missed_marks,
+    list_revision_marks,
+    write_marks,
+)
 from tasks.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.etcd.members import HashKV
@@ -182,7 +189,10 @@ class CopySurvey:
             current: The serving cluster, or a new backup; None if there is neither.
         """
         inventory, now = self.take_inventory(), datetime.now(UTC)
-        marks = list(list_hash_marks(inventory, self.stored, now))
+        marks = [
+            *list_missed_marks(self.catalogs, inventory, self.stored),
+            *list_hash_marks(inventory, self.stored, now),
+        ]
         if current:
             marks += list_equality_marks(inventory, self.stored, inventory.get(current.name), now)
         self.record(marks)
@@ -193,8 +203,8 @@ class CopySurvey:
         Args:
             read_cluster_revision: Makes a linearizable read.
         """
-        now = datetime.now(UTC)
-        if not list_revision_marks(self.catalogs, current.cluster_id, current.revision, now):
+        now, seen = datetime.now(UTC), ClusterRevision(current.cluster_id, current.time, current.revision)
+        if not list_revision_marks(self.catalogs, seen, now):
             return
         try:
             revision = read_cluster_revision()
@@ -202,7 +212,7 @@ class CopySurvey:
             title = f"the cluster's revision, {current.revision}, could not be confirmed, and is not recorded"
             self.recording_errors.append(StoreError(title).caused_by(error))
             return
-        self.record(list_revision_marks(self.catalogs, current.cluster_id, revision, now))
+        self.record(list_revision_marks(self.catalogs, seen._replace(revision=revision), now))
 
     def record(self, marks: Sequence[Sidecar]) -> None:
         """Write marks to the stores. They count for the rest of this run, even if that fails."""

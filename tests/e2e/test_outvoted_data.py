@@ -99,6 +99,8 @@ def test_the_writes_of_a_member_that_two_reset_ones_have_outvoted_can_be_restore
     (reminder,) = list_reminders(cluster)
     assert "third-unseen/10" in compare_keys_as_advised(cluster, reminder)
 
+    lose_data(hosts[0])
+    lose_data(hosts[1])
     refusal = product.run("disaster-restore", *CONFIRM)
     assert (refusal.code, "outvoted" in refusal.errors[0]["message"]) == (3, True)
     product.run_ok("disaster-restore", "--snapshot", outvoted_id, *CONFIRM)

@@ -35,11 +35,13 @@ LOST_WRITES = 3
 
 @pytest.fixture(scope="module")
 def cluster(lab: Lab, make_product: MakeProduct) -> RunningCluster:
-    """Its retention keeps as little as it can."""
+    """Its retention keeps as little as it can. Its members don't wait for each other's hashes when they start."""
     product = make_product()
     retention = {"last": 1, "hourly": 0, "daily": 0, "weekly": 0, "monthly": 0, "min_verified": 1}
     settings = product.snapshot_settings | {"retention": retention}
-    running = bootstrap_with_store(product, lab.boot_fresh_hosts(3), snapshots=settings)
+    running = bootstrap_with_store(
+        product, lab.boot_fresh_hosts(3), snapshots=settings, etcd={"corruption_checks": False}
+    )
     content = yaml.safe_load(product.file.read_text())
     content["snapshots"]["signing"] = {"trusted_keys": [product.run_ok("key", program=SNAPSHOTS).json["public_key"]]}
     product.write(content)

@@ -25,7 +25,7 @@ from tasks.snapshots.catalog.recovery_target import (
     parse_utc_time,
 )
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS, list_active_splits, list_valid_records
+from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS, list_splits, list_valid_records
 from tasks.snapshots.format.manifest import (
     CORRUPT_ALARM_NOTE,
     Manifest,
@@ -109,7 +109,8 @@ def count_snapshot_keys(copies: SnapshotCopies) -> int | None:
 def describe_snapshot(copies: SnapshotCopies) -> str:
     """Say in a few words why a snapshot was taken, what is wrong with it, and whether it is pinned; may be empty."""
     manifest = copies[0].manifest
-    splits = list_active_splits(list_valid_records(sidecar for copy in copies for sidecar in copy.sidecars))
+    records = list_valid_records(sidecar for copy in copies for sidecar in copy.sidecars)
+    splits = list_splits(records, copies[0].revision)
     notes = [
         "OUTVOTED" if any(split.difference == "outvoted" for split in splits) else "",
         _shorten_note(manifest.reason),

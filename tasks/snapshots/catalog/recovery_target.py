@@ -18,6 +18,7 @@ from itertools import groupby
 from tasks.config.values import InvalidConfigValue, parse_duration_setting
 from tasks.errors import InputError, Refused
 from tasks.messages import Command, Message
+from tasks.output.units import format_time
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget, SegmentChain, SegmentIndex
 from tasks.snapshots.catalog.segments import ChangeSegment
@@ -348,7 +349,10 @@ def _check_revision_unambiguous(entries: Sequence[CatalogEntry], target: Recover
         if abs(entry.manifest.revision_min - target.revision) < MIN_REVISION_BUMP // 2
     ]
     if len(close) > 1:
-        names = " or ".join(f"{entry.id}@{target.revision}" for entry in close)
+        names = " or ".join(
+            f"{entry.id}@{target.revision} (of the etcd cluster that was backed up at {format_time(entry.as_of)})"
+            for entry in close
+        )
         raise Refused(
             f"{target} exists more than once: the cluster was restored in between",
             remedy=f"specify the snapshot as well: {names}",

@@ -20,6 +20,7 @@ A sidecar contains the SHA-256 of the stored bytes: it does not count for other 
 from __future__ import annotations
 
 import getpass
+import math
 import socket
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
@@ -161,7 +162,7 @@ def make_equal_sidecar(
     """Create the sidecar that records that an etcd cluster has a snapshot's data, up to a revision.
 
     Args:
-        ends: Ids of the `split`s that this refutes.
+        ends: Ids of the `split`s that this refutes, up to that revision.
     """
     sidecar = _make_sidecar("equal", manifest, now, f"the cluster {cluster_id} has its data, up to revision {revision}")
     return replace(sidecar, cluster_id=cluster_id, revision=revision, ends=tuple(ends))
@@ -172,10 +173,18 @@ def list_valid_records(sidecars: Iterable[StoredSidecar]) -> list[Sidecar]:
     return [stored.record for stored in sidecars if stored.record and not stored.ignored]
 
 
-def list_active_splits(records: Collection[Sidecar]) -> list[Sidecar]:
-    """Return the `split`s of a snapshot that no `equal` has ended."""
-    ended_ids = {split_id for record in records if record.kind == "equal" for split_id in record.ends}
-    return [record for record in records if record.kind == "split" and record.id not in ended_ids]
+def list_splits(records: Collection[Sidecar], revision: float = math.inf) -> list[Sidecar]:
+    """Return the `split`s of a snapshot that apply to its state at a revision.
+
+    A cluster may have a snapshot's data, and lack the changes that are stored after it. So a `split` applies only above
+    its own revision, which an `equal` raises.
+    """
+    equal_records = [record for record in records if record.kind == "equal"]
+    splits = []
+    for split in (record for record in records if record.kind == "split"):
+        equal_revisions = (equal.revision for equal in equal_records if split.id in equal.ends)
+        splits.append(replace(split, revision=max([split.revision, *equal_revisions])))
+    return [split for split in splits if split.revision < revision]
 
 
 def find_continuing_clusters(records: Iterable[Sidecar], revision: int) -> set[str]:

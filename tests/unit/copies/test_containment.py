@@ -12,9 +12,9 @@ from tasks.copies.data_copy import DataCopy, Difference
 from tasks.etcd.members import HashKV
 
 HASH = HashKV(20, -1, 7)
-BACKUP = DataCopy("b1", "backup", "c1", 1, 20, 100.0, hash=HASH, known_since=100.0)
+BACKUP = DataCopy("b1", "backup", "c1", 1, 20, 100.0, hash=HASH, supersedable_since=100.0)
 MEMBER = DataCopy("etcd-01:/data", "member", "c1", 1, 30, 200.0, host="etcd-01", raft_index=50)
-OLD_DIRECTORY = DataCopy("etcd-01:/old", "directory", "c1", 1, 0, 100.0, known_since=100.0, host="etcd-01")
+OLD_DIRECTORY = DataCopy("etcd-01:/old", "directory", "c1", 1, 0, 100.0, supersedable_since=100.0, host="etcd-01")
 
 
 def member(*hashes: HashKV, **changes: Any) -> DataCopy:

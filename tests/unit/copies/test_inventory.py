@@ -22,7 +22,7 @@ NOW = 100.0
 
 
 def stored_copy(name: str, revision: int, time: float, **changes: Any) -> DataCopy:
-    copy = DataCopy(name, "backup", "c1", 1, revision, time, cluster_revision=revision, known_since=time)
+    copy = DataCopy(name, "backup", "c1", 1, revision, time, cluster_revision=revision, supersedable_since=time)
     return replace(copy, **changes)
 
 
@@ -32,7 +32,7 @@ def copy_on_host(name: str, revision: int, time: float, **changes: Any) -> DataC
 
 RESTORED: dict[str, Any] = {"cluster_id": "c2", "timeline": 2}
 OUTVOTED: dict[str, Any] = {"kind": "snapshot", "cluster_revision": None, "difference": Difference("outvoted")}
-LEFT: dict[str, Any] = {"is_left_behind": True, "known_since": 2}
+LEFT: dict[str, Any] = {"is_left_behind": True, "supersedable_since": 2}
 RESTORE = Decision(10, "c2")
 EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
     "a safety snapshot is newer than the backup": (
@@ -135,7 +135,7 @@ EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
     ),
     "and its etcd still runs, without a quorum": (
         [
-            copy_on_host("a", 80, 1, known_since=1),
+            copy_on_host("a", 80, 1, supersedable_since=1),
             stored_copy("b", 27, 11, **RESTORED),
             copy_on_host("c", 80, 12, kind="member"),
         ],
@@ -206,6 +206,24 @@ EXAMPLES: dict[str, tuple[list[DataCopy], list[Decision], str]] = {
         "a",
     ),
     "nor if it was not read": ([stored_copy("a", 1, 3), copy_on_host("b", 0, 2, cluster_id="c3", **LEFT)], [], "a"),
+    "a second snapshot of outvoted data is no head": (
+        [
+            stored_copy("a", 20, 1),
+            stored_copy("b", 27, 2, kind="snapshot", cluster_revision=None, hash=HashKV(27, -1, 6)),
+            stored_copy("c", 27, 2, hash=HashKV(27, -1, 6), **OUTVOTED),
+        ],
+        [],
+        "a",
+    ),
+    "a backup with the hash of outvoted data is missing from later ones": (
+        [
+            stored_copy("a", 27, 1, hash=HashKV(27, -1, 6)),
+            stored_copy("b", 27, 2, hash=HashKV(27, -1, 6), **OUTVOTED),
+            stored_copy("c", 80, 3),
+        ],
+        [],
+        "c a",
+    ),
     "a backup in the future shows no rollback": ([stored_copy("a", 80, 1), stored_copy("b", 27, NOW + 1)], [], "a"),
 }
 
