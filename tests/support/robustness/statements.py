@@ -120,8 +120,9 @@ def check_rebuilt_member_verdict(report: Document, truth: Truth) -> None:
     if report["previous_data_verdict"] == "different" and is_contained:
         raise Violation(Rule.LOST_IS_TRUE, f"the other members have the data of {previous_copy.name}")
     other_values = {"", *(copy.constant_value for copy in other_copies)}
-    if report["previous_data_verdict"] == "equal" and previous_copy.constant_value not in other_values:
-        raise Violation(Rule.OUTVOTED_IS_NAMED, f"{previous_copy.name} has a changed value, and is called equal")
+    read_copy = snapshot or previous_copy  # a damaged database may have been rebuilt from its log
+    if report["previous_data_verdict"] == "equal" and read_copy.constant_value not in other_values:
+        raise Violation(Rule.OUTVOTED_IS_NAMED, f"{read_copy.name} has a changed value, and is called equal")
 
 
 def list_uncompared_writes(report: Document, truth: Truth) -> set[Write]:
