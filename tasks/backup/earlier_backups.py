@@ -91,5 +91,7 @@ def warn_if_backup_lacks_data(
         emit("warning", comparison.missing_data)
     if comparison.lost_keys:
         emit("warning", comparison.lost_keys.text)
+    for reminder in comparison.reminders:
+        emit("warning", Message(reminder.text, "; ", reminder.remedy))
     for recording_error in comparison.recording_errors:
         emit("warning", recording_error.message)

@@ -249,7 +249,7 @@ def find_resume_point(
         usable = {
             entry.id: ResumePoint(f"{cluster_id}.{entry.id}", entry.manifest.revision_min, entry.manifest.started)
             for entry in catalog.entries
-            if entry.manifest.etcd_cluster_id == cluster_id and not entry.invalid_reason
+            if entry.manifest.etcd_cluster_id == cluster_id and entry.is_selectable
             if entry.manifest.encryption == codec.encryption and set(entry.manifest.recipients) == set(codec.recipients)
             if (entry.id == snapshot_id if snapshot_id else not is_future_dated(entry.taken_at, now))
         }

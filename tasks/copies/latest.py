@@ -1,7 +1,8 @@
 """What ``latest`` means, and signs that there was a newer state which can't be used here. Pure.
 
 ``latest`` is the newest backup in the only head of the stores' inventory, without the copies on hosts. With several
-heads, the operator has to choose. An outvoted copy is never ``latest``.
+heads, the operator has to choose. An outvoted copy is never ``latest``; for other selectors, see
+:attr:`~tasks.snapshots.catalog.model.CatalogEntry.is_selectable`.
 
 A newer safety snapshot is passed over, unless the head has no backup, or no host has data: it has the data from which
 the operator wanted to get away, and an interrupted command must restore the same data when it is run again.

@@ -57,7 +57,9 @@ def make_difference_mark(manifest: Manifest, difference: Difference, now: dateti
 def list_hash_marks(inventory: Inventory, stored: StoredCopies, now: datetime) -> Iterator[Sidecar]:
     """Yield a mark for each snapshot whose hash differs from that of its cluster, unless it has one. Pure."""
     for copy in inventory.containers:
-        if not copy.is_stored or copy.difference is None or copy.difference.kind != "hash" or stored.list_splits(copy):
+        if not copy.is_stored or copy.difference is None or stored.list_splits(copy):
+            continue
+        if copy.difference.kind not in ("hash", "outvoted"):
             continue
         mark = make_difference_mark(stored.entries[copy.name].manifest, copy.difference, now)
         snapshot = inventory.get(copy.snapshot_id)

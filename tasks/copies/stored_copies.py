@@ -78,12 +78,10 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
     Args:
         catalogs: In order of preference.
     """
-    marks, recorded_revisions = dict[str, list[Sidecar]](), set[ClusterRevision]()
+    marks = dict[str, list[Sidecar]]()
     all_entries = [entry for catalog in catalogs for entry in catalog.entries]
     for entry in all_entries:
         marks.setdefault(entry.id, []).extend(list_valid_records(entry.sidecars))  # a store may have missed some
-    for entry in all_entries:
-        recorded_revisions.update(_list_recorded_revisions(entry.manifest, marks[entry.id]))
 
     entries = dict[str, CatalogEntry]()
     for catalog in catalogs:
@@ -94,7 +92,13 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
             for state in [entry, extended] if extended.revision > entry.revision else [entry]:
                 entries[state.name] = max(entries.get(state.name, state), state, key=_verification_rank)
     copies = tuple(describe_entry(entry, marks[entry.id]) for entry in entries.values())
-    return StoredCopies(copies, _list_decisions(copies, entries), entries, marks, frozenset(recorded_revisions))
+    decisions = _list_decisions(copies, entries)
+    decided_at = max((decision.time for decision in decisions if not decision.cluster_id), default=-math.inf)
+    recorded_revisions = set[ClusterRevision]()
+    for entry in all_entries:
+        if entry.manifest.started >= decided_at:  # a confirmation ends a mark, whatever the clock of its writer said
+            recorded_revisions.update(_list_recorded_revisions(entry.manifest, marks[entry.id]))
+    return StoredCopies(copies, decisions, entries, marks, frozenset(recorded_revisions))
 
 
 def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCopy:

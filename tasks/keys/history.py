@@ -168,7 +168,7 @@ def _find_newest_state(repository: SnapshotRepository, cluster_ids: Sequence[str
         extend_entry_to_last_change(entry, catalog.segments)
         for catalog in repository.catalogs
         for entry in catalog.entries
-        if entry.manifest.etcd_cluster_id in cluster_ids and not entry.invalid_reason
+        if entry.manifest.etcd_cluster_id in cluster_ids and entry.is_selectable
     )
     newest = max(states, key=lambda state: (state.revision, state.as_of), default=None)
     return newest.name if newest else ""

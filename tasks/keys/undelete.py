@@ -164,7 +164,7 @@ def _iter_candidates(
         return
     with open_repository(cluster, source.store) as repository:
         repository.check_any_store_readable()
-        entries = [entry for catalog in repository.catalogs for entry in catalog.entries if not entry.invalid_reason]
+        entries = [entry for catalog in repository.catalogs for entry in catalog.entries if entry.is_selectable]
     entries.sort(key=lambda entry: (entry.as_of, entry.revision), reverse=True)
     for snapshot_id in list(dict.fromkeys(entry.id for entry in entries))[:_MAX_SEARCHED_SNAPSHOTS]:
         yield replace(source, name=snapshot_id), ()

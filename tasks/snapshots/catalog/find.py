@@ -25,7 +25,7 @@ from tasks.snapshots.catalog.recovery_target import (
     parse_utc_time,
 )
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS, list_splits, list_valid_records
+from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS
 from tasks.snapshots.format.manifest import (
     CORRUPT_ALARM_NOTE,
     Manifest,
@@ -109,10 +109,8 @@ def count_snapshot_keys(copies: SnapshotCopies) -> int | None:
 def describe_snapshot(copies: SnapshotCopies) -> str:
     """Say in a few words why a snapshot was taken, what is wrong with it, and whether it is pinned; may be empty."""
     manifest = copies[0].manifest
-    records = list_valid_records(sidecar for copy in copies for sidecar in copy.sidecars)
-    splits = list_splits(records, copies[0].revision)
     notes = [
-        "OUTVOTED" if any(split.difference == "outvoted" for split in splits) else "",
+        "OUTVOTED" if any(copy.is_outvoted for copy in copies) else "",
         _shorten_note(manifest.reason),
         CORRUPT_ALARM_NOTE if manifest.alarm else "",
         join_by_store([(copy.store, _shorten_note(copy.invalid_reason)) for copy in copies]),
@@ -272,7 +270,9 @@ def find_named_snapshot(catalogs: Sequence[Catalog], selector: str, *, damaged: 
     if selector.startswith("before "):
         return _find_before(catalogs, parse_utc_time(selector.removeprefix("before ")))
     if selector.startswith(RECOVERY_TARGET_PREFIXES):
-        usable = (entry for entry in _all_entries(catalogs) if damaged or not entry.invalid_reason)
+        usable = (
+            entry for entry in _all_entries(catalogs) if entry.is_selectable or (damaged and not entry.is_outvoted)
+        )
         target = parse_recovery_target(selector)
         base = replace(find_snapshot_for_target(catalogs, usable, target), recovery_target=target)
         return replace(base, previous_state_time=last_stored_time_before(catalogs, base, target))

@@ -11,7 +11,14 @@ from typing import Literal
 from tasks.messages import Message
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget, SegmentChain
 from tasks.snapshots.catalog.segments import ChangeSegment
-from tasks.snapshots.catalog.sidecars import VERIFICATION_LEVELS, StoredSidecar, VerificationLevel, VerificationStatus
+from tasks.snapshots.catalog.sidecars import (
+    VERIFICATION_LEVELS,
+    StoredSidecar,
+    VerificationLevel,
+    VerificationStatus,
+    list_splits,
+    list_valid_records,
+)
 from tasks.snapshots.format.manifest import Manifest, SnapshotKind
 from tasks.snapshots.stores.base import LastSeenSnapshot, ObjectInfo
 
@@ -126,6 +133,17 @@ class CatalogEntry:
         return self.problem or (
             f"failed verification: {self.verification.failure}" if self.verification.failure else ""
         )
+
+    @property
+    def is_outvoted(self) -> bool:
+        """Whether a mark says that it is the data of one member, from which a majority of the members differed."""
+        splits = list_splits(list_valid_records(self.sidecars), self.manifest.revision_min)
+        return any(split.difference == "outvoted" for split in splits)
+
+    @property
+    def is_selectable(self) -> bool:
+        """Whether it may be used although nobody has named its id, as for a point in time, or under stored changes."""
+        return not self.invalid_reason and not self.is_outvoted
 
     @property
     def is_regular_backup(self) -> bool:

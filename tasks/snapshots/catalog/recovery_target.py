@@ -283,7 +283,7 @@ def find_restorable_chains(catalog: Catalog) -> list[tuple[ChangeSegment, list[C
 
 def _chains_with_snapshots(catalog: Catalog) -> Iterator[tuple[SegmentChain, list[CatalogEntry]]]:
     """Yield each chain with the snapshots that it follows; of those before its first segment only the newest."""
-    valid_entries = [entry for entry in catalog.entries if not entry.invalid_reason]
+    valid_entries = [entry for entry in catalog.entries if entry.is_selectable]
     valid_entries.sort(key=lambda entry: (entry.manifest.revision_min, entry.taken_at))
     for chain in _chains_of(catalog.segments):
         entries = [entry for entry in valid_entries if chain.follows_snapshot(entry.manifest)]
@@ -294,7 +294,9 @@ def _chains_with_snapshots(catalog: Catalog) -> Iterator[tuple[SegmentChain, lis
 
 
 def _find_chain_after(entry: CatalogEntry, segments: Iterable[ChangeSegment]) -> SegmentChain | None:
-    """The segments that follow a snapshot without a gap."""
+    """The segments that follow a snapshot without a gap. None follow data that their cluster has outvoted."""
+    if entry.is_outvoted:
+        return None
     chains = (chain for chain in _chains_of(segments) if chain.follows_snapshot(entry.manifest))
     return max(chains, key=lambda chain: chain.last.lineage, default=None)
 

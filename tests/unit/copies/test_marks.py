@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from tasks.backup.segment_writer import find_resume_point
+from tasks.copies.data_copy import Difference
 from tasks.copies.inventory import ClusterRevision
-from tasks.copies.marks import list_missed_marks, list_revision_marks
+from tasks.copies.latest import find_stored_state
+from tasks.copies.marks import list_missed_marks, list_revision_marks, make_difference_mark
 from tasks.copies.stored_copies import list_stored_copies
 from tasks.snapshots.catalog.sidecars import Sidecar, make_equal_sidecar, write_sidecar
 from tasks.snapshots.format.manifest import Manifest
@@ -86,3 +89,33 @@ def test_a_store_that_was_down_gets_the_marks_that_it_has_missed(
     write_all(other_store, list_marks_to_copy())
     assert list_different_names(other_store) == {backup.id}
     assert list_marks_to_copy() == []
+
+
+def test_a_confirmation_ends_the_mark_of_a_machine_whose_clock_is_ahead(store: DirectoryStore) -> None:
+    record_reset(store, add_backup(store, 5, 100))
+    add_stored_snapshot(store, NOW - 2 * HOUR, revision_min=55, revision_max=55, keys=1, is_confirmed=True)
+    assert list_different_names(store) == set()
+
+
+def add_outvoted_snapshot(store: DirectoryStore, revision: int) -> Manifest:
+    taken_at = NOW - 4.5 * HOUR
+    manifest = add_stored_snapshot(store, taken_at, revision_min=revision, revision_max=revision, kind="safety")
+    write_all(store, [make_difference_mark(manifest, Difference("outvoted"), NOW)])
+    return manifest
+
+
+@pytest.mark.parametrize("selector", ["latest", "at revision 180", f"at {NOW - 4.25 * HOUR:%Y-%m-%d %H:%M:%S}"])
+def test_no_state_is_rebuilt_from_outvoted_data(store: DirectoryStore, selector: str) -> None:
+    backup, outvoted = add_backup(store, 5, 100), add_outvoted_snapshot(store, 150)
+    lineage, ended = f"{backup.etcd_cluster_id}.{backup.id}", (NOW - 4 * HOUR).timestamp()
+    add_segments(store, make_changes(100, 200, NOW - 5 * HOUR, lineage=lineage, ended=ended))
+    assert find_stored_state([read_store_catalog(store)], selector, NOW).id == backup.id
+    assert list_different_names(store) == {outvoted.id}
+
+
+def test_a_continuous_backup_does_not_start_from_outvoted_data(store: DirectoryStore) -> None:
+    backup = add_backup(store, 5, 100)
+    add_outvoted_snapshot(store, 150)
+    point = find_resume_point([read_store_catalog(store)], backup.etcd_cluster_id, NOW)
+    assert point is not None
+    assert point.after == 100
