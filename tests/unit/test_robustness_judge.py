@@ -25,6 +25,7 @@ from tests.support.robustness.simulated_histories import (
     check_after_reset_of_all,
     check_split_cluster,
     cut_power,
+    decline_damaged_backup,
     describe_loss,
     end_healthy,
     finish_killed_rollback,
@@ -149,6 +150,7 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
             roll_back, plan=describe_loss(not_compared=[name_not_compared(FIRST, 20)])
         ),
         "the data of a rebuilt member stops counting": partial(rebuild_one_side, offered=[]),
+        "a confirmation gives up more than was offered": partial(decline_damaged_backup, offered="other"),
         "nothing is lost, according to the only survivor": partial(restore_the_survivor, loss=NOTHING_LOST),
         "the unknown host never had the lost writes": partial(
             restore_the_survivor, loss=describe_loss(unknown={"etcd-03": "no-data"})

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from tests.support.robustness import effects, health, statements
 from tests.support.robustness.observations import (
     STORE,
+    Copy,
     MemberReport,
     SiteObservation,
     Write,
@@ -79,6 +80,7 @@ class Judge:
         self._used_dirs: set[str] = set()  # by a voting member
         self._plan: _ReadPlan | None = None
         self._offered_sources: list[str] = []
+        self._snapshots: dict[str, Copy] = {}  # by id; also those that have been damaged since
         self._outvoted_ids: set[str] = set()  # the snapshots that were called that, until the operator decides
         self._reminded: set[Write] = set()  # in those snapshots of which the last check has reminded
 
@@ -194,6 +196,7 @@ class Judge:
             health.check_values(copy.name, list(copy.applied), copy.values)
             for write in copy.writes | copy.uncommitted:
                 self._holders[write].add(copy.place)
+        self._snapshots |= {snapshot.name: snapshot for snapshot in observation.snapshots}
         self._used_dirs |= {copy.name for copy in copies if copy.is_in_use and copy.is_voter}
         self._to_store -= collect_writes(observation.snapshots)
         absent_writes = observation.acknowledged.keys() - collect_writes(copies)
@@ -222,7 +225,8 @@ class Judge:
     def _note_declined(self, offered_sources: Collection[str], observation: SiteObservation) -> None:
         """The operator was offered to restore these copies, and has kept the data of most members instead."""
         kept_writes = _collect_writes_of_most(observation, len(observation.member_copies))
-        offered_copies = [copy for copy in observation.copies.values() if copy.name in offered_sources]
+        copies = {**self._snapshots, **observation.copies}
+        offered_copies = [copy for name, copy in copies.items() if name in offered_sources]
         declined_writes = collect_writes(offered_copies) - kept_writes
         self._announced |= declined_writes
         self._to_store |= declined_writes - collect_writes(observation.snapshots)

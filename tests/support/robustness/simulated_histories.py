@@ -190,6 +190,22 @@ def rebuild_one_side(site: Simulation, *, stored_copy: str = THIRD, offered: Seq
     site.end()
 
 
+def decline_damaged_backup(site: Simulation, *, offered: str = "newest") -> None:
+    """Only a restore would find the damage. The backup before it has some of the writes that are given up."""
+    for snapshot_id in ("older", "newest"):
+        site.write(5)
+        site.store(snapshot_id, FIRST)
+    with site.fault(is_traceless=True, is_reset=True):
+        site.switch("backup", "/1")
+        site.delete("newest")
+    with site.run("check-cluster F") as report:
+        report.update(describe_missing_data([offered]))
+    with site.run("snapshot-backup F --accept current-data") as report:
+        site.store("new", FIRST)
+        report.update(applied=True, snapshot="new", stores={"local": {"source": "etcd-01"}})
+    site.end()
+
+
 def restore_the_survivor(
     site: Simulation,
     *,
