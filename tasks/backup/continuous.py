@@ -289,8 +289,8 @@ class ChangeRecorder:
         newest_revision = members.call_with_failover(lambda client: client.newest_revision())
         if point and newest_revision < point.after:  # by the time that a new snapshot is stored, it may have passed it
             survey = CopySurvey(cluster, repository.catalogs)
-            seen = ClusterRevision(members.cluster_id, asked_at.timestamp(), newest_revision)
-            survey.record(list_revision_marks(survey.catalogs, seen, asked_at))
+            cluster_revision = ClusterRevision(members.cluster_id, asked_at.timestamp(), newest_revision)
+            survey.record(list_revision_marks(survey.catalogs, cluster_revision, asked_at))
             survey.warn_about_recording_errors()
         self.status.last_error = ""
         if point is None:

@@ -90,16 +90,16 @@ def list_equality_marks(
                 yield make_equal_sidecar(manifest, now, current.cluster_id, copy.revision, ended_ids)
 
 
-def list_revision_marks(catalogs: Sequence[Catalog], seen: ClusterRevision, now: datetime) -> list[Sidecar]:
+def list_revision_marks(catalogs: Sequence[Catalog], cluster_revision: ClusterRevision, now: datetime) -> list[Sidecar]:
     """Return the marks which record that a cluster has only this revision; none if they are there, or not needed. Pure.
 
     One mark covers all earlier snapshots with a higher revision. Each store gets it on its own newest data, so that it
     is not lost with another store.
 
     Args:
-        seen: From a linearizable read that was made after the catalogs were listed, and not before its time.
+        cluster_revision: From a linearizable read that was made after the catalogs were listed, and after its time.
     """
-    cluster_id, time, revision = seen
+    cluster_id, time, revision = cluster_revision
 
     def is_ahead(copy: DataCopy) -> bool:
         return copy.is_stored and copy.cluster_id == cluster_id and copy.revision > revision and not copy.is_outvoted

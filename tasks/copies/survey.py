@@ -203,8 +203,9 @@ class CopySurvey:
         Args:
             read_cluster_revision: Makes a linearizable read.
         """
-        now, seen = datetime.now(UTC), ClusterRevision(current.cluster_id, current.time, current.revision)
-        if not list_revision_marks(self.catalogs, seen, now):
+        now = datetime.now(UTC)
+        reported_revision = ClusterRevision(current.cluster_id, current.time, current.revision)
+        if not list_revision_marks(self.catalogs, reported_revision, now):
             return
         try:
             revision = read_cluster_revision()
@@ -212,7 +213,7 @@ class CopySurvey:
             title = f"the cluster's revision, {current.revision}, could not be confirmed, and is not recorded"
             self.recording_errors.append(StoreError(title).caused_by(error))
             return
-        self.record(list_revision_marks(self.catalogs, seen._replace(revision=revision), now))
+        self.record(list_revision_marks(self.catalogs, reported_revision._replace(revision=revision), now))
 
     def record(self, marks: Sequence[Sidecar]) -> None:
         """Write marks to the stores. They count for the rest of this run, even if that fails."""

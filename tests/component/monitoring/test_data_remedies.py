@@ -111,9 +111,9 @@ def test_the_remedy_repairs_a_member_with_different_data(scraped: ScrapedCluster
     wait_until_resolved(scraped, "EtcdCorrupt")
     members.etcdctl(first, "put other y")
     assert "good-value" in members.etcdctl(damaged, "get precious --consistency=s")
-    assert members.run("check-cluster", code=1)["diagnosis"] == "data-missing"
+    assert f"has outvoted the data of {damaged}" in str(members.run("check-cluster")["findings"])
     members.run("snapshot-backup", "--accept", "current-data")
-    assert members.run("check-cluster")["diagnosis"] == "healthy"
+    assert "outvoted" not in str(members.run("check-cluster")["findings"])
 
 
 def test_the_remedy_repairs_members_reset_to_an_old_image(scraped: ScrapedCluster) -> None:

@@ -44,8 +44,8 @@ def write_all(store: DirectoryStore, marks: Iterable[Sidecar]) -> None:
 
 def record_reset(store: DirectoryStore, backup: Manifest) -> list[Sidecar]:
     """An hour ago, a run that could read only this store has seen the revision 50."""
-    seen = ClusterRevision(backup.etcd_cluster_id, (NOW - HOUR).timestamp(), 50)
-    marks = list_revision_marks([read_store_catalog(store)], seen, NOW)
+    cluster_revision = ClusterRevision(backup.etcd_cluster_id, (NOW - HOUR).timestamp(), 50)
+    marks = list_revision_marks([read_store_catalog(store)], cluster_revision, NOW)
     write_all(store, marks)
     return marks
 
