@@ -33,7 +33,7 @@ from tasks.copies.data_copy import DataCopy, Difference
 from tasks.copies.hash_readers import compute_hash_like, read_comparable_hash
 from tasks.copies.host_copies import RunningMembers, describe_members, describe_read_data_dir, read_running_members
 from tasks.copies.marks import make_difference_mark
-from tasks.copies.stored_copies import describe_entry
+from tasks.copies.stored_copies import describe_entry, list_stored_copies
 from tasks.copies.survey import CopySurvey
 from tasks.errors import EtcdFlowsError, StoreError, raise_if_errors
 from tasks.install.identity import find_cluster_uuid
@@ -102,6 +102,8 @@ def store_rebuilt_member(
     if is_enough(member.result, Purpose.SKIP_STORING) and not member.is_of_cluster:
         emit("detail", f"the other members have all of its data (revision {member.data.revision})", host=name)
         return StoredDataDir(verdict=_VERDICTS[member.result])
+    if outvoted := _find_outvoted_snapshot(member):
+        return StoredDataDir(outvoted.name, _VERDICTS[Containment.DIVERGED], is_outvoted=True)
     try:
         snapshot_id = reader.store_as_snapshot(read_dir)
     except EtcdFlowsError as error:
@@ -139,6 +141,20 @@ def _compare_with_cluster(
     return _RebuiltMember(state, peers, data, cluster_data, is_listed and (view is None or len(view.members) > 1))
 
 
+def _find_outvoted_snapshot(member: _RebuiltMember) -> DataCopy | None:
+    """The one that an interrupted run has stored. Once the member is removed, only that shows how it differed."""
+    with suppress(EtcdFlowsError):  # storing the data reports that
+        inventory = list_stored_copies(_read_catalogs(member.state)).take_inventory(datetime.now(UTC))
+        return next((copy for copy in inventory.outvoted if contains(copy, member.data, Purpose.SKIP_STORING)), None)
+    return None
+
+
+def _read_catalogs(state: ClusterState) -> Sequence[Catalog]:
+    with open_repository(state.cluster) as repository:
+        repository.check_any_store_readable()
+        return repository.filter_by_cluster_uuid(find_cluster_uuid(state.cluster, state.facts)).catalogs
+
+
 def _compare_after_compaction(member: _RebuiltMember, reader: DataDirReader, read_dir: DataDirCopy) -> _RebuiltMember:
     """If the cluster has a hash, but was compacted further, do the same to the member's data, and hash that."""
     cluster_hash = member.cluster_data.hash if member.cluster_data else None
@@ -153,9 +169,7 @@ def _compare_after_compaction(member: _RebuiltMember, reader: DataDirReader, rea
 def _record_result(member: _RebuiltMember, snapshot_id: str) -> None:
     """Mark or pin a snapshot that the cluster does not, or may not, contain: by its revision, it would soon seem to."""
     state, now = member.state, datetime.now(UTC)
-    with open_repository(state.cluster) as repository:
-        repository.check_any_store_readable()
-        catalogs = repository.filter_by_cluster_uuid(find_cluster_uuid(state.cluster, state.facts)).catalogs
+    catalogs = _read_catalogs(state)
     manifest = find_named_snapshot(catalogs, snapshot_id).manifest
     peers = replace(_read_peers(state, member.peers.statuses), are_hashes_required=False)
     survey = CopySurvey(state.cluster, catalogs, peers)
