@@ -11,7 +11,8 @@ from collections.abc import Mapping
 
 from flows.declarations.clusters import BootstrapCluster
 from flows.reports.common import PlanModel
-from flows.reports.restore import LossModel, RestoreReport, report_restore
+from flows.reports.loss import LossModel
+from flows.reports.restore import RestoreReport, report_restore
 from flows.runtime.apply import apply_plan
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.inspect import refresh_state
@@ -41,7 +42,7 @@ FLOW = BootstrapCluster.flow.name
 
 
 def bootstrap_control_plane(
-    state: ClusterState, owner: Cluster, request: RestoreRequest, endpoint: str
+    state: ClusterState, owner: Cluster, request: RestoreRequest, endpoint: str, *, plan_only: bool
 ) -> RestoreReport:
     """Restore the control plane on hosts that have kubeadm and a container runtime, but are not nodes.
 
@@ -63,8 +64,8 @@ def bootstrap_control_plane(
         restore = prepare_restore(state, source, request, scratch)
         plan = plan_control_plane_restore(restore, control_plane)
         publish_plan(plan)
-        check_needs(restore.cluster, plan, state.facts, plan_only=request.plan_only)
-        if request.plan_only:
+        check_needs(restore.cluster, plan, state.facts, plan_only=plan_only)
+        if plan_only:
             return RestoreReport(
                 plan=PlanModel.from_plan(plan),
                 applied=False,

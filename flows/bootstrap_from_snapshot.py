@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 from flows.declarations.clusters import BootstrapCluster
 from flows.reports.common import PlanModel
-from flows.reports.restore import LossModel, RestoreReport, report_restore
+from flows.reports.loss import LossModel
+from flows.reports.restore import RestoreReport, report_restore
 from flows.runtime.apply import apply_plan
 from flows.runtime.load import load_cluster_parameter
 from tasks.bootstrap.checks import run_preflight_for_plan
@@ -50,7 +51,7 @@ class SnapshotRequest(NamedTuple):
 
 
 def bootstrap_from_snapshot(
-    state: ClusterState, snapshot_request: SnapshotRequest, waived_checks: Iterable[str]
+    state: ClusterState, snapshot_request: SnapshotRequest, waived_checks: Iterable[str], *, plan_only: bool
 ) -> RestoreReport:
     """Create the cluster on hosts that have no data.
 
@@ -66,8 +67,8 @@ def bootstrap_from_snapshot(
         plan = add_waiver_notes(plan, findings)
         publish_plan(plan)
         check_preflight_passed(findings)
-        check_needs(restore.cluster, plan, state.facts, plan_only=request.plan_only, preflight=findings)
-        if request.plan_only:
+        check_needs(restore.cluster, plan, state.facts, plan_only=plan_only, preflight=findings)
+        if plan_only:
             return RestoreReport(
                 plan=PlanModel.from_plan(plan),
                 applied=False,
@@ -133,5 +134,5 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     owner = load_cluster_parameter(options.from_cluster).cluster if options.from_cluster else cluster
     check_store_configured(owner, choice)
     accept = (*options.accept, Override.OTHER_CLUSTER, Override.NO_BUMP) if options.clone else options.accept
-    request = RestoreRequest(choice, accept, plan_only=options.plan_only, creates_cluster=True, clone=options.clone)
+    request = RestoreRequest(choice, accept, creates_cluster=True, clone=options.clone)
     return SnapshotRequest(owner, request)

@@ -41,7 +41,12 @@ from tasks.restore.events import publish_completion, publish_start_and_failure
 from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.notes import restore_notes
 from tasks.restore.prepare import fetch_restore_source, prepare_restore, refresh_restore
-from tasks.restore.recovery import finish_with_majority, report_api_failure, restart_on_previous_data
+from tasks.restore.recovery import (
+    finish_with_majority,
+    report_api_failure,
+    report_storage_failure,
+    restart_on_previous_data,
+)
 from tasks.restore.repetition import check_data_unchanged, check_repeated_id, find_completed_restore
 from tasks.restore.summary import summarize_restore
 
@@ -71,13 +76,12 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
     recover_ca(state.cluster, state.facts, request.choice.store)  # on a machine that lacks it
 
     with restore_scratch_dir(cluster) as scratch:
-        fetched = fetch_restore_source(state, request, scratch)
-        source = fetched.source
+        source = fetch_restore_source(state, request, scratch)
         if may_be_skipped and (timeline := find_completed_restore(state, request.choice, source, repeat_command)):
             check_data_unchanged(state, timeline, source, request.leases, repeat_command)
             return report_completed_restore(state, timeline, repeat_command)
 
-        restore = prepare_restore(state, fetched, request, scratch)
+        restore = prepare_restore(state, source, request, scratch)
         plan = plan_restore(restore)
         publish_plan(plan)
         check_needs(restore.cluster, plan, state.facts, plan_only=options.plan_only)
@@ -106,10 +110,12 @@ def plan_restore(restore: Restore) -> Plan:
     check_hosts_can_restore(restore)
     stages = [
         Stage(
-            phases.store_current_data(restore),
+            phases.check_storage(restore),
+            phases.store_data_to_restore(restore),
             phases.install_and_configure(restore),
             *phases.record_current_timeline(restore),
             phases.copy_and_unpack(restore, meanwhile=phases.trial_start(restore)),
+            phases.store_data_without_files(restore),
             title="preparation: no member is stopped yet",
             on_failure=stop_with_state("no member was stopped"),
         ),
@@ -130,11 +136,7 @@ def plan_restore(restore: Restore) -> Plan:
             on_success=partial(publish_completion, restore),
         ),
         Stage(phases.verify_kubernetes(restore), on_failure=report_api_failure()),
-        Stage(
-            phases.store_last_writes(restore),
-            title="after the restore",
-            on_failure=warn_and_continue("the last writes stay on the hosts", restore.cluster, "check-cluster"),
-        ),
+        Stage(phases.store_previous_data(restore), title="after the restore", on_failure=report_storage_failure()),
         Stage(
             phases.back_up_restored_data(restore),
             on_failure=warn_and_continue("no backup was taken after the restore", restore.cluster, "snapshot-backup"),
@@ -155,5 +157,4 @@ def _build_request(options: DisasterRestore, approval: ApprovalRequest | None) -
         requested_by=(answer and answer.requested_by) or options.requested_by,
         reason=answer.reason if answer else options.reason,
         approved_snapshot=approval.snapshot if approval else "",
-        plan_only=options.plan_only,
     )

@@ -67,7 +67,7 @@ def restore_keys(cluster: Cluster, options: RestoreKeys) -> KeysComparedReport |
 
 def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysComparedReport:
     """The first run: compare the selected keys with the running cluster, and save a plan. No key is changed."""
-    if options.undo and not any(options.selectors):
+    if (options.undo or options.leased_up_to) and not any(options.selectors):
         selection = select_all_keys(options.kubernetes_prefix)
     else:
         selection = build_key_selection(*options.selectors, options.kubernetes_prefix)
@@ -82,8 +82,9 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
             ),
             remedy=Message("add ", Options("--from", "latest")),
         )
-    policy = KeyRestorePolicy(options.on_conflict, options.delete_extra, options.with_leased, options.accept)
-    source = KeySource(options.snapshot, "", options.store, options.scratch)
+    with_leased = options.with_leased or bool(options.leased_up_to)
+    policy = KeyRestorePolicy(options.on_conflict, options.delete_extra, with_leased, options.accept)
+    source = KeySource(options.snapshot, "", options.store, options.scratch, with_leases=bool(options.leased_up_to))
     undo = None
     if options.undo:
         if options.resources:
@@ -98,6 +99,8 @@ def compare_and_save_plan(cluster: Cluster, options: RestoreKeys) -> KeysCompare
         if options.resources and not undo:
             states = (keyspaces.snapshot, current_keyspace(keyspaces.live))
             selection = selection.with_resources(resolve_resources(options.resources, states, selection.registry))
+        if options.leased_up_to:
+            selection = selection.with_only_leased(keyspaces.snapshot.leases, options.leased_up_to)
         comparison = compare_keys(cluster, keyspaces, selection, policy, undo, options.show, related)
     check_conflicts(comparison, policy)
     comparison = preserve_revision(cluster, comparison)  # the cluster may compact it before the plan is applied

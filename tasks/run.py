@@ -163,7 +163,7 @@ class Run:
     Attributes:
         id: Identifies the run in locks, manifests and records.
         started: When it started.
-        started_monotonic: The same in seconds of the monotonic clock.
+        started_monotonic: The same in seconds of the monotonic clock; after an approval, when it started before that.
         changed: The subjects that it has started to change; the overview page is updated when it ends.
         unpublished_store_change: Set when it has added, removed or marked a snapshot, until that is published.
         shown_warnings: Those that :func:`warn_once` has shown.

@@ -191,7 +191,7 @@ class DisasterRestore(FlowOptions):
     )
     reason: str = reason_option("restored data")
     requested_by: str = requested_by_option("restored data")
-    store: str = store_option()
+    store: str = store_option("Look for the data only in this store. New snapshots are written to all stores.")
     dead: tuple[str, ...] = option(
         "Restore without this unreachable host, and without the writes that only it has. Repeatable.",
         (),
@@ -305,6 +305,16 @@ class RestoreKeys(FlowOptions):
         flags=("--namespace", "-n"),
     )
     names: tuple[str, ...] = option("Select only objects of this name.", (), flags=("--name",))
+    leased_up_to: int = option(
+        Message(
+            "Select only keys that have a lease of up to this TTL in the snapshot, as a restore drops them. Implies ",
+            Options("--with-leased"),
+            ".",
+        ),
+        0,
+        minimum=0,
+        metavar="SECONDS",
+    )
     kubernetes_prefix: str = option("Prefix of all keys of the API server (its --etcd-prefix).", "/registry")
     on_conflict: Literal["skip", "overwrite", "fail"] = option(
         Message(
@@ -353,6 +363,11 @@ class RestoreKeys(FlowOptions):
                 remedy=Message(
                     "use ", Options("--apply"), " and ", Options("--confirm"), " only, or create a new plan"
                 ),
+            )
+        if self.leased_up_to and (self.undo or self.undelete or not self.snapshot):
+            raise InputError(
+                Message(Options("--leased-up-to"), " selects keys in a snapshot"),
+                remedy=Message("name one with ", Options("--from"), ", and no other state"),
             )
         if self.undo and self.delete_extra:
             raise InputError(

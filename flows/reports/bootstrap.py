@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator
 from pydantic import Field
 
 from flows.reports.common import MemberModel, PlanModel, PlannedReport, render_members
-from flows.reports.restore import LossModel, render_failed_hooks
+from flows.reports.loss import LossModel
+from flows.reports.restore import render_failed_hooks
 from tasks.cluster.facts import gather_certificate_facts
 from tasks.cluster.member_status import require_healthy_members
 from tasks.cluster.state import ClusterState
@@ -21,8 +22,9 @@ from tasks.output.report import RenderOnly
 from tasks.output.units import plural
 from tasks.plans.model import Outcome, Plan
 from tasks.preflight.run import add_waiver_notes
+from tasks.restore.loss import RestoredOrigin, compute_loss
 from tasks.run import task
-from tasks.timelines.loss import DataComparison
+from tasks.timelines.previous_copies import DataComparison
 
 
 class BootstrapReport(PlannedReport):
@@ -109,7 +111,7 @@ def report_bootstrap(
         preflight=list(findings),
         hooks_failed=outcome.failed_hooks if outcome else {},
         previous_data=_list_previous_data(comparison) if comparison else [],
-        loss=LossModel.from_result(comparison) if comparison else None,
+        loss=LossModel.from_loss(compute_loss(RestoredOrigin(), comparison)) if comparison else None,
         cluster_argument=cluster.cli_argument,
         first_steps=tuple(list_first_steps(cluster)) if is_new else (),
     )

@@ -8,6 +8,7 @@ from pydantic import Field
 
 from flows.declarations.backups import DisasterRestore
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
+from flows.reports.loss import LossModel
 from tasks.cluster.facts import gather_certificate_facts
 from tasks.cluster.member_status import require_healthy_members
 from tasks.cluster.state import ClusterState
@@ -21,13 +22,12 @@ from tasks.output.report import RenderOnly, ReportPart, Seconds
 from tasks.output.units import format_time, plural
 from tasks.overrides import Override
 from tasks.plans.model import Outcome, Plan, make_plan
+from tasks.restore.loss import Loss
 from tasks.restore.model import Milestone, Restore
-from tasks.restore.notes import describe_planned_loss
+from tasks.restore.previous_data import compute_final_loss
 from tasks.restore.repetition import find_timeline_restored_from
-from tasks.restore.summary import describe_restored_data, format_data_time
+from tasks.restore.summary import describe_restored_data
 from tasks.run import task
-from tasks.timelines.loss import DataComparison, UnreadReason, describe_loss
-from tasks.timelines.loss_summary import LossLine, summarize_loss
 from tasks.timelines.record import Timeline, timeline_start_time
 
 _FLOW = DisasterRestore.flow.name
@@ -40,8 +40,10 @@ class RestoredTimeline(ReportPart):
     """Of the new timeline: the time of the restore, UTC."""
     source: str
     """Id of the snapshot, name of the file, or HOST:PATH."""
+    snapshot: str = ""
+    """Id of the snapshot that has the source; empty for a file, and for a member's data that could not be stored."""
     revision: int
-    """Of the source."""
+    """Of the source, without the last writes from a member's log."""
     first_revision: int
     """First revision that clients see; 0 if revisions were not raised."""
     uuid: str
@@ -51,11 +53,12 @@ class RestoredTimeline(ReportPart):
     reason: str
 
     @classmethod
-    def from_timeline(cls, timeline: Timeline) -> RestoredTimeline:
-        """Describe the timeline that a restore has created."""
+    def from_timeline(cls, timeline: Timeline, snapshot_id: str = "") -> RestoredTimeline:
+        """Describe the timeline that a restore has created; it has stored a member's data as ``snapshot_id``."""
         return cls(
             number=timeline.number,
             source=timeline.source.name,
+            snapshot=timeline.source.name if timeline.source.kind == "snapshot" else snapshot_id,
             revision=timeline.source.revision,
             first_revision=timeline.first_revision,
             uuid=timeline.uuid,
@@ -63,93 +66,6 @@ class RestoredTimeline(ReportPart):
             requested_by=timeline.requested_by,
             reason=timeline.reason,
         )
-
-
-class LostWritesModel(ReportPart):
-    """The writes of one history that the restored data lacks."""
-
-    copies: list[str]
-    """The data directories that have them, as HOST:PATH, or the name of a snapshot."""
-    timeline: int
-    first_revision: int | None
-    """Null if it is unknown up to which revision the restored data has the same history."""
-    last_revision: int
-    snapshot: str
-    """The snapshot that has them; empty if they are not stored, or not yet."""
-
-
-class NotComparedModel(ReportPart):
-    """Copies of one history that have no hash to compare: only revisions show which writes the restored data has."""
-
-    copies: list[str]
-    """The data directories, as HOST:PATH, or the name of a snapshot."""
-    last_revision: int
-    snapshot: str
-    """The snapshot that has the directories' data; empty if it is not stored, or not yet."""
-
-
-class UnreadCopyModel(ReportPart):
-    """A copy that could not be read, and may have had further writes."""
-
-    name: str
-    """Of a host or a store, or HOST:PATH."""
-    reason: UnreadReason
-
-
-class LossModel(ReportPart):
-    """What a restore loses. Nothing, if all lists are empty and there are no later writes."""
-
-    lost: list[LostWritesModel]
-    not_compared: list[NotComparedModel]
-    unknown: list[UnreadCopyModel]
-    later_writes: bool
-    """Whether the members may have accepted more writes after they were compared; these are lost, too."""
-    last_write_uncertain: bool
-    """Whether no majority served: if members have crashed together, their very last write may be in no copy."""
-    statements: list[str]
-    """The same in sentences."""
-    lines: RenderOnly[tuple[LossLine, ...]] = ()
-
-    @classmethod
-    def from_comparison(cls, comparison: DataComparison, statements: list[str]) -> LossModel:
-        """Describe the comparison of the restored data with the previous copies."""
-        lost = [
-            LostWritesModel(
-                copies=[copy.name for copy in writes.copies],
-                timeline=writes.newest.timeline,
-                first_revision=writes.first_revision,
-                last_revision=writes.newest.revision,
-                snapshot=writes.newest.snapshot,
-            )
-            for writes in comparison.lost
-        ]
-        not_compared = [
-            NotComparedModel(
-                copies=[copy.name for copy in copies], last_revision=copies[0].revision, snapshot=copies[0].snapshot
-            )
-            for copies in comparison.not_compared
-        ]
-        return cls(
-            lost=lost,
-            not_compared=not_compared,
-            unknown=[UnreadCopyModel(name=copy.name, reason=copy.reason) for copy in comparison.unknown],
-            later_writes=comparison.has_later_writes,
-            last_write_uncertain=comparison.is_last_write_uncertain,
-            statements=statements,
-        )
-
-    @classmethod
-    def from_plan(cls, restore: Restore) -> LossModel | None:
-        """Describe what a restore will lose; None for a clone, which replaces nothing."""
-        if restore.request.clone:
-            return None
-        return cls.from_comparison(restore.source_comparison, describe_planned_loss(restore))
-
-    @classmethod
-    def from_result(cls, comparison: DataComparison, data_time: str = "") -> LossModel:
-        """Describe what a restore has lost; ``data_time`` is that of the restored data, if it is known."""
-        loss = cls.from_comparison(comparison, describe_loss(comparison, is_plan=False))
-        return loss.model_copy(update={"lines": tuple(summarize_loss(comparison, data_time, is_plan=False))})
 
 
 class RestoreReport(PlannedReport):
@@ -166,11 +82,15 @@ class RestoreReport(PlannedReport):
     seconds_without_api: Seconds | None = None
     """With kubeadm: from the start of the outage until all API servers were verified; null unless they were."""
     safety_snapshot: str = ""
-    """Id of the snapshot with the previous data of most members; empty if none was taken."""
+    """Id of the snapshot that undoes the restore; empty if there is none."""
+    storage_error: str | Message = ""
+    """Why the previous data could not be stored; it then is only on the hosts."""
     loss: LossModel | None = None
     """Also for a plan; null for a clone, and if nothing was restored."""
     undo: str | Message = ""
     """The command that restores the previous data; empty if there is none."""
+    restore_leased_keys: str | Message = ""
+    """The command that restores the keys which were dropped with their leases; empty if there is none."""
     hooks_failed: dict[str, str | Message] = Field(default_factory=dict)
     """Why hooks that start the clients have failed, by name."""
     api_servers_failed: dict[str, str | Message] = Field(default_factory=dict)
@@ -189,8 +109,8 @@ class RestoreReport(PlannedReport):
 
     @property
     def exit_code(self) -> int:
-        """1 if a hook, an API server or a host has failed, though etcd was verified; other failures raise an error."""
-        return 1 if self.hooks_failed or self.api_servers_failed or self.missing else 0
+        """1 if a hook, an API server, a host or a store has failed, though etcd was verified; other failures raise."""
+        return 1 if self.hooks_failed or self.api_servers_failed or self.missing or self.storage_error else 0
 
     @property
     def artifact_name(self) -> str:
@@ -241,6 +161,12 @@ class RestoreReport(PlannedReport):
             lines.append(("outage", outage))
         yield LabelledLines(tuple(lines))
         yield CommandLine(self.undo, "to undo this")
+        purpose = "for dropped keys that clients can't create again (never locks: they would not expire)"
+        yield CommandLine(self.restore_leased_keys, purpose)
+        if self.storage_error:
+            yield Notes([Message("the previous data is NOT STORED: ", self.storage_error)], tone="error")
+            command = Command("bootstrap-cluster", cluster=self.cluster_argument)
+            yield CommandLine(command, "it stays on the hosts; once that is corrected, store it with")
         if self.has_new_ca:
             command = Command("client-certificate", "my-app", cluster=self.cluster_argument)
             yield Text("")
@@ -354,13 +280,12 @@ def report_completed_restore(state: ClusterState, timeline: Timeline, repeat_com
 def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str = "") -> RestoreReport:
     """The report of a restore whose plan was applied, with the members' current status."""
     assert outcome is not None, "the plan of a restore is never empty"  # noqa: S101
-    comparison = outcome.comparison or restore.comparison
-    source, previous_data = restore.data.source, comparison.previous_data
+    loss = compute_final_loss(restore, outcome)
     restored_hosts = {host.name for host in restore.cluster.hosts} - {*outcome.lost_hosts}
     return RestoreReport(
         plan=PlanModel.from_plan(outcome.plan),
         applied=True,
-        restored=RestoredTimeline.from_timeline(restore.data.timeline),
+        restored=RestoredTimeline.from_timeline(restore.data.timeline, outcome.source_snapshot),
         members=_read_members(restore.cluster.with_only_hosts(restored_hosts)),
         phases=PhaseTiming.from_outcome(outcome),
         seconds_until_writable=restore.measure_outage(outcome, Milestone.WRITABLE),
@@ -368,9 +293,11 @@ def report_restore(restore: Restore, outcome: Outcome | None, api_endpoint: str 
         seconds_without_api=_measure_api_outage(restore, outcome),
         was_down=restore.was_down,
         has_new_ca=restore.replaces_ca,
-        safety_snapshot=previous_data.snapshot if previous_data else outcome.safety_snapshot,
-        loss=None if restore.request.clone else LossModel.from_result(comparison, format_data_time(source)),
-        undo=_build_undo_command(restore, comparison),
+        safety_snapshot=loss.previous_data.snapshot if loss.previous_data else "",
+        storage_error=outcome.storage_error,
+        loss=None if restore.request.clone else LossModel.from_loss(loss),
+        undo=_build_undo_command(restore, loss),
+        restore_leased_keys=_build_leased_keys_command(restore, loss),
         hooks_failed=outcome.failed_hooks,
         api_servers_failed=outcome.failed_api_servers,
         api_endpoint=api_endpoint,
@@ -404,23 +331,31 @@ def _read_members(cluster: Cluster) -> list[MemberModel]:
         return []
 
 
-def _build_undo_command(restore: Restore, comparison: DataComparison) -> Command:
+def _build_undo_command(restore: Restore, loss: Loss) -> Command:
     """The command that restores the previous data: its snapshot, or else its directory.
 
     There is none if that data is what was restored, or if it is unknown which directory has it.
     """
-    previous_data = comparison.previous_data
-    unread_dirs = [copy.name for copy in comparison.unread if copy.reason == "not-read"]
-    may_be_outdated = bool(unread_dirs) or comparison.may_have_newer_previous_data
-    is_newest_known = restore.state.has_serving_majority or not may_be_outdated
-    if previous_data and is_newest_known and previous_data.snapshot:
+    previous_data, request = loss.previous_data, restore.request
+    unread_dirs = [copy.name for copy in loss.unknown if copy.reason == "not-read"]
+    has_member_data = loss.kept_hosts or any(history.hosts for history in (*loss.undone, *loss.not_compared))
+    if previous_data and previous_data.snapshot:
         source = ("--snapshot", previous_data.snapshot)
-    elif previous_data and is_newest_known and restore.request.choice.is_explicit:
+    elif previous_data and request.choice.is_explicit:
         source = ("--from-data-dir", previous_data.name)
-    elif previous_data is None and len(unread_dirs) == 1 and not restore.request.creates_cluster:
+    elif len(unread_dirs) == 1 and not has_member_data and not request.creates_cluster:
         source = ("--from-data-dir", unread_dirs[0])
     else:
         return NO_COMMAND
     # An undo needs this override too, as long as etcd has this version.
-    overrides = ("--accept", Override.NO_BUMP) if Override.NO_BUMP in restore.request.accept else ()
+    overrides = ("--accept", Override.NO_BUMP) if Override.NO_BUMP in request.accept else ()
     return Command(_FLOW, *source, *overrides, "--plan", cluster=restore.cluster)
+
+
+def _build_leased_keys_command(restore: Restore, loss: Loss) -> Command:
+    """The command that selects the dropped keys in the source's snapshot; there is none without either."""
+    if not loss.dropped_key_count or not loss.origin.snapshot or restore.request.clone:
+        return NO_COMMAND
+    longest_ttl = max(lease.ttl for lease in loss.origin.dropped_leases)
+    options = ("--from", loss.origin.snapshot, "--leased-up-to", str(longest_ttl))
+    return Command("restore-keys", *options, cluster=restore.cluster)

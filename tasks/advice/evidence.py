@@ -22,9 +22,8 @@ from tasks.etcd.members import Alarm, ClusterView, MemberListEntry, parse_alarms
 from tasks.findings import Finding
 from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
-from tasks.output.units import format_time
+from tasks.output.units import describe_revisions, format_time
 from tasks.timelines import rules
-from tasks.timelines.loss import describe_revisions
 
 
 @dataclass(frozen=True)

@@ -1,14 +1,14 @@
 """Reading the data of members that can't serve, from copies of their data directories.
 
 A data directory is copied to this machine, and its write-ahead log is replayed: onto its database, or onto nothing if
-that is damaged. The result is stored as a snapshot, and restored as usual.
+that is damaged. The result has the entries that the member knew to be committed; the rest of the log is kept apart.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache, partial
 from pathlib import Path
@@ -24,19 +24,18 @@ from tasks.install.identity import timeline_to_sign
 from tasks.local.state_dir import make_private_dir
 from tasks.messages import Message
 from tasks.output.progress import emit
-from tasks.output.units import format_size, plural
+from tasks.output.units import format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
 from tasks.releases.etcd_versions import minor_version_of, parse_version
 from tasks.snapshots.capture import data_dir_copy
 from tasks.snapshots.capture.data_dir_copy import DataDirListing
 from tasks.snapshots.capture.importing import ImportableDatabase, import_database
-from tasks.snapshots.capture.progress import BackupProgressReporter
-from tasks.snapshots.capture.upload import UploadTarget, build_backup_request, store_snapshot
-from tasks.snapshots.catalog.repository import open_cluster_stores
+from tasks.snapshots.capture.upload import build_backup_request, open_upload_target, store_snapshot
 from tasks.snapshots.database.bolt_file import BoltFile
 from tasks.snapshots.database.contents import append_checksum, check_local_disk_space, read_database_contents
 from tasks.snapshots.format.manifest import SnapshotKind, new_snapshot_id
-from tasks.snapshots.replay.member_log import MemberLog, read_member_log, read_requests
+from tasks.snapshots.replay.log_tail import LogTail
+from tasks.snapshots.replay.member_log import MemberLog, read_member_log
 from tasks.snapshots.replay.scratch_member import replay_log
 from tasks.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay, select_all_entries, select_entries
 from tasks.snapshots.verify.temporary_member import (
@@ -47,6 +46,7 @@ from tasks.snapshots.verify.temporary_member import (
     serve_snapshot_temporarily,
 )
 from tasks.ssh.shell import Shell
+from tasks.timelines.previous_copies import DataDirProblem
 from tasks.timelines.record import Timeline
 
 if TYPE_CHECKING:
@@ -61,9 +61,10 @@ class DataDirCopy:
         database: With all entries of the log that could be replayed.
         status: According to that database; of it, compare only cluster id, term, index and revision with others.
         binaries: The programs that read it.
-        has_whole_log: Whether the database has all that the member knew to be committed, as far as can be seen.
-            Only then it has a checksum.
         keys: Number of live keys.
+        read_at: When the copy was started.
+        problem: Why the database may lack entries that the member knew to be committed; None if there is no sign of it.
+        tail: The entries of the log that the database lacks; None if there is no log.
         hashkv: Of its newest revision; None if etcd does not start on the database.
         timeline: Of the data; None if unknown.
     """
@@ -73,10 +74,17 @@ class DataDirCopy:
     database: Path
     status: MemberStatus
     binaries: LocalEtcdBinaries
-    has_whole_log: bool
     keys: int
+    read_at: datetime
+    problem: DataDirProblem | None = None
+    tail: LogTail | None = field(default=None, repr=False)
     hashkv: HashKV | None = None
     timeline: Timeline | None = None
+
+    @property
+    def has_whole_log(self) -> bool:
+        """Whether the database has all that the member knew to be committed. Only then it has a checksum."""
+        return self.problem is None
 
 
 @dataclass(frozen=True)
@@ -85,15 +93,16 @@ class DataDirReader:
 
     Args:
         scratch: Private directory for the copies.
-        reason: For the manifests of stored snapshots.
+        reason: For the manifests of stored snapshots, like ``kubernetes_versions``.
         earlier_copies: Those that this run still has; a directory that has not changed since is not copied again.
     """
 
     cluster: Cluster
     facts: Mapping[str, HostFacts]
     scratch: Path
-    reason: str
+    reason: str = ""
     earlier_copies: Sequence[DataDirCopy] = ()
+    kubernetes_versions: tuple[str, ...] = ()
 
     def copy_and_inspect(
         self, host: Host, directory: str | Path, timeline: Timeline | None = None, *, is_local: bool = False
@@ -110,8 +119,20 @@ class DataDirReader:
         listing = _list_files(host, directory, is_local=is_local)
         if earlier_copy := next((copy for copy in self.earlier_copies if copy.data == listing), None):
             return replace(earlier_copy, timeline=timeline)
+        read_at = datetime.now(UTC)
         listing, copy = self._copy_files(host, listing, data_dir_copy.copy_replayable_files)
-        return replace(self._read_copy(host, listing, copy), timeline=timeline)
+        return replace(self._read_copy(host, listing, copy), timeline=timeline, read_at=read_at)
+
+    def copy_log_tail(self, host: Host, directory: str, applied_index: int) -> LogTail:
+        """Copy the end of the log of a member that runs, and has applied the entries up to an index.
+
+        Raises:
+            EtcdFlowsError: The host or this machine has failed.
+        """
+        shell = Shell(host)
+        listing = data_dir_copy.list_remote_data_dir(shell, directory)
+        paths = data_dir_copy.copy_last_log_files(listing, self.scratch / f"log-{host.name}", shell, applied_index)
+        return LogTail.from_log(listing.where, read_member_log(paths), applied_index)
 
     def copy(self, host: Host, directory: str) -> tuple[DataDirListing, Path]:
         """Copy all files of a host's data directory, however damaged; returns the list of files, and the copy."""
@@ -138,15 +159,14 @@ class DataDirReader:
             database = ImportableDatabase(
                 copy.database, copy.data.where, "raw", (note,), written=copy.data.last_write_time
             )
-            with self._open_upload_target() as target:
+            with open_upload_target(self.cluster, self.kubernetes_versions) as target:
                 return import_database(request, target, database, inspection).manifest.id
         status = replace(copy.status, cluster_id="") if is_given_up else copy.status
         capture = data_dir_copy.capture_replayed_database(
             copy.database, self.cluster, copy.data, status, copy.hashkv, copy.keys
         )
-        with self._open_upload_target() as target:
-            start_time = datetime.now(UTC)
-            return store_snapshot(request, target, capture, new_snapshot_id(start_time), start_time).manifest.id
+        with open_upload_target(self.cluster, self.kubernetes_versions) as target:
+            return store_snapshot(request, target, capture, new_snapshot_id(copy.read_at), copy.read_at).manifest.id
 
     @contextmanager
     def serve(self, copy: DataDirCopy) -> Iterator[EtcdClient]:
@@ -203,19 +223,24 @@ class DataDirReader:
         read_log = cache(partial(read_member_log, [path for path in paths if path.suffix != ".wal" or path.exists()]))
         data_version = (bases[0].cluster_version if bases else "") or read_log(0).cluster_version
         binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
-        reason: str | Message = "it has no write-ahead log"
-        if listing.has_wal:
-            reason = "the write-ahead log is damaged, or does not continue the database"
+        replay_error: SnapshotError | None = None
         for replay, base in _list_replays(read_log, bases) if listing.has_wal else ():
             try:
                 replay_log(replay, base, base or database, binaries)
                 return self._inspect_replayed(host, listing, base or database, replay, binaries)
             except (TemporaryMemberFailed, SnapshotDamaged) as error:
-                reason = Message("etcd does not start on a copy: ", error.message)
+                replay_error = error
         if not database.exists():
             cause = SnapshotError("the database is missing", remedy="use the data of another member, or a backup")
             raise data_dir_copy.unusable_data_dir_error(listing, cause)
-        return self._inspect_database(host, listing, database, binaries, reason)
+        read_dir = self._inspect_database(host, listing, database, binaries)
+        log = read_log(read_dir.status.raft_index) if listing.has_wal else None
+        problem, reason = _explain_unused_log(log, replay_error)
+        subject = f"{listing.where}: only the database can be used, at revision {read_dir.status.revision}"
+        emit("warning", Message(subject, ", since ", reason))
+        applied_index = 0 if problem == "no-database" else read_dir.status.raft_index
+        tail = LogTail.from_log(listing.where, log, applied_index) if log else None
+        return replace(read_dir, problem=problem, tail=tail)
 
     def _inspect_replayed(
         self, host: Host, listing: DataDirListing, database: Path, replay: Replay, binaries: LocalEtcdBinaries
@@ -224,29 +249,26 @@ class DataDirReader:
         status = data_dir_copy.member_status_from_database(host, contents, database.stat().st_size)
         cluster_id = f"{replay.log.cluster_id:x}" if replay.log.cluster_id else ""
         status = replace(status, cluster_id=cluster_id, version=binaries.version)
-        loss = _describe_possible_loss(replay)
-        copy = DataDirCopy(host, listing, database, status, binaries, has_whole_log=not loss, keys=contents.keys)
-        hashkv = self._read_hash(copy)
-        if not loss:
-            append_checksum(database)
-            emit("detail", f"{listing.where}: revision {contents.revision}")
-        else:
-            emit("warning", f"{listing.where}: writes after revision {contents.revision} may be missing, since {loss}")
-        return replace(copy, hashkv=hashkv)
+        tail = LogTail.from_log(listing.where, replay.log, replay.last_index)
+        copy = DataDirCopy(host, listing, database, status, binaries, contents.keys, datetime.now(UTC), tail=tail)
+        copy = replace(copy, hashkv=self._read_hash(copy))
+        if _may_lack_entries(replay):
+            doubt = f"{listing.where}: writes after revision {contents.revision} may be missing"
+            emit("warning", f"{doubt}, since the write-ahead log is damaged, or lacks entries")
+            return replace(copy, problem="damaged-log")
+        append_checksum(database)
+        emit("detail", f"{listing.where}: revision {contents.revision}")
+        return copy
 
     def _inspect_database(
-        self, host: Host, listing: DataDirListing, database: Path, binaries: LocalEtcdBinaries, reason: str | Message
+        self, host: Host, listing: DataDirListing, database: Path, binaries: LocalEtcdBinaries
     ) -> DataDirCopy:
         try:
             contents = read_database_contents(database)
         except SnapshotError as error:
             raise data_dir_copy.unusable_data_dir_error(listing, error) from error
-        emit(
-            "warning",
-            Message(f"{listing.where}: only the database can be used, at revision {contents.revision}, since ", reason),
-        )
         status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
-        copy = DataDirCopy(host, listing, database, status, binaries, has_whole_log=False, keys=contents.keys)
+        copy = DataDirCopy(host, listing, database, status, binaries, contents.keys, datetime.now(UTC))
         # Without a hash, nothing would show that it has other writes than a copy with a higher revision.
         with suppress(EtcdFlowsError):
             return replace(copy, hashkv=self._read_hash(copy))
@@ -257,13 +279,6 @@ class DataDirReader:
             newest = client.hash_kv()
             # Leases expire in this etcd, which adds revisions.
             return newest if newest.revision == copy.status.revision else client.hash_kv(copy.status.revision)
-
-    @contextmanager
-    def _open_upload_target(self) -> Iterator[UploadTarget]:
-        progress = BackupProgressReporter(self.cluster.name)
-        with open_cluster_stores(self.cluster) as stores:
-            yield UploadTarget.from_cluster(self.cluster, stores, progress)
-            progress.done()
 
 
 def _list_files(host: Host, directory: str | Path, *, is_local: bool) -> DataDirListing:
@@ -330,22 +345,23 @@ def _list_replays(read_log: Callable[[int], MemberLog], bases: list[_Base]) -> I
         yield replay, None
 
 
-def _describe_possible_loss(replay: Replay) -> str:
-    """Why the member may have acknowledged writes that a replay lacks; empty if there is no sign of that."""
-    log = replay.log
+def _may_lack_entries(replay: Replay) -> bool:
+    """Whether the member may have had entries that its log has lost."""
     # A disk that has lost the database may have zeroed the end of the log, too, which looks like a torn write.
-    if not replay.is_complete or (replay.replaces_lost_database and log.end != "intact"):
-        return "the write-ahead log is damaged, or lacks entries"
-    if not replay.replaces_lost_database:
-        return ""
-    # etcd flushes a commit only with the next write, so only the lost database showed whether these were applied.
-    # They are not replayed: a later leader may have replaced them, and this copy would then contradict newer ones.
-    if count := sum(1 for _ in read_requests(log, range(replay.last_index + 1, log.last_index + 1))):
-        return (
-            f"the database is lost or outdated, and the write-ahead log ends with {plural(count, 'request')} that "
-            "may have been acknowledged, but can't be replayed without a record of the commit"
-        )
-    return ""
+    return not replay.is_complete or (replay.replaces_lost_database and replay.log.end != "intact")
+
+
+def _explain_unused_log(
+    log: MemberLog | None, replay_error: SnapshotError | None
+) -> tuple[DataDirProblem, str | Message]:
+    """Why none of a log could be replayed: the kind of the problem, and the words for a warning."""
+    if log is None:
+        return "no-log", "it has no write-ahead log"
+    if replay_error:
+        return "damaged", Message("etcd does not start on a copy: ", replay_error.message)
+    if log.end == "damaged" or (log.damage and log.end == "intact") or not log.entries:
+        return "damaged-log", "the write-ahead log is damaged"
+    return "no-database", "it is not the one that the write-ahead log continues"
 
 
 def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:

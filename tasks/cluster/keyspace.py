@@ -25,6 +25,7 @@ from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_sn
 from tasks.snapshots.catalog.find import describe_rebuilt_state
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_target import parse_recovery_target
+from tasks.snapshots.database.contents import DatabaseLease, read_database_contents
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.stores.base import SnapshotStore
@@ -60,6 +61,7 @@ class Keyspace:
     read_page: PageReader = field(repr=False)
     notes: tuple[str | Message, ...] = ()  # shown before it is restored
     member: EtcdClient | None = field(default=None, repr=False)  # the temporary member that serves a snapshot
+    leases: tuple[DatabaseLease, ...] = field(default=(), repr=False)  # of a snapshot, if they were asked for
 
     @property
     def endpoint(self) -> str:
@@ -220,12 +222,15 @@ def open_snapshot_keyspace(
     entry: CatalogEntry,
     store: SnapshotStore,
     scratch_parent: Path | None = None,
+    *,
+    with_leases: bool = False,
 ) -> Iterator[Keyspace]:
     """Open the keys of a snapshot while the block runs; afterwards, all its files are removed from this machine.
 
     Args:
         scratch_parent: Directory with space for twice the database; by default the system's directory for temporary
             files.
+        with_leases: Whether to read its leases, too, before they can expire in the temporary member.
 
     Raises:
         StoreError, SnapshotError: The snapshot can't be fetched or is damaged, or this machine lacks disk space or
@@ -241,6 +246,7 @@ def open_snapshot_keyspace(
         fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), scratch_dir / "snapshot.db")
         db = fetched.path
         newest = check_database_pages(db, tools).revision
+        leases = read_database_contents(db).leases if with_leases else ()
         restore_temporary_data_dir(db, tools, scratch_dir / "member", skip_hash_check=not fetched.has_trailer)
         db.unlink()
         with run_temporary_member(scratch_dir / "member", tools) as client:
@@ -249,7 +255,7 @@ def open_snapshot_keyspace(
             # of the compaction.
             revision = max(newest, client.hash_kv().compact_revision, 1)
             notes = describe_rebuilt_state(entry, fetched.rebuilt)
-            yield Keyspace(fetched.name, revision, client.page, notes, client)
+            yield Keyspace(fetched.name, revision, client.page, notes, client, leases)
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,8 @@ from tasks.plans.model import Plan
 from tasks.snapshots.catalog.repository import open_cluster_stores, run_on_stores
 from tasks.snapshots.format.age_keys import load_encryption_keys
 from tasks.snapshots.format.signing import load_signing_key
+from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.probe import write_test_object
 
 
 def check_needs(
@@ -100,8 +102,17 @@ def check_any_store_writable(cluster: Cluster) -> None:
         InputError: The cluster file has no store.
         StoreError, MultipleErrors: None has.
     """
+    _check_any_store(cluster, lambda store: store.check_can_write())
+
+
+def check_any_store_accepts_objects(cluster: Cluster) -> None:
+    """Like :func:`check_any_store_writable`, but by writing a small object; so it is not for a plan."""
+    _check_any_store(cluster, write_test_object)
+
+
+def _check_any_store(cluster: Cluster, check: Callable[[SnapshotStore], None]) -> None:
     with open_cluster_stores(cluster) as stores:
-        writable, errors = run_on_stores(stores, lambda store: store.check_can_write(), patience=0)
+        writable, errors = run_on_stores(stores, check, patience=0)
     if not writable:
         raise_if_errors(list(errors.values()), "no store can be written")
 

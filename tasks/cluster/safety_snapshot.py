@@ -35,7 +35,6 @@ def plan_safety_snapshot(
     state: ClusterState,
     accept: Collection[str],
     reason: str,
-    superseded_by: int = 0,
     on_stored: Callable[[Manifest, RunContext], None] | None = None,
 ) -> ClusterPhase:
     """The phase that stores the members' current data; see :func:`take_safety_snapshot`. Its id is in the outcome.
@@ -45,7 +44,7 @@ def plan_safety_snapshot(
     """
 
     def store(context: RunContext) -> None:
-        manifest = take_safety_snapshot(state, accept, reason, superseded_by)
+        manifest = take_safety_snapshot(state, accept, reason)
         if manifest:
             context.outcome.safety_snapshot = manifest.id
             if on_stored:
@@ -58,13 +57,8 @@ def plan_safety_snapshot(
     )
 
 
-def take_safety_snapshot(
-    state: ClusterState, accept: Collection[str], reason: str, superseded_by: int = 0
-) -> Manifest | None:
+def take_safety_snapshot(state: ClusterState, accept: Collection[str], reason: str) -> Manifest | None:
     """Store the members' current data as a snapshot of the kind ``safety``; the caller holds the cluster's lock.
-
-    Args:
-        superseded_by: Number of the timeline that is about to replace this data; 0 if there is none.
 
     Returns:
         The snapshot's manifest; None if it could not be taken and this was accepted (``no-safety-snapshot``).
@@ -74,7 +68,7 @@ def take_safety_snapshot(
     """
     timeline = timeline_to_sign(state.cluster, state.facts, state.find_timeline(state.current_timeline_number))
     try:
-        return take_snapshot(state.cluster, timeline, "safety", reason, superseded_by=superseded_by).manifest
+        return take_snapshot(state.cluster, timeline, "safety", reason).manifest
     except EtcdFlowsError as error:
         if Override.NO_SAFETY_SNAPSHOT in accept:
             emit(

@@ -34,8 +34,8 @@ from tasks.kubernetes.encryption import sample_stored_values
 from tasks.kubernetes.stored_keys import StoredKeys, find_stored_keys
 from tasks.messages import Command, Message, Options
 from tasks.parallel import run_on_hosts
-from tasks.restore.fetch_source import FetchedSource
 from tasks.restore.model import RestoreRequest
+from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.ssh.errors import is_transient_host_error
@@ -127,7 +127,7 @@ def check_control_plane_request(request: RestoreRequest, endpoint: str) -> None:
 
 
 def fetch_lost_control_plane(
-    owner: Cluster, cluster: Cluster, fetched: FetchedSource, store: str, endpoint: str
+    owner: Cluster, cluster: Cluster, source: RestoreSource, store: str, endpoint: str
 ) -> LostControlPlane:
     """Fetch the keys that fit the data, and choose the endpoint. Not a task, since its result has secrets.
 
@@ -140,8 +140,6 @@ def fetch_lost_control_plane(
         Refused: No backup has keys.
         SnapshotError: They can't decrypt the data.
     """
-    source = fetched.source
-    assert source.path is not None, "snapshots and files are fetched for a plan, too"  # noqa: S101
     with open_repository(owner, store) as repository:
         keys = find_stored_keys(repository, source.taken_at, sample_stored_values(source.path))
     if keys is None:
@@ -154,16 +152,16 @@ def fetch_lost_control_plane(
             ),
         )
     host_names = {host.name for host in cluster.hosts}
-    lost_names = tuple(sorted({member.name for member in fetched.members if member.name} - host_names))
+    lost_names = tuple(sorted({member.name for member in source.others.members if member.name} - host_names))
     if endpoint:
         endpoint = with_api_port(endpoint, keys.files)
     else:
-        endpoint = choose_endpoint(keys.files, {*lost_names, *_list_lost_addresses(cluster, fetched, keys)}, cluster)
+        endpoint = choose_endpoint(keys.files, {*lost_names, *_list_lost_addresses(cluster, source, keys)}, cluster)
     return LostControlPlane(keys, ControlPlaneRecord(endpoint, get_stored_endpoint(keys.files), lost_names))
 
 
-def _list_lost_addresses(cluster: Cluster, fetched: FetchedSource, keys: StoredKeys) -> set[str]:
-    members = members_outside_cluster_file(cluster, fetched.members)
+def _list_lost_addresses(cluster: Cluster, source: RestoreSource, keys: StoredKeys) -> set[str]:
+    members = members_outside_cluster_file(cluster, source.others.members)
     addresses = {urlsplit(url).hostname or "" for member in members for url in member.client_urls}
     addresses.add(keys.files.address)
     return addresses - {host.address for host in cluster.hosts}

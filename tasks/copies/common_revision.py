@@ -117,6 +117,7 @@ def _trace_origins(
         # Someone may have put other data next to the record.
         if timeline is None or timeline.etcd_id != copy.cluster_id:
             return
-        origin = inventory.find_state(timeline.source.name)
+        snapshots = (other for other in inventory.containers if other.is_source_of_restore(timeline.source))
+        origin = next(snapshots, None) or inventory.find_state(timeline.source.name)
         copy = origin if origin and origin.timeline < copy.timeline else None
         revision = timeline.source.revision

@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 from tasks.etcd.members import HashKV
 from tasks.output.units import plural
 from tasks.snapshots.catalog.sidecars import RecordedDifferenceKind
+from tasks.timelines.record import TimelineSource
 
 #: Where a copy is. Of copies with the same data, the first is the best one to restore. ``backup``: a scheduled or
 #: manual snapshot. ``snapshot``: any other. ``member``: a running etcd. ``prepared``: a directory that etcd never used.
@@ -126,6 +127,13 @@ class DataCopy:
     def hashes(self) -> frozenset[HashKV]:
         """All of its hashes that are known."""
         return self.other_hashes | {self.hash} if self.hash else self.other_hashes
+
+    def is_source_of_restore(self, source: TimelineSource) -> bool:
+        """Whether it is the snapshot that a restore has taken its data from, or in which it has stored that data."""
+        if not self.is_stored or source.kind != "directory":
+            return self.is_stored and self.name == source.name
+        is_of_member = self.source in (source.name, source.name.partition(":")[0])
+        return is_of_member and (self.timeline, self.revision) == (source.timeline, source.revision)
 
     def with_hashes(self, *hashes: HashKV | None) -> DataCopy:
         """Return the copy with further hashes that were read from it; None stands for one that could not be."""

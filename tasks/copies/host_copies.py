@@ -24,6 +24,7 @@ from tasks.etcd.tasks import get_cluster_revision, get_member_hash, get_member_s
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.parallel import run_on_hosts
 from tasks.timelines.host_timelines import get_data_dir_timeline
+from tasks.timelines.previous_copies import DataDirProblem
 from tasks.timelines.record import timeline_start_time
 
 
@@ -177,13 +178,13 @@ def _running_timeline(state: ClusterState, name: str) -> int:
 
 
 def describe_data_dirs(
-    state: ClusterState, responding: Collection[str], snapshots: Collection[str]
+    state: ClusterState, responding: Collection[str], snapshots: Collection[DataCopy]
 ) -> Iterator[DataCopy]:
     """Yield the data directories of the hosts, without reading them. Pure.
 
     Args:
         responding: Names of the members that report the data in use themselves.
-        snapshots: Names of the stored copies. A prepared directory counts as its source, unless that is among them.
+        snapshots: The stored copies. A prepared directory counts as its source, unless that is among them.
     """
     unmanaged = unmanaged_timeline_number(state.facts.values())
     for name, facts in state.facts.items():
@@ -201,7 +202,7 @@ def describe_data_dirs(
             copy = _describe_unused_directory(name, directory, number)
             if record and directory.prepared:
                 source = record.source
-                if source.timeline and source.name not in snapshots:
+                if source.timeline and not any(snapshot.is_source_of_restore(source) for snapshot in snapshots):
                     yield replace(
                         copy,
                         kind="prepared",
@@ -282,3 +283,9 @@ def list_host_decisions(state: ClusterState) -> set[Decision]:
     directories = [directory for facts in state.facts.values() for directory in facts.data_dir.all]
     used = [directory for directory in directories if not directory.prepared and not directory.replaced]
     return list_restore_decisions(filter(None, map(get_data_dir_timeline, used)))
+
+
+def explain_unreadable_dir(facts: HostFacts, path: str) -> DataDirProblem:
+    """Return why nothing could be read from a host's data directory. Pure."""
+    has_only_log = any(directory.path == path and not directory.database for directory in facts.data_dir.all)
+    return "no-database" if has_only_log else "damaged"

@@ -25,6 +25,7 @@ from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.copies.containment import Purpose, contains
 from tasks.copies.data_copy import DataCopy
 from tasks.copies.hash_readers import HashReader, MemberStarter, open_hash_reader, serve_database
+from tasks.copies.host_copies import explain_unreadable_dir
 from tasks.copies.inventory import Inventory, explain_candidate
 from tasks.copies.survey import CopySurvey
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged, SnapshotError
@@ -32,8 +33,10 @@ from tasks.messages import Command, Message, Options
 from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
 from tasks.overrides import Override
+from tasks.snapshots.replay.log_tail import LogTail
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import get_data_dir_timeline
+from tasks.timelines.previous_copies import UnreadCopy
 
 #: Number of copies from before earlier restores that are offered, too, if the operator has to choose.
 _MAX_GIVEN_UP_CHOICES = 3
@@ -124,14 +127,46 @@ class RestoreSurvey:
     copies: CopySurvey
     reader: DataDirReader
 
-    @property
-    def damaged_dirs(self) -> list[str]:
-        """The directories that members have used, and that could not be read, as ``HOST:PATH``."""
+    def list_unread_dirs(self) -> list[UnreadCopy]:
+        """Return the directories that members have used, and that could not be read, or only in part."""
+        unread = list[UnreadCopy]()
+        for name, read_dir in self._get_used_dirs().items():
+            host_name, _, path = name.partition(":")
+            problem = read_dir.problem if read_dir else explain_unreadable_dir(self.state.facts[host_name], path)
+            if problem:
+                unread.append(UnreadCopy(name, problem))
+        return unread
+
+    def _get_used_dirs(self) -> dict[str, DataDirCopy | None]:
         facts = self.state.facts
         left_behind = {f"{name}:{other.path}" for name in facts for other in facts[name].data_dir.all if other.replaced}
-        return [
-            name for name, read_dir in self.copies.read_dirs.items() if read_dir is None and name not in left_behind
-        ]
+        return {name: read_dir for name, read_dir in self.copies.read_dirs.items() if name not in left_behind}
+
+    def read_log_tails(self, cluster_id: str, index: int) -> tuple[list[LogTail], list[UnreadCopy]]:
+        """Return the ends of one etcd cluster's logs: of directories that were read, and members without a leader.
+
+        Args:
+            index: The entries from this one on are needed, even if a member has applied it.
+
+        Returns:
+            These, and the members that run without their logs.
+
+        Raises:
+            EtcdFlowsError: A host or this machine has failed.
+        """
+        read_dirs = filter(None, self._get_used_dirs().values())
+        tails, unread = [read_dir.tail for read_dir in read_dirs if read_dir.tail], list[UnreadCopy]()
+        for name, copy in self.copies.members.copies.items():
+            if copy.cluster_id != cluster_id or self.copies.members.statuses[name].has_leader:
+                continue
+            host, data_dir = self.state.cluster.host(name), self.state.facts[name].data_dir
+            first_index = min(index, copy.raft_index)
+            tail = self.reader.copy_log_tail(host, data_dir.path, first_index) if data_dir.has_wal else None
+            if tail and tail.log.last_index >= copy.raft_index:
+                tails.append(tail)
+            else:  # its files were deleted, or replaced with older ones
+                unread.append(UnreadCopy(copy.name, "no-log"))
+        return [tail for tail in tails if tail.cluster_id == cluster_id], unread
 
     def read_and_compare(self) -> Inventory:
         """Read the directories, compare each head on a host with what it seems to contain, and return the inventory.

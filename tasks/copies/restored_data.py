@@ -1,13 +1,14 @@
-"""Which writes of the other copies the data to restore lacks; :mod:`tasks.timelines.loss` puts that into words."""
+"""Which writes of the other copies the data to restore lacks; :mod:`tasks.restore.loss` concludes what is lost."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.copies.common_revision import (
@@ -24,13 +25,12 @@ from tasks.copies.inventory import Inventory
 from tasks.copies.stored_copies import StoredCopies
 from tasks.copies.survey import CopySurvey
 from tasks.errors import EtcdFlowsError, StoreCorrupt
-from tasks.etcd.tasks import get_member_status
 from tasks.output.progress import ProgressMeter
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.download.fetch import VerifyingSnapshotReader
 from tasks.timelines.host_timelines import known_timeline_numbers
-from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy
+from tasks.timelines.previous_copies import ComparedCopy, DataComparison, ServedBackup, UnreadCopy
 from tasks.timelines.record import Timeline
 
 
@@ -109,20 +109,27 @@ def open_source_comparer(
 
 
 def compare_named_source(
-    state: ClusterState, source: RestoredState, catalogs: Sequence[Catalog], scratch: Path
+    state: ClusterState,
+    source: RestoredState,
+    catalogs: Sequence[Catalog],
+    source_dir: DataDirCopy | None,
+    scratch: Path,
 ) -> DataComparison:
     """Compare data that the operator has named with the running members and the stores.
 
     Directories of members that do not run are read only after the restore, which must not depend on them.
+
+    Args:
+        source_dir: The directory that the data is from; None if it is from elsewhere.
     """
     members = read_running_members(state.cluster, state, state.views)
     survey = CopySurvey(state.cluster, catalogs, members, state)
+    if source_dir:
+        survey.read_dirs[source.name] = source_dir
     survey.compare_members_with_stores()
     survey.warn_about_recording_errors()
     inventory, stored = survey.take_inventory(), survey.stored
     readers = members.create_hash_readers()
-    if source.database is None and source.name in readers:
-        source = _catch_up_with_member(source, members)
     compared = list[ComparedCopy]()
     with open_source_comparer(state, source, stored, scratch) as comparer:
         if source.name in readers:
@@ -133,14 +140,17 @@ def compare_named_source(
             for copy in history:
                 is_verified = contains(newest, copy, Purpose.SAY_NOTHING_LOST)
                 own_common = common if is_verified else common._replace(containment=Containment.PRESUMABLY_CONTAINS)
-                compared.append(to_compared_copy(copy, own_common, newest.name))
+                is_in_step = is_verified and {newest.host, copy.host} <= set(members.serving_names)
+                equal_group = newest.name if is_in_step else ""
+                compared.append(replace(to_compared_copy(copy, own_common, newest.name), equal_group=equal_group))
         other_heads = [head for head in inventory.heads if not _is_on_member(head, members)]
         compared += comparer.compare_heads([*other_heads, *inventory.outvoted], inventory, stored)
-    unread = [
-        UnreadCopy(copy.name, "not-read")
-        for copy in inventory.undecided
-        if copy.kind == "directory" and not copy.is_left_behind
-    ]
+    directories = [copy for copy in inventory.undecided if copy.kind == "directory" and not copy.is_left_behind]
+    unread = [UnreadCopy(copy.name, "not-read") for copy in directories if copy.name != source.name]
+    for copy in directories:
+        if source_dir and copy.name == source.name:
+            compared.append(to_compared_copy(copy, CommonRevision(copy.revision), copy.name))
+            unread += [UnreadCopy(copy.name, source_dir.problem)] if source_dir.problem else []
     damaged = [copy for copy in compared if _is_damaged_snapshot(state.cluster, catalogs, source, copy)]
     unread += [UnreadCopy(copy.name, "damaged") for copy in damaged]
     compared = [copy for copy in compared if copy not in damaged]
@@ -151,6 +161,7 @@ def compare_named_source(
             for copy in members.copies.values()
             if has_backup_data(inventory.get(copy.name), readers[copy.name], backup)
         ]
+        holders += [copy.host for copy in directories if copy.revision and contains(copy, backup, Purpose.PASS_OVER)]
         backups.append(ServedBackup(backup.name, backup.revision, frozenset(holders)))
     return _build_comparison(state, compared, sorted(unread, key=lambda copy: copy.name), backups)
 
@@ -205,15 +216,6 @@ def _is_damaged_snapshot(
     return bool(entries)
 
 
-def _catch_up_with_member(source: RestoredState, members: RunningMembers) -> RestoredState:
-    """A plan's source, if it is a running member: the restore will take what that member has by then.
-
-    Members that accept writes are never read at the same moment, so it is asked once more, after all others.
-    """
-    copy = next(copy for copy in members.copies.values() if copy.name == source.name)
-    return replace(source, revision=get_member_status(members.addresses[copy.host]).revision)
-
-
 def _is_on_member(head: DataCopy, members: RunningMembers) -> bool:
     """Whether a running member has the data of a snapshot, so that the statement about that member covers it."""
     if not head.is_stored:
@@ -224,7 +226,7 @@ def _is_on_member(head: DataCopy, members: RunningMembers) -> bool:
 
 
 def to_compared_copy(copy: DataCopy, common: CommonRevision, history: str) -> ComparedCopy:
-    """Describe a previous copy; see :class:`~tasks.timelines.loss.ComparedCopy` for the arguments."""
+    """Describe a previous copy; see :class:`~tasks.timelines.previous_copies.ComparedCopy` for the arguments."""
     return ComparedCopy(
         copy.name,
         copy.host,
@@ -237,17 +239,16 @@ def to_compared_copy(copy: DataCopy, common: CommonRevision, history: str) -> Co
     )
 
 
-def compare_only_head(state: ClusterState, inventory: Inventory, damaged_dirs: Collection[str]) -> DataComparison:
+def compare_only_head(state: ClusterState, inventory: Inventory, unread_dirs: Iterable[UnreadCopy]) -> DataComparison:
     """Describe the restore of the only head, which was compared with all copies that it contains. Pure.
 
     Args:
-        damaged_dirs: The directories that could not be read, as ``HOST:PATH``.
+        unread_dirs: The directories that could not be read, or only in part.
     """
     (head,) = inventory.heads
     on_hosts = [copy for copy in inventory.contained_in(head) if copy.kind in ("member", "directory")]
     copies = [copy for copy in on_hosts if copy.revision and not copy.is_left_behind]
-    unread = [UnreadCopy(name, "damaged") for name in damaged_dirs]
-    unread += [UnreadCopy(copy.name, "no-log") for copy in copies if copy.lacks_log]
+    unread = list(unread_dirs)
     other_hosts = {copy.host for copy in inventory.containers if copy.is_in_use}
     unread += [UnreadCopy(name, "outdated") for name in sorted(other_hosts - {copy.host for copy in copies})]
     compared = []
@@ -278,6 +279,7 @@ def _build_comparison(
         unread=(*(UnreadCopy(name, "unreachable") for name in names if name not in state.facts), *unread),
         required_hosts=() if state.has_serving_majority else names,
         timeline=state.current_timeline_number,
+        serving_hosts=frozenset(state.views),
         backups=tuple(backups),
         tolerated_failures=state.cluster.tolerated_failures,
     )

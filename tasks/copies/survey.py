@@ -238,7 +238,7 @@ class CopySurvey:
         yield from self.members.copies.values()
         if self.state is None:
             return
-        for copy in describe_data_dirs(self.state, self.members.copies, self.stored.entries):
+        for copy in describe_data_dirs(self.state, self.members.copies, self.stored.copies):
             if copy.name not in self.read_dirs:
                 yield copy
             elif read_dir := self.read_dirs[copy.name]:

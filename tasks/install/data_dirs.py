@@ -89,16 +89,15 @@ class StopAndHoldMember(WriteStateFile):
     """Hold a member in its state file, then stop it, so that nothing starts it in between.
 
     Args:
-        may_kill: Whether etcd may be killed even without a safety snapshot (rule 41).
+        may_kill: Whether etcd may be killed if it does not stop soon (rule 41).
     """
 
     may_kill: bool = False
 
     def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Hold and stop the member. If its data is in a verified snapshot, etcd may always be killed."""
+        """Hold and stop the member."""
         super().apply(shell, host, context)
-        may_kill = bool(context.outcome.safety_snapshot) or self.may_kill
-        script = get_host_kind(host).hold_script(HELD_MEMBER_KILL_SECONDS if may_kill else None)
+        script = get_host_kind(host).hold_script(HELD_MEMBER_KILL_SECONDS if self.may_kill else None)
         shell.run(script, timeout=SERVICE_STOP_SECONDS + 60, what="stopping etcd")
 
 

@@ -15,6 +15,7 @@ from tasks.kubernetes.keys import (
     resource_key_prefixes,
 )
 from tasks.messages import Message, Options, list_options
+from tasks.snapshots.database.contents import DatabaseLease
 
 #: Up to this number, keys are read one by one; more of them are read in ranges.
 _MAX_SINGLE_KEYS = 1000
@@ -69,6 +70,11 @@ class KeySelection:
     def with_keys(self, keys: Iterable[bytes]) -> KeySelection:
         """The same selection with these Kubernetes objects, too."""
         return replace(self, added=self.added.union(keys))
+
+    def with_only_leased(self, leases: Iterable[DatabaseLease], max_ttl: int) -> KeySelection:
+        """Those of the selected keys that have one of these leases, with a TTL of up to ``max_ttl`` seconds."""
+        keys = frozenset(key for lease in leases if lease.ttl <= max_ttl for key in lease.keys)
+        return replace(self, among=keys, words=(*self.words, "--leased-up-to", str(max_ttl)))
 
     def list_values(self, flag: str) -> list[str]:
         """The values of one of :attr:`options`."""

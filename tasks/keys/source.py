@@ -36,12 +36,14 @@ class KeySource:
             if that is unknown.
         store: Read only this store; empty for all.
         scratch: Directory for the temporary member; empty for the default.
+        with_leases: Whether its leases are needed, which only a snapshot shows.
     """
 
     name: str
     cluster_id: str = ""
     store: str = ""
     scratch: str = ""
+    with_leases: bool = False
 
     @property
     def is_recovery_target(self) -> bool:
@@ -76,7 +78,7 @@ def open_keyspaces(stack: ExitStack, cluster: Cluster, source: KeySource) -> Com
 @contextmanager
 def _open_keyspaces(cluster: Cluster, source: KeySource) -> Iterator[ComparedKeyspaces]:
     future_revision_error: InputError | None = None
-    if source.is_recovery_target:
+    if source.is_recovery_target and not source.with_leases:
         with connect_to_members(cluster) as members:
             try:
                 keyspace = keyspace_at(members, source.name)
@@ -94,7 +96,8 @@ def _open_keyspaces(cluster: Cluster, source: KeySource) -> Iterator[ComparedKey
         scratch_dir = Path(source.scratch) if source.scratch else None
         with connect_to_members(cluster) as members, ExitStack() as stack:
             with report_phase(f"open {entry.id} from {entry.store} ({format_size(entry.manifest.db_bytes)})"):
-                snapshot = stack.enter_context(open_snapshot_keyspace(cluster, entry, store, scratch_dir))
+                opening = open_snapshot_keyspace(cluster, entry, store, scratch_dir, with_leases=source.with_leases)
+                snapshot = stack.enter_context(opening)
             emit("detail", f"the snapshot is at revision {snapshot.revision}")
             notes = (*snapshot.notes, *snapshot_expiry_notes(cluster, entry))
             yield ComparedKeyspaces(replace(snapshot, notes=notes), members)

@@ -56,3 +56,8 @@ def replace_unprintable(text: str) -> str:
 def plural(count: int, noun: str) -> str:
     """A count with its noun: ``plural(2, 'host') == '2 hosts'``."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def describe_revisions(first: int, last: int) -> str:
+    """Return ``revision 7``, or ``revisions 7 to 9``."""
+    return f"revision {last}" if first == last else f"revisions {first} to {last}"

@@ -24,7 +24,7 @@ from tasks.messages import Message
 from tasks.output.blocks import LabelledLines
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
-from tasks.timelines.loss import DataComparison
+from tasks.timelines.previous_copies import DataComparison
 
 #: What a phase does, for the decisions that depend on it. The name of its task is only shown.
 PhaseRole = Literal[
@@ -357,7 +357,9 @@ class Outcome:
         safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
         stored_data_dirs: What has become of single members' data directories, by the member's name.
         data_dir_snapshots: Ids of the snapshots of all data directories that were stored; a host may have several.
-        comparison: Of a restore's data with the previous data, once some of that is stored; None before.
+        source_snapshot: Id of the snapshot in which a restore has stored the member's data that it restores.
+        comparison: Of a restore's data with the previous data directories; None until these were read.
+        storage_error: Why these directories are not all stored; empty if they are.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
         unverified_api_servers: Hosts whose API server could not be asked.
@@ -369,7 +371,9 @@ class Outcome:
     safety_snapshot: str = ""
     stored_data_dirs: dict[str, StoredDataDir] = field(default_factory=dict)
     data_dir_snapshots: list[str] = field(default_factory=list)
+    source_snapshot: str = ""
     comparison: DataComparison | None = None
+    storage_error: str | Message = ""
     failed_hooks: dict[str, str | Message] = field(default_factory=dict)
     failed_api_servers: dict[str, str | Message] = field(default_factory=dict)
     unverified_api_servers: tuple[str, ...] = ()

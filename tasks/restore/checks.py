@@ -23,7 +23,7 @@ from tasks.pki.client import client_cert_paths
 from tasks.preflight.run import blocked_peer_errors
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, parse_version, version_features
 from tasks.restore.contents import corrupt_snapshot_errors
-from tasks.restore.fetch_source import FetchedSource, check_store_configured
+from tasks.restore.fetch_source import check_store_configured
 from tasks.restore.hooks import check_hook_secrets
 from tasks.restore.login import missing_login_errors
 from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
@@ -149,23 +149,23 @@ def _check_restore_needed(state: ClusterState, *, has_start_failed: bool) -> Non
     raise replace(advice, headline=Message("no restore is needed: ", advice.headline)).to_error()
 
 
-def check_source_allowed(state: ClusterState, fetched: FetchedSource, request: RestoreRequest) -> None:
+def check_source_allowed(state: ClusterState, source: RestoreSource, request: RestoreRequest) -> None:
     """Refuse data that does not belong into this cluster, or whose previous members may still serve clients.
 
     Raises:
         Refused: The error names the check to override, if there is one.
     """
     cluster = state.cluster
-    known_members = [text for member in fetched.members for text in (member.id, *member.peer_urls)]
+    known_members = [text for member in source.others.members for text in (member.id, *member.peer_urls)]
     if known_members or not request.creates_cluster:
         known_members += [host.peer_url for host in cluster.hosts]
     cluster_uuid = find_cluster_uuid(cluster, state.facts)
-    raise_if_errors(restore_source_errors(cluster, fetched.source, cluster_uuid, request.accept, known_members))
+    raise_if_errors(restore_source_errors(cluster, source, cluster_uuid, request.accept, known_members))
     if not request.clone:
         # Hosts of an existing cluster know the members that matter; check_restore_allowed has asked about those.
         fenced = not request.creates_cluster or Override.OLD_MEMBERS_OFF in request.accept
         ca = (cluster.client_certificate or client_cert_paths(cluster.pki)).ca
-        check_old_members_fenced(cluster, fetched.members, ca, fenced=fenced)
+        check_old_members_fenced(cluster, source.others.members, ca, fenced=fenced)
 
 
 def check_hosts_can_restore(restore: Restore) -> None:
@@ -211,7 +211,7 @@ def _other_cluster_errors(
     cluster: Cluster, source: RestoreSource, uuid: str, known_members: Collection[str]
 ) -> Iterator[Refused]:
     has_other_uuid = bool(source.uuid and uuid) and source.uuid != uuid
-    file_members = source.contents.members if source.contents and not source.cluster else ()
+    file_members = source.contents.members if not source.cluster else ()
     if file_members and known_members and set(known_members).isdisjoint(file_members):
         difference = f"has other members ({', '.join(file_members)})"
     elif source.cluster and (source.cluster != cluster.name or has_other_uuid):
@@ -241,7 +241,7 @@ def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[
         )
     # The version of the data counts, not that of the member that it was read from: it may have been newer, in an
     # upgrade that was abandoned.
-    storage_version = source.contents.storage_version if source.contents else ""
+    storage_version = source.contents.storage_version
     cluster_minor, source_minor = parse_version(version)[:2], parse_version(source.version or version)[:2]
     if storage_version and parse_version(f"{storage_version}.0")[:2] > cluster_minor:
         newest = NEWEST_ETCD_VERSIONS.get(storage_version, storage_version)

@@ -17,7 +17,7 @@ from tasks.config.values import format_size_setting
 from tasks.errors import Refused
 from tasks.etcd.members import ClusterView
 from tasks.etcd.quota import QUOTA_FULL_RATIO, is_database_full
-from tasks.messages import Command, Message, Options
+from tasks.messages import Message, Options
 from tasks.output.keys import format_key
 from tasks.output.units import format_duration, format_size, plural
 from tasks.overrides import Override
@@ -48,10 +48,6 @@ _CONTROL_PLANE_NOTES = (
     "Kubernetes, BEFORE the restore: take away Karpenter's permission to delete machines, or it deletes the nodes that "
     "joined since the snapshot. CronJobs that have run since the snapshot will run again",
     "Kubernetes, afterwards: restart the kubelet on nodes that `kubectl get nodes` does not list",
-)
-_UNKNOWN_CLIENTS_NOTES = (
-    "if Kubernetes or Patroni uses this cluster, BEFORE the restore: stop kube-controller-manager, and take away "
-    "Karpenter's permission to delete machines; pause and stop Patroni",
 )
 
 
@@ -112,7 +108,7 @@ def restored_quota_notes(cluster: Cluster, data: RestoredData) -> tuple[str, ...
 
 def corrupt_snapshot_errors(source: RestoreSource, accept: Collection[str]) -> tuple[Refused, ...]:
     """Refuse a snapshot with a CORRUPT alarm, unless the operator has accepted that."""
-    if source.contents is None or "CORRUPT" not in source.contents.alarms or Override.CORRUPT in accept:
+    if "CORRUPT" not in source.contents.alarms or Override.CORRUPT in accept:
         return ()
     return (
         Refused(
@@ -130,7 +126,6 @@ def corrupt_snapshot_errors(source: RestoreSource, accept: Collection[str]) -> t
 def snapshot_contents_notes(
     cluster: Cluster,
     data: RestoredData,
-    contents: DatabaseContents | None,
     views: Collection[ClusterView] = (),
     *,
     starts_kubernetes: bool = False,
@@ -138,19 +133,10 @@ def snapshot_contents_notes(
     """Notes on the snapshot's leases, alarms and users, shown before approval.
 
     Args:
-        contents: None if nothing was fetched yet.
         views: Of the members whose data is replaced.
         starts_kubernetes: Whether the restore starts or restarts kubeadm's control plane.
     """
-    if contents is None:
-        short = Message(
-            "keys with a lease of up to 2 h will not be restored, unless you add ", Options("--leases", "keep")
-        )
-        return (
-            *([short] if data.revoked_ttl == SHORT_LEASE_TTL_SECONDS else []),
-            *(_CONTROL_PLANE_NOTES if starts_kubernetes else _UNKNOWN_CLIENTS_NOTES),
-            "the snapshot's leases, alarms and users are checked once it is stored, before any member is stopped",
-        )
+    contents = data.source.contents
     names = [name for name in data.member_names if name not in data.lost_hosts]
     changes = plan_database_changes(
         contents, data.revoked_ttl, names, compacted=data.compacted, login=cluster.client_login
@@ -158,11 +144,11 @@ def snapshot_contents_notes(
     revoked = {lease.id for lease in changes.revoke}
     kept = tuple(lease for lease in contents.leases if lease.id not in revoked)
     notes: list[str | Message] = []
-    if changes.revoke:
-        notes.append(f"not restored: {_describe_leases(changes.revoke)}; clients have to create them again")
-    if kept:
+    if data.timeline.clone and any(lease.keys for lease in changes.revoke):  # otherwise, they are a part of the loss
+        notes.append(f"not restored: keys with a lease: {describe_leased_keys(changes.revoke)}")
+    if any(lease.keys for lease in kept):
         drop = "" if data.creates_cluster else Message(". To leave them out, add ", Options("--leases", "drop"))
-        notes.append(Message(f"restored with their full TTL: {_describe_leases(kept)}", drop))
+        notes.append(Message(f"restored with their full TTL: keys with a lease: {describe_leased_keys(kept)}", drop))
     if not data.timeline.clone:
         has_unknown_ttl = "@" in data.source.name and any(
             lease.ttl == FALLBACK_LEASE_TTL_SECONDS for lease in contents.leases
@@ -170,20 +156,6 @@ def snapshot_contents_notes(
         if has_unknown_ttl:
             ttl = format_duration(FALLBACK_LEASE_TTL_SECONDS)
             notes.append(f"the original TTL of leases that ended after the chosen time is unknown: {ttl} is used")
-        in_store = not data.source.is_file and data.source.cluster in (
-            "",
-            data.timeline.cluster,
-        )
-        if (changes.revoke or has_unknown_ttl) and in_store:
-            options = ("--from", data.source.name, "--with-leased", "--prefix", "")
-            command = Command("restore-keys", *options, cluster=cluster)
-            notes.append(
-                Message(
-                    "if clients can't create keys with a lease again, restore them after this, but never locks, "
-                    "leaders or registrations, which would not expire; this lists all of them: ",
-                    command,
-                )
-            )
         leased_keys = [key for lease in contents.leases for key in lease.keys]
         notes += _CONTROL_PLANE_NOTES if starts_kubernetes else _kubernetes_notes(contents, leased_keys)
         notes += _patroni_notes(leased_keys)
@@ -250,11 +222,10 @@ def _user_notes(
         )
 
 
-def _describe_leases(leases: Iterable[DatabaseLease]) -> str:
-    """Leases in words: the number of keys and their TTLs, by prefix."""
-    ttls_by_prefix, empty = defaultdict[str, list[int]](list), 0
+def describe_leased_keys(leases: Iterable[DatabaseLease]) -> str:
+    """Return the number of keys of these leases and their TTLs, by prefix."""
+    ttls_by_prefix = defaultdict[str, list[int]](list)
     for lease in leases:
-        empty += not lease.keys
         for key in lease.keys:
             ttls_by_prefix[_describe_key_prefix(key)].append(lease.ttl)
     largest_groups = sorted(ttls_by_prefix.items(), key=lambda item: -len(item[1]))
@@ -264,9 +235,7 @@ def _describe_leases(leases: Iterable[DatabaseLease]) -> str:
         descriptions.append(f"{plural(len(ttls), 'key')} {prefix} (TTL {span})")
     if rest := sum(len(ttls) for _, ttls in largest_groups[_MAX_LISTED_PREFIXES:]):
         descriptions.append(f"{plural(rest, 'key')} elsewhere")
-    if empty:
-        descriptions.append(f"{plural(empty, 'lease')} without keys")
-    return f"keys with a lease: {', '.join(descriptions)}" if ttls_by_prefix else ", ".join(descriptions)
+    return ", ".join(descriptions)
 
 
 def _describe_key_prefix(key: bytes) -> str:

@@ -35,7 +35,7 @@ def check_api_servers_can_decrypt(state: ClusterState, source: RestoreSource, fi
     """
     pods = find_api_servers(state.cluster, state.facts)
     has_config = any("encryption-provider-config" in pod.flags for pod in pods.values())
-    if not pods or source.contents is None or not (has_config or source.contents.encrypted):
+    if not pods or not (has_config or source.contents.encrypted):
         return
     samples = sample_stored_values(file)
 

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.config.cluster import Cluster
 from tasks.copies.latest import find_latest_stored_state, find_stored_state, stale_backup_error
 from tasks.copies.stored_copies import list_stored_copies
@@ -22,7 +21,6 @@ from tasks.errors import (
     Refused,
     SnapshotDamaged,
     StoreCorrupt,
-    StoreError,
 )
 from tasks.install.download import fetch_worker_tools
 from tasks.messages import Command, Message, Options
@@ -30,36 +28,26 @@ from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.overrides import Override
 from tasks.parallel import ContextThreadPool
-from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, is_near_quota, plan_database_changes
 from tasks.restore.model import SnapshotChoice
-from tasks.restore.source import RestoreSource, source_from_catalog_entry
+from tasks.restore.pending_changes import open_repository_with_pending_changes
+from tasks.restore.source import OtherCopies, RestoreSource
+from tasks.run import current_run
 from tasks.snapshots.capture.importing import check_database_file
 from tasks.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
-from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import (
     SnapshotRepository,
-    newest_stored_time,
     open_cluster_stores,
-    open_repository,
-)
-from tasks.snapshots.catalog.segments import (
-    list_backlog_files,
-    list_backlog_segments,
-    prepare_segment_backlog_dir,
-    upload_segment_backlog,
 )
 from tasks.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
 from tasks.snapshots.database.contents import read_database_contents
 from tasks.snapshots.download.fetch import download_snapshot
-from tasks.snapshots.download.rebuild import write_edited_snapshot
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.format.manifest import ManifestMember
-from tasks.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
+from tasks.snapshots.format.signing import ensure_signing_key
 from tasks.snapshots.verify.temporary_member import (
     check_database_pages,
 )
-from tasks.timelines.loss import DataComparison
 
 
 def check_store_configured(cluster: Cluster, choice: SnapshotChoice) -> None:
@@ -73,46 +61,6 @@ def check_store_configured(cluster: Cluster, choice: SnapshotChoice) -> None:
             pass
 
 
-@dataclass(frozen=True)
-class FetchedSource:
-    """Data to restore, and what is known about newer data.
-
-    Args:
-        newest_revision: The newest revision of any backup; 0 for none.
-        members: Of the cluster when the newest backup was taken.
-        catalogs: Of the stores that could be read.
-        unread_stores: Names of the others.
-        comparison: With the other copies, if these were read to choose the source; otherwise None.
-        planned_origin: For a plan, which stores nothing: ``HOST:PATH`` of the member or directory that has the data.
-        planned_database: For a plan: the copy of that directory's database.
-        read_dirs: The data directories that were copied to this machine on the way.
-    """
-
-    source: RestoreSource
-    newest_revision: int = 0
-    notes: tuple[str, ...] = ()
-    members: tuple[ManifestMember, ...] = ()
-    catalogs: tuple[Catalog, ...] = field(default=(), repr=False)
-    unread_stores: tuple[str, ...] = ()
-    comparison: DataComparison | None = None
-    planned_origin: str = ""
-    planned_database: Path | None = None
-    read_dirs: tuple[DataDirCopy, ...] = field(default=(), repr=False)
-
-
-@dataclass(frozen=True)
-class PreparedSnapshot:
-    """The file that every host gets; see :class:`tasks.restore.model.RestoredData`."""
-
-    path: Path
-    sha256: str
-    bytes: int
-    has_checksum: bool
-    revision: int
-    keys: int | None = None
-    compacted: bool = False
-
-
 def fetch_source(
     cluster: Cluster,
     choice: SnapshotChoice,
@@ -120,14 +68,14 @@ def fetch_source(
     scratch: Path,
     uuid: str = "",
     *,
-    marks_damage: bool = False,
-) -> FetchedSource:
+    marks_damage: bool = True,
+) -> RestoreSource:
     """Find and fetch a snapshot, and check it against its manifest and etcd's own checksum.
 
     Args:
         accept: The safety checks that the operator overrides.
         uuid: Identity of the cluster; empty if no host knows it.
-        marks_damage: Whether a damaged copy is marked in its store, as verify-snapshots does. A plan writes nothing.
+        marks_damage: Whether a damaged copy is marked in its store, as verify-snapshots does; never by a plan.
 
     Raises:
         InputError: There is no such snapshot.
@@ -135,8 +83,8 @@ def fetch_source(
         SnapshotError, StoreCorrupt: It is damaged in all stores; the error names the backup before it.
     """
     if choice.file:
-        return add_store_contents(cluster, _read_source_file(cluster, Path(choice.file)))
-    with open_repository(cluster, choice.store) as repository:
+        return add_store_contents(cluster, read_source_file(cluster, Path(choice.file)))
+    with open_repository_with_pending_changes(cluster, choice.store) as repository:
         repository.check_any_store_readable()
         repository, entry = _select_snapshot(repository, choice, accept, uuid)
         return _fetch_any_copy(repository, entry, choice, scratch, marks_damage=marks_damage)
@@ -144,7 +92,7 @@ def fetch_source(
 
 def _fetch_any_copy(
     repository: SnapshotRepository, entry: CatalogEntry, choice: SnapshotChoice, scratch: Path, *, marks_damage: bool
-) -> FetchedSource:
+) -> RestoreSource:
     """Fetch a snapshot; if it is damaged, from the next store that has it. If none has, name the data before it."""
     catalogs = repository.catalogs
     while True:
@@ -165,6 +113,8 @@ def _fetch_any_copy(
 
 def _mark_as_damaged(repository: SnapshotRepository, entry: CatalogEntry, error: StoreCorrupt) -> None:
     """Let every machine know, so that no advice offers that copy again, and no report says that it keeps writes."""
+    if current_run().is_plan_only:
+        return
     mark = make_verification_sidecar(entry.manifest, "stored", datetime.now(UTC), failure=str(error.message))
     try:
         write_sidecar(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
@@ -217,7 +167,7 @@ def find_fallback(error: EtcdFlowsError, catalogs: Sequence[Catalog], entry: Cat
     return earlier.name
 
 
-def _fetch_copy(repository: SnapshotRepository, entry: CatalogEntry, scratch: Path) -> FetchedSource:
+def _fetch_copy(repository: SnapshotRepository, entry: CatalogEntry, scratch: Path) -> RestoreSource:
     cluster = repository.cluster
     emit("info", f"fetching {entry.id} ({format_size(entry.manifest.db_bytes)}) from {entry.store}")
     store, target = repository.stores[entry.store], scratch / f"{entry.id}.db"
@@ -226,11 +176,27 @@ def _fetch_copy(repository: SnapshotRepository, entry: CatalogEntry, scratch: Pa
     with ContextThreadPool(1) as pool:  # in parallel, on two cores
         page_check = pool.submit(check_database_pages, path, fetch_worker_tools(cluster))
         contents = read_database_contents(path)
-    number = _find_timeline_number(repository, entry)
-    source = source_from_catalog_entry(entry, fetched, contents, page_check.result().revision, number)
-    comparison = _add_catalogs(repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid), source)
+    manifest = entry.manifest
+    others = _describe_stores(repository.filter_by_cluster_uuid(manifest.cluster_uuid))
+    rebuilt_time = fetched.rebuilt.time if fetched.rebuilt else 0.0
     notes = (*_note_outvoted(repository, entry), *describe_rebuilt_state(entry, fetched.rebuilt), *_access_notes(entry))
-    return replace(comparison, notes=notes, members=comparison.members or entry.manifest.members)
+    return RestoreSource(
+        name=fetched.name,
+        path=path,
+        bytes=fetched.bytes,
+        sha256=fetched.sha256,
+        has_checksum=fetched.has_trailer,
+        revision=page_check.result().revision,
+        contents=contents,
+        taken_at=rebuilt_time or entry.as_of,
+        version=manifest.etcd_version,
+        cluster=manifest.cluster,
+        uuid=manifest.cluster_uuid,
+        timeline=_find_timeline_number(repository, entry),
+        kubernetes_versions=manifest.kubernetes_versions,
+        notes=notes,
+        others=replace(others, members=others.members or manifest.members),
+    )
 
 
 def _find_timeline_number(repository: SnapshotRepository, entry: CatalogEntry) -> int:
@@ -273,45 +239,6 @@ def _select_snapshot(
     return repository, entry
 
 
-def upload_pending_changes(cluster: Cluster, choice: SnapshotChoice) -> None:
-    """Upload the changes that are only on this machine, since the newest backup would lack them.
-
-    One store that has them all is enough, so the one that lacks the fewest comes first. If a store was unavailable for
-    a day, continuous-backup uploads the rest.
-
-    Raises:
-        Refused: The newest backup is requested, and no store accepts the changes.
-    """
-    backlog_dir, errors = prepare_segment_backlog_dir(cluster), list[StoreError]()
-    names = [store.name for store in cluster.snapshots.stores if choice.store in ("", store.name)]
-    pending_segments = list_backlog_segments(backlog_dir, names)
-    if not pending_segments:
-        return
-    last_segment = max(pending_segments, key=lambda segment: segment.ended)
-    emit("info", "uploading changes that are still only on this machine")
-    with open_cluster_stores(cluster, choice.store) as stores:
-        for store in sorted(stores.values(), key=lambda store: len(list_backlog_files(backlog_dir, store.name))):
-            try:
-                upload_segment_backlog(store, backlog_dir)
-                if (
-                    newest_stored_time(read_catalog(store, cluster.name, load_trusted_public_keys(cluster)))
-                    >= last_segment.ended
-                ):
-                    break  # a store that was added since may have the last change, but not those before it
-            except StoreError as error:
-                errors.append(error)
-    if len(errors) == len(names) and choice.snapshot in ("", "latest") and not (choice.file or choice.data_dir):
-        until = datetime.fromtimestamp(max(segment.ended for segment in pending_segments), UTC)
-        raise Refused(
-            f"the changes up to {until:%Y-%m-%d %H:%M:%S} UTC are only on this machine, and no store accepts them",
-            remedy=Message(
-                "run the same command once a store accepts them; to restore without them, add ",
-                Options(choice.option),
-                " with the id of a snapshot",
-            ),
-        ).caused_by(errors[0])
-
-
 def _note_outvoted(repository: SnapshotRepository, entry: CatalogEntry) -> tuple[str, ...]:
     """A note if the snapshot is probably damaged: once all members have it, no check shows that any more."""
     stored_copies = list_stored_copies(repository.catalogs).copies
@@ -328,54 +255,34 @@ def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:
     )
 
 
-def read_unstored_source(cluster: Cluster, path: Path, origin: RestoreSource) -> FetchedSource:
-    """Verify a member's data that is only in a file on this machine, since no store has accepted it.
-
-    Args:
-        origin: What is known about the data without the file: its name, time, version and timeline are used.
-
-    Raises:
-        SnapshotError: It is damaged.
-    """
-    source = replace(
-        _read_source_file(cluster, path),
-        name=origin.name,
-        taken_at=origin.taken_at,
-        version=origin.version,
-        cluster=cluster.name,
-        timeline=origin.timeline,
-    )
-    return add_store_contents(cluster, source)
-
-
-def add_store_contents(cluster: Cluster, source: RestoreSource) -> FetchedSource:
+def add_store_contents(cluster: Cluster, source: RestoreSource) -> RestoreSource:
     """Add what the stores have to data that is not from them. They are optional, but their newest revision counts."""
     if not cluster.snapshots.stores:
-        return FetchedSource(source)
+        return source
     try:
-        with open_repository(cluster) as repository:
+        with open_repository_with_pending_changes(cluster) as repository:
             repository.check_any_store_readable()
-            return _add_catalogs(repository, source)
+            others = _describe_stores(repository)
     except EtcdFlowsError as error:
         emit("warning", Message("the stores can't be searched for newer data: ", error.message))
-        return FetchedSource(source, unread_stores=tuple(store.name for store in cluster.snapshots.stores))
+        others = OtherCopies(unread_stores=tuple(store.name for store in cluster.snapshots.stores))
+    return replace(source, others=others)
 
 
-def _add_catalogs(repository: SnapshotRepository, source: RestoreSource) -> FetchedSource:
-    entries = [entry for catalog in repository.catalogs for entry in catalog.entries]
+def _describe_stores(repository: SnapshotRepository) -> OtherCopies:
     members = tuple[ManifestMember, ...]()
     with suppress(InputError, Refused):  # there may be no regular backup, or it is unclear which is the latest
         members = find_latest_stored_state(repository.catalogs).manifest.members
-    return FetchedSource(
-        source,
-        newest_revision=max((entry.manifest.revision_max for entry in entries), default=0),
-        members=members,
-        catalogs=tuple(repository.catalogs),
-        unread_stores=tuple(repository.failed),
-    )
+    return OtherCopies(tuple(repository.catalogs), tuple(repository.failed), members)
 
 
-def _read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
+def read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
+    """Verify a database file on this machine, and describe it by what it contains.
+
+    Raises:
+        InputError: It can't be read, or is no database.
+        SnapshotError: It is damaged.
+    """
     tools = fetch_worker_tools(cluster)
     with ContextThreadPool(1) as pool:  # both read the whole file, in parallel on two cores
         page_check = pool.submit(check_database_pages, path, tools)
@@ -388,38 +295,6 @@ def _read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
         sha256=digest.sha256,
         has_checksum=digest.has_trailer,
         revision=page_check.result().revision,
-        keys=contents.keys,
-        taken_at=path.stat().st_mtime,
         contents=contents,
+        taken_at=path.stat().st_mtime,
     )
-
-
-def prepare_snapshot_file(
-    cluster: Cluster, fetched: FetchedSource, leases: str, scratch: Path, *, names: Collection[str]
-) -> PreparedSnapshot:
-    """Write the file that all members get, without data that must not be restored; see :mod:`tasks.restore.contents`.
-
-    Args:
-        leases: Value of ``--leases``.
-        names: Members of the restored cluster.
-
-    Raises:
-        SnapshotError: There is not enough disk space.
-    """
-    source = fetched.source
-    compacted, ttl = is_near_quota(cluster, source.bytes), REVOKED_TTL_BY_LEASE_OPTION[leases]
-    unchanged = PreparedSnapshot(
-        source.path or scratch / "snapshot.db", source.sha256, source.bytes, source.has_checksum, source.revision
-    )
-    if source.path is None or source.contents is None:  # only a plan
-        return replace(unchanged, keys=source.keys, compacted=compacted)
-    changes = plan_database_changes(source.contents, ttl, names, compacted=compacted, login=cluster.client_login)
-    if not changes:
-        return replace(unchanged, keys=source.contents.keys)
-    deleted = sum(len(lease.keys) for lease in changes.revoke)
-    emit("detail", "preparing the snapshot for the restore" + ", without its history" * compacted)
-    target = source.path if source.path.parent == scratch else scratch / "prepared.db"
-    edited = write_edited_snapshot(source.path, target, changes)
-    revision = changes.revision if deleted else source.contents.last_record
-    keys = source.contents.keys - deleted
-    return PreparedSnapshot(target, edited.sha256, edited.bytes, True, revision, keys, compacted=compacted)

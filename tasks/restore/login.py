@@ -62,7 +62,7 @@ def missing_login_errors(cluster: Cluster, source: RestoreSource) -> tuple[Refus
     """Refuse data with authentication if the cluster file has neither a password nor a certificate to log in with."""
     has_own_certificates = not cluster.is_externally_managed
     has_certificate = has_own_certificates or bool(cluster.client_certificate and cluster.client_certificate.cert)
-    if cluster.client_login or has_certificate or source.contents is None or not source.contents.auth_enabled:
+    if cluster.client_login or has_certificate or not source.contents.auth_enabled:
         return ()
     message = f"authentication is enabled in {source.name}, so etcd-flows could not log in after the restore"
     return (Refused(message, remedy=ADD_LOGIN_REMEDY),)

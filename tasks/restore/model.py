@@ -9,9 +9,7 @@ from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
 
-from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.cluster.disk_space import required_bytes_to_restore
-from tasks.cluster.member_status import may_have_quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import Refused
@@ -33,7 +31,7 @@ from tasks.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.snapshots.format.manifest import is_snapshot_id
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import get_state_file, known_timeline_numbers
-from tasks.timelines.loss import DataComparison
+from tasks.timelines.previous_copies import DataComparison
 from tasks.timelines.record import StateFile, Timeline, timeline_data_dir
 
 
@@ -47,7 +45,7 @@ class RestoredData:
         bytes: Size of that file.
         has_checksum: Whether it ends with etcd's own checksum.
         revision: Its newest revision.
-        keys: Its live keys; None if they were not counted.
+        keys: Number of its live keys.
         revision_bump: Added to the revision.
         revoked_ttl: Seconds: leases up to this TTL are not restored.
         compacted: Whether the file has only the newest record of each key.
@@ -61,7 +59,7 @@ class RestoredData:
     bytes: int
     has_checksum: bool
     revision: int
-    keys: int | None
+    keys: int
     revision_bump: int
     revoked_ttl: int = 0
     compacted: bool = False
@@ -70,9 +68,10 @@ class RestoredData:
 
     def __str__(self) -> str:
         """Identifies the data in plans; a timeline's number and revision are not part of what is approved."""
-        return (
-            f"{self.source.name} {self.revoked_ttl} {self.compacted} {bool(self.revision_bump)} {self.timeline.members}"
-        )
+        logged = self.source.others.logged or ()
+        last_writes = [sorted(writes.entries) for writes in logged if writes.obstacle is None]
+        edits = f"{last_writes} {self.revoked_ttl} {self.compacted} {bool(self.revision_bump)}"
+        return f"{self.source.name} {edits} {self.timeline.members}"
 
     @property
     def timeline_number(self) -> int:
@@ -144,7 +143,6 @@ class RestoreRequest:
         lost_hosts: Names of hosts that are declared permanently lost.
         leases: Value of ``--leases``.
         approved_snapshot: The snapshot of the plan that a person has approved; empty if there is no approval.
-        plan_only: Whether the plan is only shown, so that no data has to be stored for it.
         creates_cluster: Whether the cluster is created, on hosts without data.
         clone: Whether the new cluster is a copy with its own identity.
     """
@@ -156,14 +154,13 @@ class RestoreRequest:
     requested_by: str = ""
     reason: str = ""
     approved_snapshot: str = ""
-    plan_only: bool = False
     creates_cluster: bool = False
     clone: bool = False
 
     @property
     def source_to_fetch(self) -> SnapshotChoice:
         """The snapshot that was approved, even if there is a newer backup by now; otherwise the operator's choice."""
-        if is_snapshot_id(self.approved_snapshot.partition("@")[0]):  # not a file, or data that could not be stored
+        if is_snapshot_id(self.approved_snapshot.partition("@")[0]):  # not a file, or a member's data
             return SnapshotChoice(self.approved_snapshot, store=self.choice.store)
         return self.choice
 
@@ -186,12 +183,10 @@ class Restore:
         state: Its cluster has all hosts of the cluster file, the etcd version for the data, and the hooks to run.
         file: The database that every host gets, on the worker.
         authority: The operator's CA, without its key; None if there is none on this machine.
-        needs_safety_snapshot: Whether members serve data that the restore replaces.
         source_notes: Notes for the plan about the source and its contents.
         source_comparison: Of the source with the other copies, before the restore.
         current_keys: How many keys the cluster has now; None if they could not be counted.
         planned_at: Unix time.
-        read_dirs: The data directories that were copied to the worker for that.
     """
 
     state: ClusterState
@@ -199,12 +194,10 @@ class Restore:
     data: RestoredData
     file: Path
     authority: CertificateAuthority | None = None
-    needs_safety_snapshot: bool = False
     source_notes: tuple[str | Message, ...] = ()
     source_comparison: DataComparison = field(default_factory=DataComparison)
     current_keys: int | None = None
     planned_at: float = 0.0
-    read_dirs: tuple[DataDirCopy, ...] = field(default=(), repr=False)
 
     @cached_property
     def cluster(self) -> Cluster:
@@ -215,19 +208,6 @@ class Restore:
     def was_down(self) -> bool:
         """Whether the cluster served no client before the restore."""
         return self.state.quorum is None and not self.request.creates_cluster
-
-    @property
-    def postpones_safety_snapshot(self) -> bool:
-        """Whether the running members' data is stored only after the restore, from their directories.
-
-        Clients are waiting if too few members run for a quorum. But a member whose files were deleted or replaced has
-        its data only until it is stopped.
-        """
-        state = self.state
-        is_down = not state.views and not may_have_quorum(state.cluster, state.facts, state.lost_hosts)
-        if not (self.needs_safety_snapshot and is_down):
-            return False
-        return all(facts.data_dir.is_open for facts in state.facts.values() if facts.service.running)
 
     def measure_outage(self, outcome: Outcome, until: Milestone, since: Milestone = Milestone.STOPPED) -> float | None:
         """Seconds between two milestones; from the start of the run if the cluster was down by then.

@@ -9,17 +9,17 @@ from tasks.install.unmanaged import has_v2_api_enabled
 from tasks.kubernetes.api_server import find_api_servers
 from tasks.messages import Message
 from tasks.output.units import format_size, format_time
+from tasks.restore.loss_text import list_loss_statements
 from tasks.restore.model import Restore
-from tasks.restore.previous_data import list_names_to_store
+from tasks.restore.previous_data import compute_planned_loss
 from tasks.snapshots.database.contents import describe_salvage
-from tasks.timelines.loss import describe_loss
 
 
 def restore_notes(restore: Restore) -> Iterator[str | Message]:
     """All notes, the most important first."""
     cluster, facts = restore.cluster, restore.state.facts
-    if (contents := restore.data.source.contents) and contents.salvage_verdict:
-        yield describe_salvage(contents.salvage_verdict)
+    if salvage_verdict := restore.data.source.contents.salvage_verdict:
+        yield describe_salvage(salvage_verdict)
     if restore.data.timeline.clone:
         yield "it becomes a separate cluster; its revisions are not raised, so clients of the original must not use it"
     elif not restore.data.revision_bump:
@@ -49,18 +49,13 @@ def list_restore_details(restore: Restore) -> Iterator[str]:
     dated = "dated" if source.is_file else "as of"
     yield f"{subject}, {dated} {format_time(source.taken_at)}, at revision {data.revision}, is restored"
     if not data.timeline.clone:
-        yield from describe_planned_loss(restore)
+        yield from list_loss_statements(compute_planned_loss(restore))
     if data.revision_bump:
         yield (
             f"revisions are raised by {data.revision_bump}, and older ones are marked as compacted: open watches are "
             "restarted by their clients"
         )
     yield f"members afterwards: {', '.join(data.member_names)}, running etcd {restore.cluster.release.version}"
-
-
-def describe_planned_loss(restore: Restore) -> list[str]:
-    """The statements about what the restore will lose."""
-    return describe_loss(restore.source_comparison, is_plan=True, to_store=list_names_to_store(restore))
 
 
 def describe_version_difference(data_versions: Sequence[str], node_versions: Sequence[str]) -> Iterator[str]:

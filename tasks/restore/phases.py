@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
-from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.config.cluster import Host
 from tasks.copies.restored_data import RestoredState
 from tasks.install.actions import StartMember
@@ -19,26 +18,50 @@ from tasks.install.host_steps import plan_readiness_check, plan_system_user, pla
 from tasks.install.liveness import plan_liveness_check
 from tasks.kubernetes.api_server import plan_api_check
 from tasks.output.units import format_size, plural
-from tasks.overrides import Override
 from tasks.plans.model import Phase, RunContext, Step
 from tasks.plans.phases import ClusterPhase, HostPhase, host_phase
 from tasks.restore.hooks import plan_before_stop_hooks, plan_post_verification_hooks
 from tasks.restore.model import Milestone, Restore
-from tasks.restore.previous_data import list_data_dirs_to_store, plan_note, plan_previous_data_storage
-from tasks.restore.previous_snapshots import Replacement, record_members_in_snapshot
-from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
+from tasks.restore.pending_changes import upload_pending_changes
+from tasks.restore.previous_data import (
+    check_previous_data_can_be_stored,
+    list_data_dirs_to_store,
+    list_members_without_files,
+    list_running_members_to_store,
+    plan_note,
+    plan_previous_data_storage,
+    store_members_without_files,
+    store_source,
+)
+from tasks.restore.previous_snapshots import Replacement
+from tasks.restore.unpack import PushSnapshot, UnpackSnapshot
 from tasks.restore.verification import CompareRevision, ExpectedMemberData, run_trial_start, verify_restored_cluster
 from tasks.snapshots.capture.tasks import take_snapshot
 
 
-def store_current_data(restore: Restore) -> Phase:
-    """Take a safety snapshot, if members serve data that the restore replaces."""
-    on_stored = partial(record_members_in_snapshot, restore)
-    phase = plan_safety_snapshot(
-        restore.state, restore.request.accept, "before a restore", restore.data.timeline_number, on_stored
-    )
-    is_due = restore.needs_safety_snapshot and not restore.postpones_safety_snapshot
-    return phase if is_due else replace(phase, steps=())
+def check_storage(restore: Restore) -> Phase:
+    """If members run with data that is to be stored, make sure that this will work, before they are stopped."""
+    step = Step("", "check-storage", "write a small object to a store, and check the disk space of this machine")
+    steps = (step,) if restore.request.choice.is_explicit and list_running_members_to_store(restore) else ()
+    check = partial(check_previous_data_can_be_stored, restore)
+    return ClusterPhase("check-storage", "check that the previous data can be stored", steps, check, needs="store")
+
+
+def store_data_to_restore(restore: Restore) -> Phase:
+    """If a member's data is restored, store it as a snapshot."""
+    source = restore.data.source
+    step = Step("", "store-source", f"write the data of {source.name} to all stores, as a snapshot")
+    steps = (step,) if source.unstored and restore.cluster.snapshots.stores else ()
+    return ClusterPhase("store-source", "store the data to restore", steps, partial(store_source, restore))
+
+
+def store_data_without_files(restore: Restore) -> Phase:
+    """Take a snapshot of each member that would lose its data when it is stopped."""
+    reason = "its open files were deleted or replaced"
+    names = sorted(copy.host for copy in list_members_without_files(restore))
+    steps = tuple(Step(name, "safety-snapshot", "write a snapshot to all stores", why=reason) for name in names)
+    store = partial(store_members_without_files, restore)
+    return ClusterPhase("safety-snapshot", "store the members' current data", steps, store, needs="store")
 
 
 def install_and_configure(restore: Restore) -> Phase:
@@ -67,9 +90,10 @@ def copy_and_unpack(restore: Restore, meanwhile: Phase) -> Phase:
 
 def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
     data = restore.data
-    summary = f"copy {data.source.name} ({format_size(data.bytes)}) to {pushed_snapshot_path(host, data)}"
+    # The new directory is named after the time of the run, so a plan can't name it.
+    summary = f"copy {data.source.name} ({format_size(data.bytes)}) to {host.paths.data_dir}"
     yield Step(host.name, "push", summary, PushSnapshot(restore.file, data))
-    summary, why = f"unpack it into {data.data_dir(host)}", ""
+    summary, why = "unpack it into a new directory there", ""
     if data.revision_bump:
         summary += f", revisions raised by {data.revision_bump}"
         why = "clients must never see the same revision with different data"
@@ -93,8 +117,7 @@ def run_hooks_before_stop(restore: Restore) -> Phase:
 
 def stop_and_hold_all_members(restore: Restore) -> Phase:
     """Stop all members in parallel. A hold keeps each from being started on its previous data, even by a reboot."""
-    is_given_up = restore.request.choice.is_explicit and Override.NO_SAFETY_SNAPSHOT in restore.request.accept
-    may_kill = is_given_up or restore.postpones_safety_snapshot
+    may_kill = restore.request.choice.is_explicit  # otherwise, each database is compared with the restored data next
     steps = []
     for host in restore.start_order:
         facts, previous = restore.state.facts[host.name], restore.previous_state_files.get(host.name)
@@ -107,7 +130,7 @@ def check_no_newer_data(restore: Restore) -> Phase:
     """If the newest data is to be restored, make sure that no member has accepted writes until it was stopped."""
     source, steps = restore.data.source, list[Step]()
     hosts = () if restore.request.choice.is_explicit else restore.start_order
-    unread_members = {copy.host for copy in restore.comparison.unread if copy.reason == "damaged"}
+    unread_members = {copy.host for copy in restore.comparison.unread if copy.reason in ("damaged", "no-database")}
     for host in hosts:
         member, facts = restore.state.member(host.name), restore.state.facts[host.name]
         # One that its service manager keeps starting may come up at any time, for example once its host is repaired.
@@ -143,7 +166,7 @@ def plan_switch(restore: Restore, host: Host) -> Step:
     held = restore.held_state_files.get(host.name)
     expected_content = held.to_bytes().decode() if held else facts.state
     state_file = build_state_file(host, facts, restore.data.timeline.for_member(host.name))
-    summary = f"point etcd to {restore.data.data_dir(host)}"
+    summary = "point etcd to the new directory"
     if facts.data_dir.kind == "etcd":
         summary += f"; {previous.data_dir if previous else facts.data_dir.path} is kept"
     return Step(host.name, "switch", summary, WriteStateFile(state_file, expected_content))
@@ -153,8 +176,7 @@ def verify_restored_data(restore: Restore, hosts: Iterable[Host]) -> Phase:
     """Read and write through each of these members, and compare their hashes and their numbers of keys."""
     data, members = restore.data, tuple(hosts)
     expected = ExpectedMemberData(data.first_revision, data.keys)
-    keys = f", {plural(data.keys, 'key')}" if data.keys is not None else ""
-    summary = f"read and write; equal hashes; revision {data.first_revision}{keys}; no alarms"
+    summary = f"read and write; equal hashes; revision {data.first_revision}, {plural(data.keys, 'key')}; no alarms"
     # The revision is not part of what is approved: it rises with each write to the cluster that is replaced.
     steps = tuple(Step(host.name, "verify", summary) for host in members)
     verify = partial(verify_restored_cluster, members, data.timeline, expected)
@@ -171,23 +193,21 @@ def verify_kubernetes(restore: Restore) -> Phase:
     return replace(plan_api_check(restore.cluster, restore.state.facts), milestone=Milestone.API_CHECKED)
 
 
-def store_last_writes(restore: Restore) -> Phase:
-    """Store what the previous members have, or may have, that is in no snapshot yet."""
-    data = restore.data
+def store_previous_data(restore: Restore) -> Phase:
+    """Store the members' previous data from their directories, while clients have the restored data."""
+    data, request = restore.data, restore.request
     source = RestoredState(data.source.name, data.source.revision, None if data.compacted else restore.file)
-    replacement = Replacement(data.timeline_number, source, restore.comparison, read_dirs=restore.read_dirs)
-    phase = plan_previous_data_storage(restore.state, list_data_dirs_to_store(restore), replacement)
-    if restore.postpones_safety_snapshot and Override.NO_SAFETY_SNAPSHOT not in restore.request.accept:
-        return replace(phase, needs="store")
-    return phase
+    replacement = Replacement(data.timeline_number, source, restore.comparison, read_dirs=data.source.others.read_dirs)
+    return plan_previous_data_storage(restore.state, list_data_dirs_to_store(restore), replacement, request.accept)
 
 
 def back_up_restored_data(restore: Restore) -> Phase:
     """Take a backup, if there is a store: the newest one may be of the data that was replaced."""
 
     def back_up(context: RunContext) -> None:
+        upload_pending_changes(context.cluster)
         take_snapshot(context.cluster, restore.data.timeline, "manual", "after a restore", context.lock)
 
-    step = Step("", "back-up", "take a snapshot, and write it to all stores")
+    step = Step("", "back-up", "upload any changes that wait on this machine; write a snapshot to all stores")
     steps = (step,) if restore.cluster.snapshots.stores else ()
     return ClusterPhase("back-up", "back up the restored data", steps, back_up)

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
+from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.cluster.inspect import refresh_state
 from tasks.cluster.member_status import get_member_statuses, hosts_with_running_member
 from tasks.cluster.state import ClusterState
@@ -32,27 +33,22 @@ from tasks.releases.etcd_versions import version_features
 from tasks.restore.checks import check_source_allowed
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, restored_quota_notes, snapshot_contents_notes
 from tasks.restore.encryption import check_api_servers_can_decrypt
-from tasks.restore.fetch_source import (
-    FetchedSource,
-    PreparedSnapshot,
-    fetch_source,
-    prepare_snapshot_file,
-    upload_pending_changes,
-)
+from tasks.restore.fetch_source import fetch_source
 from tasks.restore.hooks import select_hooks
 from tasks.restore.model import Restore, RestoredData, RestoreRequest
 from tasks.restore.revision_bump import compute_revision_bump
 from tasks.restore.select_source import compare_approved_source, select_restore_source
+from tasks.restore.snapshot_file import SnapshotFile, prepare_snapshot_file
 from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import known_timeline_numbers
-from tasks.timelines.loss import DataComparison, UnreadCopy
+from tasks.timelines.previous_copies import DataComparison, UnreadCopy
 from tasks.timelines.record import Timeline, TimelineSource, new_timeline, new_timeline_number
 
 
 @task("fetch-snapshot")
-def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: Path) -> FetchedSource:
+def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: Path) -> RestoreSource:
     """Find the data to restore, on the members or in the stores, and fetch it into the scratch directory.
 
     Raises:
@@ -60,16 +56,15 @@ def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: 
         Refused: The operator has to name the source.
         SnapshotError: The data can't be read.
     """
-    upload_pending_changes(state.cluster, request.choice)
     choice = request.source_to_fetch
-    fetched = select_restore_source(state, choice, request.accept, scratch, plan_only=request.plan_only)
+    source = select_restore_source(state, choice, request.accept, scratch)
     if choice.is_explicit and not request.choice.is_explicit:
-        return compare_approved_source(state, fetched, scratch)
-    return fetched
+        return compare_approved_source(state, source, scratch)
+    return source
 
 
 @task("fetch-snapshot")
-def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> FetchedSource:
+def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> RestoreSource:
     """Fetch the snapshot for a new cluster from the stores of its owner, which may be the same cluster.
 
     A damaged one is marked as such, except by a plan, or for a clone.
@@ -79,25 +74,12 @@ def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> F
         SnapshotError: It is damaged.
     """
     with use_cluster(owner):  # errors about the stores name commands for their cluster
-        upload_pending_changes(owner, request.choice)
         choice = replace(request.choice, is_data_lost=True)
-        return fetch_source(
-            owner, choice, request.accept, scratch, marks_damage=not (request.plan_only or request.clone)
-        )
-
-
-def _needs_safety_snapshot(state: ClusterState, request: RestoreRequest) -> bool:
-    """Whether members serve data that the restore replaces.
-
-    Not without a quorum, unless a source is named: their newest data is what is restored, and is stored for that.
-    """
-    if state.quorum is None and not request.choice.is_explicit:
-        return False
-    return bool(get_member_statuses(state.cluster, state.facts, state.lost_hosts))
+        return fetch_source(owner, choice, request.accept, scratch, marks_damage=not request.clone)
 
 
 @task("prepare-restore")
-def prepare_restore(state: ClusterState, fetched: FetchedSource, request: RestoreRequest, scratch: Path) -> Restore:
+def prepare_restore(state: ClusterState, source: RestoreSource, request: RestoreRequest, scratch: Path) -> Restore:
     """Check the data, write the file that all members get, and define the new timeline. No host is changed.
 
     Raises:
@@ -105,16 +87,15 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
             key that its API servers lack.
         SnapshotError: There is not enough disk space on the worker.
     """
-    source = fetched.source
     release = release_for_snapshot(state.cluster.release, source.version)
     cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
     state = replace(state, cluster=replace(cluster, restore=select_hooks(cluster, request)))
-    check_source_allowed(state, fetched, request)
+    check_source_allowed(state, source, request)
 
-    comparison = DataComparison() if request.clone else _compare_source(state, fetched, request, scratch)
+    comparison = DataComparison() if request.clone else _compare_source(state, source, request, scratch)
     members = _select_members(state, request)
     names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
-    file = prepare_snapshot_file(cluster, fetched, request.leases, scratch, names=names)
+    file = prepare_snapshot_file(cluster, source, request.leases, scratch, names=names)
     if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
         check_api_servers_can_decrypt(state, source, file.path)
 
@@ -122,7 +103,7 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
     members_revision = max((status.revision for status in statuses.values()), default=0)
     bump = 0
     if version_features(cluster.release.version).bump_revision and not request.clone:
-        newest_revision = max(fetched.newest_revision, members_revision)
+        newest_revision = max(source.others.newest_stored_revision, members_revision)
         bump = compute_revision_bump(file.revision, newest_revision, time.time() - source.taken_at)
 
     data = RestoredData(
@@ -141,21 +122,17 @@ def prepare_restore(state: ClusterState, fetched: FetchedSource, request: Restor
     )
     has_api_servers = bool(find_api_servers(cluster, state.facts))
     starts_kubernetes = has_api_servers and (request.creates_cluster or Override.NO_HOOKS not in request.accept)
-    contents_notes = snapshot_contents_notes(
-        cluster, data, source.contents, state.views.values(), starts_kubernetes=starts_kubernetes
-    )
+    contents_notes = snapshot_contents_notes(cluster, data, state.views.values(), starts_kubernetes=starts_kubernetes)
     return Restore(
         state,
         request,
         data,
         file.path,
         authority=load_ca_without_key(cluster),
-        needs_safety_snapshot=not request.creates_cluster and _needs_safety_snapshot(state, request),
-        source_notes=(*fetched.notes, *contents_notes, *restored_quota_notes(cluster, data)),
+        source_notes=(*source.notes, *contents_notes, *restored_quota_notes(cluster, data)),
         source_comparison=comparison,
         current_keys=_count_current_keys(state),
         planned_at=time.time(),
-        read_dirs=fetched.read_dirs,
     )
 
 
@@ -182,23 +159,27 @@ def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
 
 
 def _compare_source(
-    state: ClusterState, fetched: FetchedSource, request: RestoreRequest, scratch: Path
+    state: ClusterState, source: RestoreSource, request: RestoreRequest, scratch: Path
 ) -> DataComparison:
     """Compare the data with the other copies, unless that was done to choose it."""
-    source = fetched.source
-    restored = RestoredState(
-        fetched.planned_origin or source.name, source.revision, source.path or fetched.planned_database
-    )
-    comparison = fetched.comparison or compare_named_source(state, restored, fetched.catalogs, scratch)
+    others, restored = source.others, RestoredState(source.name, source.revision, source.path)
+    source_dir = source.unstored if isinstance(source.unstored, DataDirCopy) else None
+    comparison = others.comparison or compare_named_source(state, restored, others.catalogs, source_dir, scratch)
     if request.creates_cluster:  # what its hosts lack says nothing about the members that the snapshot is from
-        names = [member.name for member in fetched.members if member.name] or ["the previous members"]
+        names = [member.name for member in others.members if member.name] or ["the previous members"]
         comparison = replace(
             comparison, required_hosts=(), unread=tuple(UnreadCopy(name, "not-read") for name in names)
         )
+    unread_stores = [UnreadCopy(name, "store") for name in others.unread_stores]
+    unread_logs = list(others.unread_logs)
+    if others.logged is None:  # only a leader tells a member that its last entries are committed
+        copies = [copy for copy in comparison.compared if copy.host and copy.host not in state.views]
+        unread_logs += [UnreadCopy(copy.name, "log-not-read") for copy in copies if copy.name != source.name]
     return replace(
-        comparison.updated_with((), [UnreadCopy(name, "store") for name in fetched.unread_stores]),
+        comparison.updated_with((), [*unread_logs, *unread_stores]),
         # A restore of the newest data is rolled back if there are later writes.
         has_later_writes=bool(state.views) and request.choice.is_explicit,
+        logged=others.logged or (),
     )
 
 
@@ -206,7 +187,7 @@ def _define_timeline(
     state: ClusterState,
     members: Cluster,
     source: RestoreSource,
-    file: PreparedSnapshot,
+    file: SnapshotFile,
     revision_bump: int,
     request: RestoreRequest,
 ) -> Timeline:

@@ -1,9 +1,9 @@
-"""After a restore: store the writes of the previous members that are in no snapshot yet.
+"""The previous data of a restore: which of it is stored, and when.
 
-The safety snapshot is taken while the members still serve, and only of one of them. What they accept until they are
-stopped, and what stopped members and those with other data have, is only in their previous directories. These
-are read once clients can write again, so that the outage is no longer. A restore of the newest data reads only those
-whose hashes it could not compare before.
+No restore touches the previous data directories. So they are stored once clients can write again, with all that the
+members have accepted until they were stopped. A restore of the newest data reads only those whose hashes it could not
+compare before. The exception is a member whose open files were deleted or replaced: it has its data only until it is
+stopped, and is asked for a snapshot first.
 
 Each host gets a note about its directory before the commit, which stays until that is done. So if the restore is
 interrupted, check-cluster reports it, and bootstrap-cluster or the next restore does the rest.
@@ -12,33 +12,47 @@ interrupted, check-cluster reports it, and bootstrap-cluster or the next restore
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from tasks.advice.evidence import Evidence
-from tasks.cluster.safety_snapshot import plan_final_backup
+from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.cluster.needs import check_any_store_accepts_objects
+from tasks.cluster.safety_snapshot import not_stored_error, plan_final_backup
 from tasks.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.config.cluster import Host
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, InputError, PkiError, StoreError, raise_if_errors
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.install.actions import WriteConfig
 from tasks.install.host_steps import unstored_data_path
+from tasks.install.identity import timeline_to_sign
 from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
-from tasks.plans.model import Phase, RunContext, Stage, Step
+from tasks.plans.model import Outcome, Phase, RunContext, Stage, Step, StoredDataDir
 from tasks.plans.phases import ClusterPhase, build_steps_task
+from tasks.restore.contents import list_revoked_leases
 from tasks.restore.hooks import pending_hook_names
+from tasks.restore.loss import Loss, RestoredOrigin, compute_loss
 from tasks.restore.model import Restore
 from tasks.restore.previous_snapshots import (
+    PREVIOUS_DATA_REASON,
     PreviousDataDir,
     Replacement,
     describe_interrupted_replacement,
+    group_equal_members,
+    list_kubernetes_versions,
     store_previous_data_dirs,
 )
-from tasks.ssh.shell import FileWrite
+from tasks.snapshots.capture.data_dir_copy import list_remote_data_dir
+from tasks.snapshots.capture.tasks import SavedSnapshot, take_snapshot
+from tasks.snapshots.capture.upload import build_backup_request, open_upload_target
+from tasks.snapshots.format.manifest import SnapshotKind
+from tasks.snapshots.verify.temporary_member import MEMBER_DISK_OVERHEAD_BYTES
+from tasks.ssh.shell import FileWrite, open_shell
 from tasks.timelines.host_timelines import get_data_dir_timeline
-from tasks.timelines.loss import UnreadCopy
+from tasks.timelines.previous_copies import ComparedCopy, DataComparison, UnreadCopy
 
 _PREVIOUS_DATA_TASK = "store-previous-data"
 
@@ -76,27 +90,140 @@ def add_unfinished_restore(evidence: Evidence) -> Evidence:
     return replace(evidence, pending_hooks=hook_names, hosts_with_unstored_data=host_names)
 
 
-def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
-    """Return what a restore stores: the directories in use that may have other writes, and those left by others. Pure.
+def _must_be_stored(restore: Restore, name: str) -> bool:
+    """If the data is named, all previous data is stored, since the members may accept writes until they are stopped."""
+    request = restore.request
+    may_differ = request.choice.is_explicit or name in restore.comparison.open_names
+    return may_differ and Override.NO_SAFETY_SNAPSHOT not in request.accept
 
-    If the data is named, that is all of them, since the members may accept writes until they are stopped.
-    """
-    state, request = restore.state, restore.request
+
+def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
+    """Return what a restore stores: directories in use that may have other writes, and those left by others. Pure."""
+    state = restore.state
     directories = list_unstored_data_dirs(state)
-    if Override.NO_SAFETY_SNAPSHOT not in request.accept:
-        for name, state_file in restore.previous_state_files.items():
-            in_use = state.facts[name].data_dir.in_use
-            directory = PreviousDataDir(name, state_file.data_dir)
-            may_differ = request.choice.is_explicit or directory.name in restore.comparison.open_names
-            if may_differ and in_use and not in_use.prepared and in_use.has_data:
-                directories.append(directory)
+    for name, state_file in restore.previous_state_files.items():
+        in_use = state.facts[name].data_dir.in_use
+        directory = PreviousDataDir(name, state_file.data_dir)
+        if _must_be_stored(restore, directory.name) and in_use and not in_use.prepared and in_use.has_data:
+            directories.append(directory)
     return sorted(set(directories)) if state.cluster.snapshots.stores else []
 
 
-def list_names_to_store(restore: Restore) -> set[str]:
-    """Return the directories that a restore stores as ``HOST:PATH``, with their paths before and after it. Pure."""
+def list_running_members_to_store(restore: Restore) -> list[ComparedCopy]:
+    """Return the data of the running members that has to be stored, before or after the restore. Pure."""
+    running_names = {name for name, facts in restore.state.facts.items() if facts.service.running}
+    copies = [copy for copy in restore.comparison.compared if copy.host in running_names]
+    read_names = {read_dir.data.where for read_dir in restore.data.source.others.read_dirs}
+    read_names |= {restore.moved_dirs.get(name, name) for name in read_names}
+    return [copy for copy in copies if copy.name not in read_names and _must_be_stored(restore, copy.name)]
+
+
+def list_members_without_files(restore: Restore) -> list[ComparedCopy]:
+    """Return those of :func:`list_running_members_to_store` whose open files were deleted or replaced. Pure."""
+    facts = restore.state.facts
+    return [copy for copy in list_running_members_to_store(restore) if not facts[copy.host].data_dir.is_open]
+
+
+def compute_planned_loss(restore: Restore) -> Loss:
+    """Return what a restore will lose, with the paths that the directories have before it. Pure."""
     names = {directory.name for directory in list_data_dirs_to_store(restore)}
-    return names | {name for name, new_name in restore.moved_dirs.items() if new_name in names}
+    names |= {copy.name for copy in list_members_without_files(restore)}
+    names |= {name for name, new_name in restore.moved_dirs.items() if new_name in names}
+    return compute_loss(_describe_origin(restore, restore.data.source.name, ""), restore.source_comparison, names)
+
+
+def compute_final_loss(restore: Restore, outcome: Outcome) -> Loss:
+    """Return what a restore has lost, according to what it has read and stored. Pure."""
+    name = restore.data.source.name
+    origin = _describe_origin(restore, restore.moved_dirs.get(name, name), outcome.source_snapshot)
+    return compute_loss(origin, outcome.comparison or add_member_snapshots(restore.comparison, outcome))
+
+
+def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredOrigin:
+    source = restore.data.source
+    is_in_own_stores = source.is_stored and source.cluster == restore.cluster.name
+    return RestoredOrigin(
+        name,
+        snapshot=source.name if is_in_own_stores else snapshot_id,
+        time=None if source.is_file else source.taken_at,  # the date of a file may be that of a copy
+        dropped_leases=list_revoked_leases(source.contents, restore.data.revoked_ttl),
+    )
+
+
+def add_member_snapshots(comparison: DataComparison, outcome: Outcome) -> DataComparison:
+    """Return a comparison with the snapshots of the members that were stored before they were stopped. Pure."""
+    snapshot_ids = {name: stored.snapshot for name, stored in outcome.stored_data_dirs.items()}
+    copies = [copy for copy in comparison.compared if copy.host in snapshot_ids]
+    return comparison.updated_with([replace(copy, snapshot=snapshot_ids[copy.host]) for copy in copies])
+
+
+def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> None:
+    """Write a small object to a store, and check that this machine has space for the directories that it will read.
+
+    Raises:
+        Refused: One of the two has failed.
+    """
+    cluster, directories = restore.cluster, list_data_dirs_to_store(restore)
+    current_paths = {new_name: name.partition(":")[2] for name, new_name in restore.moved_dirs.items()}
+    try:
+        check_any_store_accepts_objects(cluster)
+        sizes = [
+            _measure_data_dir(cluster.host(first.host), current_paths.get(first.name, first.path))
+            for first, *_ in group_equal_members(directories, restore.comparison)
+        ]
+        # All copies, and one more for the temporary member.
+        with restore_scratch_dir(cluster, sum(sizes) + max(sizes, default=0) + MEMBER_DISK_OVERHEAD_BYTES):
+            pass
+    except EtcdFlowsError as error:
+        raise not_stored_error(error) from error
+
+
+def _measure_data_dir(host: Host, path: str) -> int:
+    with suppress(InputError), open_shell(host) as shell:  # one without data needs no space
+        return list_remote_data_dir(shell, path).bytes
+    return 0
+
+
+def store_members_without_files(restore: Restore, context: RunContext) -> None:
+    """Take a snapshot of each member of :func:`list_members_without_files`; of equal members, only one.
+
+    Raises:
+        Refused: That has failed.
+    """
+    state, snapshot_ids = restore.state, dict[str, str]()
+    for copy in sorted(list_members_without_files(restore), key=lambda copy: -copy.revision):
+        group = copy.equal_group or copy.name
+        if group not in snapshot_ids:
+            timeline = timeline_to_sign(state.cluster, state.facts, state.find_timeline(copy.timeline))
+            member, number = state.cluster.with_only_hosts([copy.host]), restore.data.timeline_number
+            try:
+                backup = take_snapshot(member, timeline, "safety", PREVIOUS_DATA_REASON, superseded_by=number)
+            except EtcdFlowsError as error:
+                raise not_stored_error(error) from error
+            snapshot_ids[group] = backup.manifest.id
+        context.outcome.stored_data_dirs[copy.host] = StoredDataDir(snapshot_ids[group])
+
+
+def store_source(restore: Restore, context: RunContext) -> None:
+    """Store the member's data that is restored, as it was read.
+
+    If that fails, only warn: the restore changes no existing directory, and gives the data to every host.
+    """
+    state, source, number = restore.state, restore.data.source, restore.data.timeline_number
+    cluster, versions, reason = state.cluster, list_kubernetes_versions(state), "the data that was restored"
+    try:
+        if isinstance(source.unstored, SavedSnapshot):
+            timeline = timeline_to_sign(cluster, state.facts, state.find_timeline(source.timeline))
+            request = replace(build_backup_request(cluster, timeline, "safety", reason), superseded_by=number)
+            with open_upload_target(cluster, versions) as target:
+                context.outcome.source_snapshot = source.unstored.store(request, target)
+        elif source.unstored:
+            kind: SnapshotKind = "safety" if source.unstored.has_whole_log else "imported"
+            with restore_scratch_dir(cluster) as scratch:
+                reader = DataDirReader(cluster, state.facts, scratch, reason)
+                context.outcome.source_snapshot = reader.store_as_snapshot(source.unstored, kind, superseded_by=number)
+    except (StoreError, InputError, PkiError) as error:
+        emit("warning", Message("the data is restored without being stored as a snapshot first: ", error.message))
 
 
 def plan_note(state: ClusterState, host: Host, directories: Collection[PreviousDataDir]) -> Step | None:
@@ -114,19 +241,20 @@ def _plan_note_write(host: Host, paths: Sequence[str], summary: str) -> Step:
 
 
 def plan_previous_data_storage(
-    state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, *, is_optional: bool = False
+    state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, accept: Collection[str]
 ) -> ClusterPhase:
     """Plan to store each directory that no other copy contains, and to clear the notes.
 
-    The outcome gets the comparison of the restored data with these directories.
+    The outcome gets the comparison of the restored data with these directories, even if the phase fails.
 
     Args:
-        is_optional: Whether the operator has accepted that they stay only on the hosts if this fails.
+        accept: With ``no-safety-snapshot``, they may stay only on the hosts if they can't be stored.
     """
-    summary = "store the previous data directories that have writes which are in no snapshot"
+    summary = "store the previous data directories as snapshots; of those with the same writes, only one"
     steps = (Step("", _PREVIOUS_DATA_TASK, summary),) if directories else ()
+    is_optional = Override.NO_SAFETY_SNAPSHOT in accept
     work = partial(_store_and_clear_notes, state, directories, replacement, is_optional=is_optional)
-    return ClusterPhase(_PREVIOUS_DATA_TASK, "store the last writes from before the restore", steps, work)
+    return ClusterPhase(_PREVIOUS_DATA_TASK, "store the previous data", steps, work)
 
 
 def plan_rest_of_interrupted_restore(state: ClusterState, accept: Collection[str]) -> list[Phase | Stage]:
@@ -135,9 +263,8 @@ def plan_rest_of_interrupted_restore(state: ClusterState, accept: Collection[str
     if not directories:
         return []
     replacement = describe_interrupted_replacement(state, directories)
-    is_optional = Override.NO_SAFETY_SNAPSHOT in accept
     return [
-        plan_previous_data_storage(state, directories, replacement, is_optional=is_optional),
+        plan_previous_data_storage(state, directories, replacement, accept),
         plan_final_backup(state, "the restore"),
     ]
 
@@ -153,9 +280,10 @@ def _store_and_clear_notes(
     outcome = context.outcome
     reachable = [directory for directory in directories if directory.host not in outcome.lost_hosts]
     unreachable = [UnreadCopy(directory.name, "unreachable") for directory in directories if directory not in reachable]
-    outcome.comparison = (outcome.comparison or replacement.comparison).updated_with((), unreachable)
+    earlier_comparison = add_member_snapshots(replacement.comparison, outcome).updated_with((), unreachable)
+    outcome.comparison, errors = store_previous_data_dirs(state, reachable, replacement, earlier_comparison)
     try:
-        outcome.comparison = store_previous_data_dirs(state, reachable, replacement, outcome.comparison)
+        raise_if_errors(errors)
     except EtcdFlowsError as error:
         if not is_optional:
             waiver = Command("bootstrap-cluster", "--accept", Override.NO_SAFETY_SNAPSHOT, cluster=state.cluster)

@@ -1,24 +1,31 @@
-"""Which snapshot has the previous data of each member; a directory that is in none is stored.
+"""Reading the previous data directories after a restore, and storing each history in them once.
 
-Data counts as stored only if hashes show that. Members that serve together may still differ, for example after some
-of them were reset to images, and equal or lower revisions don't show it.
+Only hashes show that one directory has the data of another. Members that serve together may still differ, for example
+after some of them were reset to images, and equal or lower revisions don't show it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
+from pathlib import Path
 from typing import NamedTuple
 
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
 from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Host
 from tasks.copies.common_revision import CommonRevision
-from tasks.copies.containment import Containment, Purpose, contains, is_enough
+from tasks.copies.containment import Containment, Purpose, contains
 from tasks.copies.data_copy import DataCopy
 from tasks.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
-from tasks.copies.host_copies import describe_members, describe_read_data_dir, read_running_members
+from tasks.copies.host_copies import (
+    describe_members,
+    describe_read_data_dir,
+    explain_unreadable_dir,
+)
 from tasks.copies.inventory import Inventory
 from tasks.copies.restored_data import (
     RestoredState,
@@ -28,19 +35,29 @@ from tasks.copies.restored_data import (
     to_compared_copy,
 )
 from tasks.copies.stored_copies import StoredCopies, list_stored_copies
-from tasks.errors import InputError, SnapshotDamaged
+from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.hosts.facts import DataDir
+from tasks.hosts.static_pods import sort_kubernetes_versions
+from tasks.kubernetes.api_server import find_api_servers
 from tasks.messages import Message
 from tasks.output.progress import emit
-from tasks.plans.model import RunContext
-from tasks.restore.model import Restore
+from tasks.parallel import in_thread, run_on_hosts
+from tasks.restore.last_writes import LogPosition, Obstacle, list_logged_writes
 from tasks.restore.verification import read_database_revision
 from tasks.snapshots.catalog.repository import open_repository
-from tasks.snapshots.format.manifest import Manifest
 from tasks.ssh.shell import open_shell
 from tasks.timelines.host_timelines import get_data_dir_timeline
-from tasks.timelines.loss import ComparedCopy, DataComparison, ServedBackup, UnreadCopy, UnreadReason
+from tasks.timelines.previous_copies import (
+    ComparedCopy,
+    DataComparison,
+    LoggedWrites,
+    ServedBackup,
+    UnreadCopy,
+    UnreadReason,
+)
 from tasks.timelines.record import Timeline, timeline_start_time
+
+PREVIOUS_DATA_REASON = "before a restore"
 
 
 class PreviousDataDir(NamedTuple):
@@ -73,38 +90,23 @@ class Replacement:
     read_dirs: tuple[DataDirCopy, ...] = ()
 
 
-@dataclass(frozen=True)
-class _ReadHistory:
-    """Directories that were read, of which the first has the hashes of the others at their revisions.
+class ReadPreviousData(NamedTuple):
+    """The comparison of the restored data with the previous data, and why some of that is not read or not stored."""
+
+    comparison: DataComparison
+    errors: list[EtcdFlowsError]
+
+
+class _ReadMember(NamedTuple):
+    """A directory that was copied to this machine.
 
     Args:
-        common: With the restored data.
-        backups: Names of the newest backups whose data the first one has.
+        followers: The members that had equal data before the restore, and have got at most as far.
     """
 
-    copies: tuple[DataCopy, ...]
-    common: CommonRevision
-    backups: frozenset[str]
-
-    def has_any(self, names: Collection[str]) -> bool:
-        """Whether one of its directories has one of these names."""
-        return any(copy.name in names for copy in self.copies)
-
-    def add_holders(self, backup: ServedBackup) -> ServedBackup:
-        """Return a backup with those of its members that have all its writes."""
-        if backup.name not in self.backups:
-            return backup
-        holders = {copy.host for copy in self.copies if copy.revision >= backup.revision}
-        return replace(backup, holders=backup.holders | holders)
-
-    def to_compared_copies(self, snapshot: str, followers: Sequence[ComparedCopy]) -> list[ComparedCopy]:
-        """Describe its directories, which are in this snapshot, and those of members that have applied the same log."""
-        copies = [to_compared_copy(copy, self.common, snapshot) for copy in self.copies]
-        is_assumed = not is_enough(self.common.containment, Purpose.SAY_NOTHING_LOST)
-        for copy in followers:
-            common_revision = min(self.common.revision, copy.revision)
-            copies.append(replace(copy, common_revision=common_revision, is_assumed=is_assumed))
-        return [replace(copy, history=snapshot, snapshot=snapshot) for copy in copies]
+    copy: DataCopy
+    read_dir: DataDirCopy
+    followers: tuple[ComparedCopy, ...]
 
 
 def describe_interrupted_replacement(state: ClusterState, directories: Sequence[PreviousDataDir]) -> Replacement:
@@ -140,77 +142,218 @@ def _is_of_current_timeline(state: ClusterState, directory: DataDir) -> bool:
     return timeline is not None and timeline.number == state.current_timeline_number
 
 
-def record_members_in_snapshot(restore: Restore, manifest: Manifest, context: RunContext) -> None:
-    """Record in the outcome which members have the data of the safety snapshot, which was read from one of them."""
-    state, names = restore.state, {manifest.source}
-    if manifest.source in state.serving_members:
-        names |= _find_members_with_hash_of(state, manifest)
-    stored_copies = [
-        replace(copy, revision=manifest.revision_min, history=manifest.id, snapshot=manifest.id)
-        for copy in restore.comparison.compared
-        if copy.host in names and copy.revision <= manifest.revision_min
-    ]
-    context.outcome.comparison = restore.comparison.updated_with(stored_copies)
+def list_kubernetes_versions(state: ClusterState) -> tuple[str, ...]:
+    """Return the versions of the API servers on the members' hosts, for a manifest; none unless all are known. Pure."""
+    versions = [pod.version for pod in find_api_servers(state.cluster, state.facts).values() if pod.version]
+    return sort_kubernetes_versions(versions) if len(versions) == len(state.cluster.hosts) else ()
 
 
-def _find_members_with_hash_of(state: ClusterState, manifest: Manifest) -> set[str]:
-    """The members that serve, and whose data up to the snapshot's revision is in it; the others are read later."""
-    members, revision = read_running_members(state.cluster, state, state.views), manifest.revision_min
-    states = {
-        name: replace(copy, revision=revision).with_hashes(members.read_hash(name, revision))
-        for name, copy in members.copies.items()
-        if name in state.serving_members
-    }
-    source = states.get(manifest.source)
-    return {name for name, copy in states.items() if source and contains(source, copy, Purpose.SKIP_STORING)}
+def group_equal_members(
+    directories: Iterable[PreviousDataDir], comparison: DataComparison
+) -> list[list[PreviousDataDir]]:
+    """Group the directories of members that were equal before the restore; each other one is alone. Pure.
+
+    Such members have applied the same log since, so the one that got furthest has the data of the others.
+    """
+    groups = dict[str, list[PreviousDataDir]]()
+    for directory in directories:
+        copy = comparison.find(directory.name)
+        is_in_step = copy is not None and copy.equal_group and not copy.snapshot  # or its files may not be its data
+        groups.setdefault(f"like {copy.equal_group}" if copy and is_in_step else directory.name, []).append(directory)
+    return list(groups.values())
 
 
 def store_previous_data_dirs(
     state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, comparison: DataComparison
-) -> DataComparison:
-    """Store each directory whose data is in no snapshot and in no other directory; returns the updated comparison.
+) -> ReadPreviousData:
+    """Read the directories, and store each whose data is in no other one, and in no snapshot of this restore.
 
-    Raises:
-        EtcdFlowsError: A host, a store or this machine has failed. A damaged directory is only reported.
+    If a host, a store or this machine fails, the rest is still done. A damaged directory is only reported.
+
+    Args:
+        comparison: What was known before the members were stopped.
     """
-    cluster = state.cluster
-    with open_repository(cluster) as repository:
-        repository.check_any_store_readable()
-        stored = list_stored_copies(repository.catalogs)
-    in_step = _read_revisions_of_stored_members(state, directories, comparison)
-    selected = _select_to_read(directories, in_step, comparison)
-    followers = [copy for name, copy in in_step.items() if name not in {directory.name for directory in selected}]
-    with (
-        restore_scratch_dir(cluster) as scratch,
-        open_source_comparer(state, replacement.source, stored, scratch) as comparer,
-    ):
-        reader = DataDirReader(cluster, state.facts, scratch, "the data from before a restore", replacement.read_dirs)
-        read_dirs, unread = _read_data_dirs(state, reader, selected)
-        compared = list[ComparedCopy]()
-        if replacement.was_interrupted:
-            earlier_inventory = _take_earlier_inventory(stored, replacement.timeline_number)
-            earlier_heads = [*earlier_inventory.heads, *earlier_inventory.outvoted]
-            compared += comparer.compare_heads(earlier_heads, earlier_inventory, stored)
-            earlier_backups = (
-                ServedBackup(backup.name, backup.revision) for backup in earlier_inventory.newest_backups
-            )
-            comparison = replace(comparison, backups=tuple(earlier_backups))
-        backups = comparison.backups
-        for history in _group_and_compare(reader, read_dirs, comparer, stored, comparison):
-            newest = history.copies[0]
-            snapshot = _find_snapshot_with_data(newest, stored, replacement, comparison)
-            if not snapshot:
-                snapshot = reader.store_as_snapshot(read_dirs[newest], superseded_by=replacement.timeline_number)
-            emit("detail", f"data from before the restore is in snapshot {snapshot}", host=newest.host)
-            compared += history.to_compared_copies(snapshot, followers if history.has_any(in_step) else ())
-            backups = tuple(map(history.add_holders, backups))
-    # One member that has served shows what the cluster has accepted until it was stopped.
-    final_hosts = {copy.host for copy in compared} | {copy.host for copy in in_step.values() if not selected}
-    return replace(
-        comparison.updated_with(compared, unread),
-        has_later_writes=comparison.has_later_writes and final_hosts.isdisjoint(state.serving_members),
-        backups=backups,
-    )
+    try:
+        with restore_scratch_dir(state.cluster) as scratch:
+            return _PreviousDataRun(state, replacement, comparison, scratch).read_and_store(directories)
+    except EtcdFlowsError as error:
+        return ReadPreviousData(comparison, [error])
+
+
+@dataclass
+class _PreviousDataRun:
+    """What one run has learned about the previous data so far."""
+
+    state: ClusterState
+    replacement: Replacement
+    earlier: DataComparison
+    scratch: Path
+    compared: list[ComparedCopy] = field(default_factory=list)
+    unread: list[UnreadCopy] = field(default_factory=list)
+    logged: list[LoggedWrites] = field(default_factory=list)
+    errors: list[EtcdFlowsError] = field(default_factory=list)
+
+    @cached_property
+    def reader(self) -> DataDirReader:
+        cluster, facts, versions = self.state.cluster, self.state.facts, list_kubernetes_versions(self.state)
+        return DataDirReader(cluster, facts, self.scratch, PREVIOUS_DATA_REASON, self.replacement.read_dirs, versions)
+
+    @cached_property
+    def stored(self) -> StoredCopies:
+        """If no store can be read, the attempt to store a directory reports that."""
+        with open_repository(self.state.cluster) as repository:
+            return list_stored_copies(repository.catalogs)
+
+    def read_and_store(self, directories: Sequence[PreviousDataDir]) -> ReadPreviousData:
+        groups = group_equal_members(directories, self.earlier)
+        members = [member for member in map(self._read_furthest, groups) if member]
+        backups = self.earlier.backups
+        with open_source_comparer(self.state, self.replacement.source, self.stored, self.scratch) as comparer:
+            if self.replacement.was_interrupted:
+                backups = self._compare_earlier_snapshots(comparer)
+            remaining = sorted(members, key=lambda member: _rank_newest_first(member.copy))
+            while remaining:
+                history, backups = self._compare_and_store(remaining, comparer, backups)
+                remaining = [member for member in remaining if member not in history]
+        # One member that has served shows what the cluster has accepted until it was stopped.
+        read_hosts = {member.copy.host for member in members if member.read_dir.has_whole_log}
+        comparison = replace(
+            self.earlier.updated_with(self.compared, self.unread),
+            has_later_writes=self.earlier.has_later_writes and read_hosts.isdisjoint(self.state.serving_members),
+            backups=backups,
+            logged=(*self.earlier.logged, *self.logged),
+        )
+        return ReadPreviousData(comparison, self.errors)
+
+    def _read_furthest(self, group: Sequence[PreviousDataDir]) -> _ReadMember | None:
+        """Copy the directory of the member that got furthest, or of the next one if that has a problem."""
+        revisions = self._read_revisions(group) if len(group) > 1 else {}
+        candidates = sorted(group, key=lambda directory: -revisions.get(directory, math.inf))
+        best_member = None
+        for position, directory in enumerate(candidates):
+            read_dir = self._copy(directory)
+            if read_dir is None:
+                continue
+            copy = self._describe(directory, read_dir)
+            followers = [
+                replace(follower, revision=min(copy.revision, max(follower.revision, revisions.get(other, 0))))
+                for other in candidates[position + 1 :]
+                if (follower := self.earlier.find(other.name))
+            ]
+            if best_member is None or copy.revision >= best_member.copy.revision:
+                best_member = _ReadMember(copy, read_dir, tuple(followers))
+            if read_dir.has_whole_log and copy.revision >= max(revisions.values(), default=0):
+                break
+        return best_member
+
+    def _read_revisions(self, group: Sequence[PreviousDataDir]) -> dict[PreviousDataDir, int]:
+        """Those that can't be read are left out."""
+        paths = {directory.host: directory.path for directory in group}
+
+        def read_revision(host: Host) -> int:
+            with open_shell(host) as shell:
+                return read_database_revision(shell, f"{paths[host.name]}/member/snap/db")
+
+        revisions, _ = run_on_hosts(self.state.cluster.with_only_hosts(paths).hosts, in_thread(read_revision))
+        return {directory: revisions[directory.host] for directory in group if directory.host in revisions}
+
+    def _copy(self, directory: PreviousDataDir) -> DataDirCopy | None:
+        """None if it can't be read, or if its member was stored before it was stopped, and it has nothing later."""
+        host, earlier_copy = self.state.cluster.host(directory.host), self.earlier.find(directory.name)
+        stored_revision = earlier_copy.revision if earlier_copy and earlier_copy.snapshot else 0
+        try:
+            read_dir = self.reader.copy_and_inspect(host, directory.path, _find_timeline(self.state, directory))
+        except (InputError, SnapshotDamaged) as error:
+            if not stored_revision:
+                warning = Message(f"its previous data can't be read, and stays in {directory.path}: ", error.message)
+                emit("warning", warning, host=host.name)
+                problem = explain_unreadable_dir(self.state.facts[host.name], directory.path)
+                self.unread.append(UnreadCopy(directory.name, problem))
+            return None
+        except EtcdFlowsError as error:
+            self.errors.append(error)
+            return None
+        if read_dir.status.revision <= stored_revision:
+            return None
+        if read_dir.problem:
+            self.unread.append(UnreadCopy(directory.name, read_dir.problem))
+        return read_dir
+
+    def _describe(self, directory: PreviousDataDir, read_dir: DataDirCopy) -> DataCopy:
+        state = self.state
+        members = describe_members(state, state.statuses, state.views, 0.0)
+        number = read_dir.timeline.number if read_dir.timeline else state.member(directory.host).runs
+        difference = members[directory.host].difference if directory.host in members else None
+        return replace(describe_read_data_dir(read_dir, number), difference=difference)
+
+    def _compare_earlier_snapshots(self, comparer: SourceComparer) -> tuple[ServedBackup, ...]:
+        """Repeat what the interrupted run has compared; returns the newest backups from before it."""
+        inventory = _take_earlier_inventory(self.stored, self.replacement.timeline_number)
+        self.compared += comparer.compare_heads([*inventory.heads, *inventory.outvoted], inventory, self.stored)
+        return tuple(ServedBackup(backup.name, backup.revision) for backup in inventory.newest_backups)
+
+    def _compare_and_store(
+        self, members: Sequence[_ReadMember], comparer: SourceComparer, backups: Sequence[ServedBackup]
+    ) -> tuple[list[_ReadMember], tuple[ServedBackup, ...]]:
+        """Compare the first member with the others, the restored data and the backups, and store it.
+
+        Returns:
+            The members that it contains, itself first; and the backups, with those of them that have their writes.
+        """
+        newest, history = members[0].copy, [members[0]]
+        inventory = self.stored.take_inventory(datetime.now(UTC), [newest])
+        with open_hash_reader(partial(self.reader.serve, members[0].read_dir), newest.hash) as read_hash:
+            for member in members[1:]:
+                if contains(add_hashes_for(newest, read_hash, member.copy), member.copy, Purpose.SKIP_STORING):
+                    history.append(member)
+            common = _find_common_revision(newest, read_hash, comparer, inventory, self.earlier.find(newest.name))
+            updated_backups = []
+            for backup in backups:
+                backup_copy = inventory.find(backup.name)
+                is_held = backup_copy and has_backup_data(inventory.get(newest.name), read_hash, backup_copy)
+                holders = {member.copy.host for member in history if member.copy.revision >= backup.revision}
+                updated_backups.append(replace(backup, holders=backup.holders | holders) if is_held else backup)
+
+        snapshot_id = self._store(members[0])
+        newest_copy = replace(to_compared_copy(newest, common, f"read from {newest.name}"), snapshot=snapshot_id)
+        copies: list[DataCopy | ComparedCopy] = [member.copy for member in history]
+        copies += [follower for member in history for follower in member.followers]
+        for copy in copies:
+            member_copy = replace(newest_copy, name=copy.name, host=copy.host, timeline=copy.timeline)
+            common_revision = min(common.revision, copy.revision)
+            self.compared.append(replace(member_copy, revision=copy.revision, common_revision=common_revision))
+        if self.earlier.required_hosts:  # otherwise, each write that was acknowledged is in a database
+            self._list_logged_writes(history)
+        return history, tuple(updated_backups)
+
+    def _store(self, member: _ReadMember) -> str:
+        """Returns the id of its snapshot; empty if it could not be stored."""
+        number = self.replacement.timeline_number
+        # Other snapshots don't count: they may be damaged by now, and retention may remove them soon.
+        for snapshot in self.stored.copies:
+            is_of_restore = self.stored.entries[snapshot.name].manifest.superseded_by == number
+            if is_of_restore and contains(snapshot, member.copy, Purpose.SKIP_STORING):
+                return snapshot.name
+        try:
+            snapshot_id = self.reader.store_as_snapshot(member.read_dir, superseded_by=number)
+        except EtcdFlowsError as error:
+            self.errors.append(error)
+            return ""
+        emit("detail", f"data from before the restore is in snapshot {snapshot_id}", host=member.copy.host)
+        return snapshot_id
+
+    def _list_logged_writes(self, history: Sequence[_ReadMember]) -> None:
+        """The snapshot has only the entries that a member knew to be committed."""
+        status = history[0].read_dir.status
+        position = LogPosition(status.raft_index, status.raft_term)
+        for member in history:
+            tail = member.read_dir.tail
+            if tail and tail.applied_index:
+                self.logged += list_logged_writes(tail, position, Obstacle("other-data"))
+
+
+def _rank_newest_first(copy: DataCopy) -> tuple[int, bool, int, str]:
+    return -copy.revision, copy.lacks_log, -copy.raft_index, copy.name
 
 
 def _take_earlier_inventory(stored: StoredCopies, number: int) -> Inventory:
@@ -226,89 +369,9 @@ def _take_earlier_inventory(stored: StoredCopies, number: int) -> Inventory:
     return earlier.take_inventory(datetime.now(UTC))
 
 
-def _read_revisions_of_stored_members(
-    state: ClusterState, directories: Sequence[PreviousDataDir], comparison: DataComparison
-) -> dict[str, ComparedCopy]:
-    """The members that had the data of the safety snapshot, with their last revisions, by ``HOST:PATH``.
-
-    They have applied the same log since, so the one that got furthest has the data of the others.
-    """
-    copies = dict[str, ComparedCopy]()
-    for directory in directories:
-        copy = comparison.find(directory.name)
-        if copy and copy.snapshot and directory.host in state.serving_members:
-            with open_shell(state.cluster.host(directory.host)) as shell:
-                revision = read_database_revision(shell, f"{directory.path}/member/snap/db")
-            copies[copy.name] = replace(copy, revision=max(revision, copy.revision))
-    return copies
-
-
-def _select_to_read(
-    directories: Sequence[PreviousDataDir], in_step: Mapping[str, ComparedCopy], comparison: DataComparison
-) -> list[PreviousDataDir]:
-    """Of the members that had the same data, only the one that got furthest: to store it, or to compare others."""
-    others = [directory for directory in directories if directory.name not in in_step]
-    is_unchanged = all(copy == comparison.find(name) for name, copy in in_step.items())
-    is_compared = all(copy.has_lost_writes or not copy.has_uncompared_writes for copy in in_step.values())
-    if not others and is_unchanged and is_compared:
-        return []
-    furthest = max(in_step, key=lambda name: in_step[name].revision, default="")
-    return [directory for directory in directories if directory.name == furthest] + others
-
-
-def _read_data_dirs(
-    state: ClusterState, reader: DataDirReader, directories: Sequence[PreviousDataDir]
-) -> tuple[dict[DataCopy, DataDirCopy], list[UnreadCopy]]:
-    """Copy the directories to this machine; also returns those that can't be read, or only in part."""
-    members = describe_members(state, state.statuses, state.views, 0.0)
-    read_dirs, unread = dict[DataCopy, DataDirCopy](), list[UnreadCopy]()
-    for directory in directories:
-        timeline = _find_timeline(state, directory)
-        try:
-            read_dir = reader.copy_and_inspect(state.cluster.host(directory.host), directory.path, timeline)
-        except (InputError, SnapshotDamaged) as error:
-            warning = Message(f"its previous data can't be read, and stays in {directory.path}: ", error.message)
-            emit("warning", warning, host=directory.host)
-            unread.append(UnreadCopy(directory.name, "damaged"))
-            continue
-        if not read_dir.has_whole_log:
-            unread.append(UnreadCopy(directory.name, "no-log"))
-        number = timeline.number if timeline else state.member(directory.host).runs
-        difference = members[directory.host].difference if directory.host in members else None
-        read_dirs[replace(describe_read_data_dir(read_dir, number), difference=difference)] = read_dir
-    return read_dirs, unread
-
-
 def _find_timeline(state: ClusterState, directory: PreviousDataDir) -> Timeline | None:
     candidates = state.facts[directory.host].data_dir.all
     return get_data_dir_timeline(next((other for other in candidates if other.path == directory.path), None))
-
-
-def _group_and_compare(
-    reader: DataDirReader,
-    read_dirs: Mapping[DataCopy, DataDirCopy],
-    comparer: SourceComparer,
-    stored: StoredCopies,
-    comparison: DataComparison,
-) -> Iterator[_ReadHistory]:
-    """Yield each directory that no other contains, with those that it contains."""
-    remaining = sorted(read_dirs, key=lambda copy: (-copy.revision, copy.lacks_log, copy.name))
-    while remaining:
-        newest, *others = remaining
-        inventory = stored.take_inventory(datetime.now(UTC), [newest])
-        with open_hash_reader(partial(reader.serve, read_dirs[newest]), newest.hash) as read_hash:
-            contained = [
-                copy for copy in others if contains(add_hashes_for(newest, read_hash, copy), copy, Purpose.SKIP_STORING)
-            ]
-            common = _find_common_revision(newest, read_hash, comparer, inventory, comparison.find(newest.name))
-            listed_backups = filter(None, (inventory.find(backup.name) for backup in comparison.backups))
-            backups = frozenset(
-                backup.name
-                for backup in listed_backups
-                if has_backup_data(inventory.get(newest.name), read_hash, backup)
-            )
-        remaining = [copy for copy in others if copy not in contained]
-        yield _ReadHistory((newest, *contained), common, backups)
 
 
 def _find_common_revision(
@@ -323,21 +386,3 @@ def _find_common_revision(
     if earlier.common_revision and not earlier.is_assumed:
         return earlier_result
     return comparer.search_common_revision(copy, read_hash) or earlier_result
-
-
-def _find_snapshot_with_data(
-    copy: DataCopy, stored: StoredCopies, replacement: Replacement, comparison: DataComparison
-) -> str:
-    """The name of a snapshot of this restore that has the hash of a directory's data; empty if there is none.
-
-    Other snapshots don't count: they may be damaged by now, and retention may remove them soon.
-    """
-    earlier = comparison.find(copy.name)
-    if earlier and earlier.snapshot and copy.revision <= earlier.revision:
-        return earlier.snapshot
-    for snapshot in stored.copies:
-        is_of_restore = stored.entries[snapshot.name].manifest.superseded_by == replacement.timeline_number
-        is_source = snapshot.name == replacement.source.name
-        if (is_of_restore or is_source) and contains(snapshot, copy, Purpose.SKIP_STORING):
-            return snapshot.name
-    return ""

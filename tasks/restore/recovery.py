@@ -38,7 +38,14 @@ def restart_on_previous_data(restore: Restore) -> Recovery:
     if held_members:
         state = f"the members stay stopped, since {held_members} was already held by an earlier restore"
         return Recovery(state, partial(_leave_stopped, state))
-    return Recovery("the members are started on their previous data", partial(_roll_back, restore))
+    names = [name for name, facts in restore.state.facts.items() if any(map(_can_start_on, facts.data_dir.all))]
+    if len(names) == len(restore.state.facts):
+        summary = "the members are started on their previous data"
+    elif names:
+        summary = f"the members that have previous data are started on it: {', '.join(names)}"
+    else:
+        summary = "the run stops; no member has previous data to be started on"
+    return Recovery(summary, partial(_roll_back, restore))
 
 
 def _leave_stopped(state: str, context: RunContext, failure: PhaseFailure) -> None:
@@ -80,6 +87,8 @@ def _start_on_previous_data(restore: Restore, context: RunContext) -> str:
     run_phases(rollback, context)
 
     state = "the members run on their previous data"
+    if not restarted_names:
+        state = "no member was started, and no data was replaced"
     if host_errors:
         state += f", except {', '.join(host_errors)}, which may still be held"
     if context.outcome.failed_hooks:
@@ -152,6 +161,16 @@ def report_api_failure() -> Recovery:
         context.outcome.failed_api_servers = {error.host or "": error.message for error in errors}
 
     return Recovery("the run fails; the restored data stays in use", note, changes_nothing=True)
+
+
+def report_storage_failure() -> Recovery:
+    """After the restore: the run goes on, and fails with its report, whose undo then names a directory."""
+
+    def note(context: RunContext, failure: PhaseFailure) -> None:
+        context.outcome.storage_error = failure.error.message
+
+    summary = "the run continues, and then fails; the previous data stays on the hosts"
+    return Recovery(summary, note, changes_nothing=True)
 
 
 _inspect_hosts = task("inspect-hosts")(gather_reachable_facts)

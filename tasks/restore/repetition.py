@@ -77,8 +77,8 @@ def _is_created_as_requested(state: ClusterState, timeline: Timeline, owner: Clu
     if not choice.file and not choice.is_point_in_time:
         return _is_id_of(choice.snapshot, timeline.source)
     with restore_scratch_dir(state.cluster) as scratch:
-        fetched = fetch_source_of(owner, request, scratch)
-    return find_timeline_restored_from(state, fetched.source) is not None
+        source = fetch_source_of(owner, request, scratch)
+    return find_timeline_restored_from(state, source) is not None
 
 
 def _is_id_of(selector: str, source: TimelineSource) -> bool:
@@ -189,11 +189,9 @@ def check_data_unchanged(
 
 
 def _describe_difference(
-    state: ClusterState, timeline: Timeline, contents: DatabaseContents | None, leases: str
+    state: ClusterState, timeline: Timeline, contents: DatabaseContents, leases: str
 ) -> str | Message:
     """Why the cluster may have other data than is requested; empty if it has the same."""
-    if contents is None:
-        return "it is unknown which leases and users that data has"
     revoked_leases = list_revoked_leases(contents, timeline.revoked_ttl)
     if revoked_leases != list_revoked_leases(contents, REVOKED_TTL_BY_LEASE_OPTION[leases]):
         return "that restore has kept other leases than this one would"

@@ -1,65 +1,92 @@
-"""The snapshot to restore: a verified database file on the worker, and what is known about it."""
+"""What a restore has fetched: a verified database file on the worker, and what is known about it.
+
+It is the same for ``--plan`` and for the run.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.cluster.data_dir_reader import DataDirCopy
+from tasks.snapshots.capture.tasks import SavedSnapshot
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.database.contents import DatabaseContents
-from tasks.snapshots.download.fetch import FetchedSnapshot
+from tasks.snapshots.format.manifest import ManifestMember, is_snapshot_id
+from tasks.timelines.previous_copies import DataComparison, LoggedWrites, UnreadCopy
+
+
+@dataclass(frozen=True)
+class OtherCopies:
+    """What was seen of the other copies while the source was fetched.
+
+    Args:
+        catalogs: Of the stores that could be read.
+        unread_stores: Names of the others.
+        members: Of the cluster when the newest backup was taken.
+        read_dirs: The data directories that were copied to this machine.
+        comparison: With the source, if that was needed to choose it; otherwise None.
+        logged: The writes at the ends of the members' logs; None if these were not read.
+        unread_logs: The members that run without their logs.
+    """
+
+    catalogs: tuple[Catalog, ...] = field(default=(), repr=False)
+    unread_stores: tuple[str, ...] = ()
+    members: tuple[ManifestMember, ...] = ()
+    read_dirs: tuple[DataDirCopy, ...] = field(default=(), repr=False)
+    comparison: DataComparison | None = None
+    logged: tuple[LoggedWrites, ...] | None = None
+    unread_logs: tuple[UnreadCopy, ...] = ()
+
+    @property
+    def newest_stored_revision(self) -> int:
+        """The newest revision of any snapshot; 0 for none."""
+        return max((entry.manifest.revision_max for catalog in self.catalogs for entry in catalog.entries), default=0)
 
 
 @dataclass(frozen=True)
 class RestoreSource:
-    """A snapshot to restore."""
+    """The data to restore.
 
-    name: str  # its id, or ``file:NAME``
-    path: Path | None  # the file; None if it was not fetched (a plan alone does not need it)
-    bytes: int  # size of the database, trailer included
+    Args:
+        name: Of its snapshot; ``HOST:PATH`` or a path for a member's data; ``file:NAME`` for a file.
+        path: The database, with the last writes of a member's log if they are restored. ``bytes``, ``sha256`` and
+            ``contents`` are those of this file.
+        has_checksum: Whether the file ends with etcd's own checksum, which was verified.
+        revision: The newest one that is known to be committed; other copies are compared up to it.
+        taken_at: Unix time of its state; for a file, when it was written.
+        version: Of etcd; empty if unknown.
+        cluster: Name of its cluster; empty if unknown.
+        uuid: Of that cluster, which etcd-flows has assigned; empty if unknown.
+        timeline: Number of its timeline; 0 if unknown.
+        kubernetes_versions: As in a manifest; empty if unknown.
+        notes: For the plan.
+        unstored: A member's data as it was read, which the restore stores; None for a snapshot or a file.
+    """
+
+    name: str
+    path: Path
+    bytes: int
     sha256: str
-    has_checksum: bool  # whether it ends with etcd's own checksum, which was verified
-    revision: int  # its newest revision; the lowest possible one if it was not opened
-    keys: int | None  # live keys; None if they were not counted
-    taken_at: float  # Unix time; for a file, when it was written
-    version: str = ""  # of etcd; empty if unknown
-    cluster: str = ""  # name of its cluster; empty if unknown
-    uuid: str = ""  # UUID of that cluster, which etcd-flows assigned; empty if unknown
-    timeline: int = 0  # number of its timeline; 0 if unknown
-    contents: DatabaseContents | None = None  # what was read from the file; None without one
-    kubernetes_versions: tuple[str, ...] = ()  # see Manifest; empty if unknown
+    has_checksum: bool
+    revision: int
+    contents: DatabaseContents = field(repr=False)
+    taken_at: float
+    version: str = ""
+    cluster: str = ""
+    uuid: str = ""
+    timeline: int = 0
+    kubernetes_versions: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    unstored: SavedSnapshot | DataDirCopy | None = field(default=None, repr=False)
+    others: OtherCopies = field(default_factory=OtherCopies)
 
     @property
     def is_file(self) -> bool:
         """Whether it is a file that the operator has named, and not from a store or a member."""
         return self.name.startswith("file:")
 
-
-def source_from_catalog_entry(
-    entry: CatalogEntry, fetched: FetchedSnapshot, contents: DatabaseContents, revision: int, timeline: int
-) -> RestoreSource:
-    """A snapshot from the catalog, perhaps with stored changes.
-
-    Args:
-        fetched: Its file, which was verified against the manifest.
-        revision: Its newest revision, according to etcdutl.
-        timeline: Number of its timeline.
-    """
-    manifest = entry.manifest
-    rebuilt_time = fetched.rebuilt.time if fetched.rebuilt else 0.0
-    return RestoreSource(
-        name=fetched.name,
-        path=fetched.path,
-        bytes=fetched.bytes,
-        sha256=fetched.sha256,
-        has_checksum=fetched.has_trailer,
-        revision=revision,
-        keys=contents.keys,
-        taken_at=rebuilt_time or entry.as_of,
-        version=manifest.etcd_version,
-        cluster=manifest.cluster,
-        uuid=manifest.cluster_uuid,
-        timeline=timeline,
-        contents=contents,
-        kubernetes_versions=manifest.kubernetes_versions,
-    )
+    @property
+    def is_stored(self) -> bool:
+        """Whether it is from a store."""
+        return is_snapshot_id(self.name.partition("@")[0])

@@ -6,11 +6,10 @@ from tasks.cluster.state import ClusterState
 from tasks.output.blocks import LabelledLines
 from tasks.output.units import format_age, format_time, plural
 from tasks.plans.model import PlanSummary
+from tasks.restore.loss_text import describe_loss
 from tasks.restore.model import Restore
 from tasks.restore.notes import list_restore_details
-from tasks.restore.previous_data import list_names_to_store
-from tasks.restore.source import RestoreSource
-from tasks.timelines.loss_summary import summarize_loss
+from tasks.restore.previous_data import compute_planned_loss
 
 #: Seconds: of younger data, the plan shows only the time.
 _MIN_SHOWN_AGE_SECONDS = 60
@@ -21,19 +20,13 @@ def summarize_restore(restore: Restore) -> PlanSummary:
     source, request = restore.data.source, restore.request
     lines = [("now", _describe_current_state(restore)), ("restored", _describe_planned_data(restore))]
     if not request.clone:
-        to_store = list_names_to_store(restore)
-        lines += summarize_loss(restore.source_comparison, format_data_time(source), is_plan=True, to_store=to_store)
+        lines += describe_loss(compute_planned_loss(restore))
     lines.append(("outage", _describe_outage(restore)))
     if restore.replaces_ca:
         lines.append(("clients", "ALL need new certificates, since a new CA is created; see the note"))
     verb = "Create" if request.creates_cluster else "Restore"
     headline = f"{verb} {restore.cluster.name} from {source.name}"
     return PlanSummary(headline, LabelledLines(tuple(lines)), tuple(list_restore_details(restore)))
-
-
-def format_data_time(source: RestoreSource) -> str:
-    """Return the time of the restored state; empty for a file, whose date may be that of a copy."""
-    return "" if source.is_file else format_time(source.taken_at)
 
 
 def describe_restored_data(restore: Restore, age: str = "") -> str:

@@ -134,11 +134,11 @@ class ExpectedMemberData:
 
     Args:
         base_revision: The first revision of the restored cluster.
-        keys: Number of keys at that revision; None if they were not counted.
+        keys: Number of keys at that revision.
     """
 
     base_revision: int
-    keys: int | None
+    keys: int
 
 
 @dataclass(frozen=True)
@@ -227,7 +227,7 @@ def restore_verification_errors(
     if hashes and not has_equal_hashes(hashes):
         problems.append(f"the members do not agree on the hash: {describe_hashes(hashes)}")
     keys = next(iter(key_counts.values()), None)
-    if expected.keys is not None and keys is not None and keys != expected.keys:
+    if keys is not None and keys != expected.keys:
         problems.append(f"the members have {plural(keys, 'key')}, expected {expected.keys}")
     return problems
 

@@ -99,6 +99,7 @@ class RestoreBenchmark:
     Args:
         is_down: Whether the old cluster has lost its quorum when a restore starts.
         outages: Seconds in which clients could not write, for each run.
+        waits: Seconds from the start of each run until clients had the restored data.
     """
 
     product: ClusterCli
@@ -108,6 +109,7 @@ class RestoreBenchmark:
     is_down: bool
     timings: dict[str, list[Timing]] = field(default_factory=dict)
     outages: dict[str, list[float]] = field(default_factory=dict)
+    waits: dict[str, list[float]] = field(default_factory=dict)
     phases: dict[str, dict[str, list[float]]] = field(default_factory=dict)
     logs: dict[str, list[Path]] = field(default_factory=dict)
 
@@ -120,6 +122,7 @@ class RestoreBenchmark:
             timing = Meter(self.hosts).measure(lambda: step_seconds.update(work()))
         self.timings.setdefault(name, []).append(timing)
         self.outages.setdefault(name, []).append(probe.longest_outage)
+        self.waits.setdefault(name, []).append(probe.seconds_until_restored)
         for step, seconds in step_seconds.items():
             self.phases.setdefault(name, {}).setdefault(step, []).append(seconds)
         assert_healthy(self.hosts)
@@ -202,6 +205,7 @@ def _compare_while_serving(benchmark: RestoreBenchmark, manual_restore: ManualRe
     steps = (benchmark.phases[PARALLEL][step] for step in ("copy", "unpack"))
     copying = {"only copy and unpack, on all hosts in parallel": [sum(run) for run in zip(*steps, strict=True)]}
     publish("from start to end", total, copying)
+    publish("until clients have the restored data", benchmark.waits, copying)
     publish("time without service, if the old cluster still serves", benchmark.outages, {RESTART: total[RESTART]})
     benchmark.print_details()
 

@@ -49,7 +49,7 @@ def cluster(lab: Lab, make_product: MakeProduct) -> RunningCluster:
 def test_a_restore_that_loses_nothing_says_so(cluster: RunningCluster) -> None:
     cluster.product.run_ok("snapshot-backup")
     loss = cluster.product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM).json["loss"]
-    assert loss["statements"] == ["nothing was lost: the restored data has all writes of etcd-01, etcd-02, etcd-03"]
+    assert loss["statements"] == ["lost: nothing"]
 
 
 def test_a_reset_member_that_cannot_be_compared_with_the_newest_backup_is_stored(cluster: RunningCluster) -> None:
@@ -68,7 +68,7 @@ def test_a_reset_member_that_cannot_be_compared_with_the_newest_backup_is_stored
     loss = product.run_ok("disaster-restore", *CONFIRM).json["loss"]
     (not_compared,) = loss["not_compared"]
     assert len(list_keys_in_snapshot(cluster, not_compared["snapshot"], "uncompared")) == 2
-    assert loss["statements"][0].startswith("the data of etcd-01 is not newer than the restored data, but could not")
+    assert loss["statements"][0].startswith("unknown: whether etcd-01 had other writes: that data is not newer")
     assert count_keys(hosts[0], "compacted") == 6
     check(cluster, "healthy")
 
@@ -82,8 +82,8 @@ def test_the_rollback_of_a_compacted_cluster_names_the_lost_revisions(cluster: R
     etcdctl(host, f"compact {revision}")
     report = product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM).json
     assert report["loss"]["statements"] == [
-        f"revisions {revision - 2} to {revision} of etcd-01, etcd-02, etcd-03 were lost (earlier ones could not be "
-        f"compared); they are in snapshot {report['safety_snapshot']}"
+        f"undone: 3 writes, revisions {revision - 2} to {revision} (earlier ones could not be compared); "
+        f"kept in snapshot {report['safety_snapshot']}"
     ]
 
 
@@ -132,17 +132,17 @@ def assert_has_last_write(cluster: RunningCluster, snapshot_id: str) -> None:
     assert int(stored.stdout.split()[1]) >= int(acknowledged)
 
 
-def test_the_plan_to_restore_a_member_that_accepts_writes_calls_none_of_them_lost(cluster: RunningCluster) -> None:
+def test_the_restore_of_a_member_that_accepts_writes_stores_the_later_ones(cluster: RunningCluster) -> None:
     source = f"etcd-02:{data_dir(cluster.hosts[1])}"
     start_writing(cluster.hosts[0])
     plan = cluster.product.run_ok("disaster-restore", "--from-data-dir", source, "--plan").json
-    assert (plan["loss"]["lost"], plan["loss"]["later_writes"]) == ([], True)
-    cluster.product.run_ok("disaster-restore", "--from-data-dir", source, *CONFIRM)
-    cluster.hosts[0].exec("until [ -e /root/stopped ]; do sleep 0.1; done")
+    assert plan["loss"]["later_writes"]
+    report = cluster.product.run_ok("disaster-restore", "--from-data-dir", source, *CONFIRM).json
+    assert_has_last_write(cluster, report["safety_snapshot"])
     check(cluster, "healthy")
 
 
-def test_writes_after_the_safety_snapshot_are_stored_too(cluster: RunningCluster) -> None:
+def test_all_writes_until_the_members_are_stopped_are_stored(cluster: RunningCluster) -> None:
     start_writing(cluster.hosts[0])
     report = cluster.product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM).json
     assert_has_last_write(cluster, report["safety_snapshot"])
@@ -161,7 +161,7 @@ def test_the_survivor_of_a_cluster_that_is_down_is_stored(cluster: RunningCluste
     if not has_files:
         survivor.exec(f"rm -r {directory}/member; mv /root/older {directory}/member")
     report = product.run_ok("disaster-restore", "--snapshot", backup, *CONFIRM).json
-    assert (report["phases"][0]["phase"] == "store the members' current data") != has_files
+    assert any(phase["phase"] == "store the members' current data" for phase in report["phases"]) != has_files
     assert count_keys(survivor, "survivor") == 0
     assert len(list_keys_in_snapshot(cluster, report["safety_snapshot"], "survivor")) == 5
     check(cluster, "healthy")

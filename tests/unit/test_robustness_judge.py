@@ -10,7 +10,6 @@ import pytest
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.simulated_histories import (
     FIRST,
-    LAST_WRITE_UNCERTAIN,
     LONG_LEASE,
     NOTHING_LOST,
     OTHER_SIDE_NOT_COMPARED,
@@ -30,6 +29,7 @@ from tests.support.robustness.simulated_histories import (
     end_healthy,
     finish_killed_rollback,
     follow_advice,
+    name_logged,
     name_lost,
     name_not_compared,
     offer_outvoted_data,
@@ -156,7 +156,7 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
             restore_the_survivor, loss=describe_loss(unknown={"etcd-03": "no-data"})
         ),
         "an unknown host is to excuse the loss of a snapshot's writes": partial(restore_the_survivor, source="backup"),
-        "the caveat on the last write is to excuse any loss": partial(restore_the_survivor, loss=LAST_WRITE_UNCERTAIN),
+        "another write of a log is named": partial(restore_after_a_crash, loss=name_logged("etcd-01/000001")),
         "the last write before a crash is left out": partial(restore_after_a_crash, loss=NOTHING_LOST),
         "nothing is lost, according to databases without logs": partial(restore_after_a_crash, has_logs=False),
     },

@@ -38,8 +38,7 @@ def leases(count: int) -> Callable[[], object]:
     return partial(
         snapshot_contents_notes,
         make_cluster(),
-        make_restored_data(make_cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
-        contents,
+        make_restored_data(make_cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""], contents=contents),
     )
 
 

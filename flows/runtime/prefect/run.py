@@ -81,8 +81,11 @@ class PrefectRun(Run):
             self._outbox.add_request("tags", lambda client: client.update_flow_run(UUID(self.id), tags=tags))
 
     def resume_after_approval(self) -> None:
-        """Also let the first phase depend on the last task from before the approval."""
+        """Also count the time since before the approval, and let the first phase depend on the last task from then."""
         super().resume_after_approval()
+        context = FlowRunContext.get()
+        if first_start := context and context.flow_run and context.flow_run.start_time:
+            self.started_monotonic -= max(0.0, self.started.timestamp() - first_start.timestamp())
         this_run = FlowRunFilter(id=FlowRunFilterId(any_=[UUID(self.id)]))
         with suppress(httpx.HTTPError), get_client(sync_client=True) as client:  # an edge is not worth a failed restore
             for task_run in client.read_task_runs(flow_run_filter=this_run, sort=TaskRunSort.END_TIME_DESC, limit=1):

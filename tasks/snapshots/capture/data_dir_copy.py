@@ -27,7 +27,7 @@ from tasks.snapshots.capture.importing import read_file_pieces
 from tasks.snapshots.capture.member import SnapshotCapture, build_source_facts, manifest_members_from_config
 from tasks.snapshots.database.bolt_file import META_PAGES_BYTES, BoltFile, parse_meta_pages
 from tasks.snapshots.database.contents import DatabaseContents
-from tasks.snapshots.replay.member_log import select_log_files
+from tasks.snapshots.replay.member_log import select_log_files, select_log_files_since
 from tasks.ssh.shell import Shell
 from tasks.ssh.transfer import pull_file, read_file_start
 from tasks.untrusted_input import UInt64, build_validated, translate_parse_errors
@@ -176,6 +176,15 @@ def copy_replayable_files(listing: DataDirListing, target: Path, shell: Shell | 
     target.mkdir(exist_ok=True)
     target.chmod(0o700)
     return target
+
+
+def copy_last_log_files(listing: DataDirListing, target: Path, shell: Shell, index: int) -> list[Path]:
+    """Copy the files of a log that have the entries from an index on; returns the copies.
+
+    etcd may run meanwhile: it only appends to its log, and each record has a checksum.
+    """
+    paths = select_log_files_since((Path(file.path) for file in listing.files), index)
+    return [_copy_file(listing, str(path), target, shell) for path in paths]
 
 
 def _copy_database(listing: DataDirListing, path: str, target: Path, shell: Shell | None) -> Path:

@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 from tasks.config.cluster import Cluster
+from tasks.errors import HostError, SnapshotError
 from tasks.etcd.connect import MemberAddress, find_reachable_members
 from tasks.hosts.lock import ClusterLock
 from tasks.output.progress import report_phase
 from tasks.run import task
-from tasks.snapshots.capture.member import open_snapshot_capture
+from tasks.snapshots.capture.importing import read_file_pieces
+from tasks.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts, open_snapshot_capture
 from tasks.snapshots.capture.upload import (
+    BackupRequest,
     CompletedBackup,
     StoredSnapshot,
+    UploadTarget,
     build_backup_request,
     capture_to_stores,
+    store_snapshot,
 )
 from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.format.manifest import Manifest, SnapshotKind
+from tasks.snapshots.format.manifest import Manifest, SnapshotKind, new_snapshot_id
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.timelines.record import Timeline
 
@@ -69,12 +75,35 @@ def take_snapshot(
         return backup
 
 
+@dataclass(frozen=True)
+class SavedSnapshot:
+    """A snapshot of a member that is only in a file on this machine."""
+
+    path: Path
+    facts: SnapshotSourceFacts
+    started_at: datetime
+
+    def store(self, request: BackupRequest, target: UploadTarget) -> str:
+        """Write it to the stores; returns its id.
+
+        Raises:
+            StoreError: No store has accepted it.
+        """
+        capture = SnapshotCapture(read_file_pieces(self.path), self.path.stat().st_size, lambda: self.facts)
+        return store_snapshot(request, target, capture, new_snapshot_id(self.started_at), self.started_at).manifest.id
+
+
 @task("take-snapshot")
-def save_snapshot(cluster: Cluster, path: Path) -> None:
+def save_snapshot(cluster: Cluster, path: Path) -> SavedSnapshot:
     """Write a snapshot of the best member to a file in a private directory, instead of the stores.
 
     Raises:
         SnapshotError: The member could not be read completely, or the file could not be written.
     """
-    with open_snapshot_capture(cluster, find_reachable_members(cluster).best_address) as capture:
-        capture.save(path)
+    address, started_at = find_reachable_members(cluster).best_address, datetime.now(UTC)
+    try:
+        with open_snapshot_capture(cluster, address) as capture:
+            capture.save(path)
+            return SavedSnapshot(path, capture.facts(), started_at)
+    except HostError as error:  # as from take_snapshot
+        raise SnapshotError.from_cause(error, state="the member was only read") from error

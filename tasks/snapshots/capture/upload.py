@@ -7,9 +7,9 @@ manifest is not a snapshot, and the sweep removes it.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -39,6 +39,7 @@ from tasks.snapshots.capture.progress import (
 )
 from tasks.snapshots.catalog.listing import find_vanished_snapshot, parse_manifest
 from tasks.snapshots.catalog.recovery_bundle import make_recovery_bundle, recovery_bundle_key
+from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys
 from tasks.snapshots.format.codec import SnapshotCodec, choose_compression
 from tasks.snapshots.format.manifest import (
@@ -151,6 +152,21 @@ class UploadTarget:
         """Use the encryption that the cluster file sets; create the signing key if there is none."""
         encryption_keys = load_encryption_keys(cluster.snapshots)
         return cls(stores, encryption_keys, ensure_signing_key(cluster), on_progress)
+
+
+@contextmanager
+def open_upload_target(cluster: Cluster, kubernetes_versions: tuple[str, ...] = ()) -> Iterator[UploadTarget]:
+    """Open all stores for a snapshot that is a file on this machine, and report the progress of its upload.
+
+    Args:
+        kubernetes_versions: For its manifest.
+    """
+    progress = BackupProgressReporter(cluster.name)
+    with open_cluster_stores(cluster) as stores:
+        target = UploadTarget.from_cluster(cluster, stores, progress)
+        target.control_plane = ControlPlaneBackup(kubernetes_versions)
+        yield target
+        progress.done()
 
 
 #: Starts reading a snapshot; see :func:`tasks.snapshots.capture.member.open_snapshot_capture`.

@@ -24,7 +24,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
 
@@ -77,6 +77,7 @@ class ChangeSegment:
     signer: str = ""  # short name of the key that signed it, see short_signer_id
     # If it is a part of a catch-up, but not the last: Unix time since which changes may still be missing; otherwise 0
     behind_since: float = 0.0
+    backlog_file: Path | None = None  # on this machine, if it still waits there for its store
 
     @property
     def complete_until(self) -> float:
@@ -348,14 +349,21 @@ def _backlog_error(store: str, error: StoreError, problem: str | Message) -> Sto
     ).caused_by(error)
 
 
-def list_backlog_segments(backlog_dir: Path, stores: Iterable[str]) -> tuple[ChangeSegment, ...]:
-    """List the segments that wait on this machine for these stores."""
-    parsed = (
-        parse_segment_key(store, path.name.replace("+", "/"))
-        for store in stores
-        for path in list_backlog_files(backlog_dir, store)
-    )
-    return tuple(segment for segment in parsed if segment)
+def list_backlog_segments(
+    backlog_dir: Path, stores: Iterable[str], trusted: str | None = None
+) -> tuple[ChangeSegment, ...]:
+    """List the segments that wait on this machine for these stores.
+
+    Args:
+        trusted: The public keys that may have signed them, if they are to be read.
+    """
+    segments = list[ChangeSegment]()
+    for store in stores:
+        for path in list_backlog_files(backlog_dir, store):
+            with suppress(FileNotFoundError):  # it was uploaded since
+                if segment := parse_segment_key(store, path.name.replace("+", "/"), path.stat().st_size, trusted):
+                    segments.append(replace(segment, backlog_file=path))
+    return tuple(segments)
 
 
 def list_backlog_files(backlog_dir: Path, store: str) -> list[Path]:
@@ -408,6 +416,9 @@ def read_signed_segment_bytes(segment: ChangeSegment, store: SnapshotStore) -> b
         ManifestError: No trusted key signed them under this name.
         StoreError: The segment can't be read.
     """
+    if segment.backlog_file:
+        with suppress(FileNotFoundError):  # it was uploaded since
+            return verify_signed_object(segment.key, segment.backlog_file.read_bytes(), segment.trusted)
     return verify_signed_object(segment.key, store.get(segment.key, MAX_SEGMENT_BYTES), segment.trusted)
 
 

@@ -132,7 +132,13 @@ def select_log_files(paths: Iterable[Path], applied_index: int | None) -> list[P
         return [file.path for file in files]
     if applied_index is None:
         return []
-    return [file.path for file in _drop_files_before(files, applied_index)]
+    return select_log_files_since([file.path for file in files], applied_index)
+
+
+def select_log_files_since(paths: Iterable[Path], index: int) -> list[Path]:
+    """Return the files of a log that have the entries from an index on, according to the names alone. Pure."""
+    files, _ = _parse_file_names(paths)
+    return [file.path for file in _drop_files_before(files, index)]
 
 
 def read_requests(log: MemberLog, indexes: Iterable[int]) -> Iterator[tuple[int, bytes]]:

@@ -13,16 +13,18 @@ from typing import NamedTuple
 
 from tasks.output.progress import ProgressMeter
 from tasks.snapshots.database.protobuf import get_varint_field, iter_protobuf_fields, parse_protobuf_fields
+from tasks.snapshots.replay.log_tail import (
+    DELETE,
+    MAX_NESTED_TRANSACTIONS,
+    OTHER_CHANGES,
+    PUT,
+    REQUEST_BY_OPERATION,
+    REVOKE,
+    TRANSACTION,
+)
 from tasks.snapshots.replay.member_log import MemberLog, read_requests
 from tasks.snapshots.salvage.items import digest_value, encode_lease_id
 
-#: Fields of ``InternalRaftRequest``.
-_PUT, _DELETE, _TRANSACTION, _REVOKE = 4, 5, 6, 9
-#: Those that change leases, users, roles, or whether authentication is enabled.
-_OTHER_CHANGES = frozenset({8, _REVOKE, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204})
-#: Fields of ``RequestOp``, and the same requests in ``InternalRaftRequest``.
-_REQUEST_BY_OPERATION = {2: _PUT, 3: _DELETE, 4: _TRANSACTION}
-_MAX_NESTED_TRANSACTIONS = 128  # etcd's default limit for all operations of one
 _MOD_REVISION_TARGET = 2
 
 
@@ -73,8 +75,8 @@ def compare_with_log(
             for kind, content in parse_protobuf_fields(request).items():
                 comparer.compare_request(kind, content)
                 if entry_index > consistent_index:
-                    comparison.later_changes += kind in _OTHER_CHANGES
-                    comparison.later_writes += kind in (_PUT, _DELETE, _TRANSACTION)
+                    comparison.later_changes += kind in OTHER_CHANGES
+                    comparison.later_writes += kind in (PUT, DELETE, TRANSACTION)
     return comparison
 
 
@@ -96,17 +98,17 @@ class _RequestComparer:
 
     def compare_request(self, kind: int, content: bytes, condition: _Condition | None = None, depth: int = 0) -> None:
         """Compare the writes of a request with the keys. ``condition`` is None if there is none, or it is unknown."""
-        if kind == _TRANSACTION and depth < _MAX_NESTED_TRANSACTIONS:
+        if kind == TRANSACTION and depth < MAX_NESTED_TRANSACTIONS:
             for branch, branch_condition in ((2, _parse_condition(content)), (3, None)):
                 for operation in iter_protobuf_fields(content, branch):
                     for number, request in parse_protobuf_fields(operation).items():
-                        self.compare_request(_REQUEST_BY_OPERATION.get(number, 0), request, branch_condition, depth + 1)
-        elif kind == _REVOKE:
+                        self.compare_request(REQUEST_BY_OPERATION.get(number, 0), request, branch_condition, depth + 1)
+        elif kind == REVOKE:
             lease = encode_lease_id(get_varint_field(parse_protobuf_fields(content), 1))
             self._compare_deletion("log_lease = :lease", lease=lease)
-        elif kind == _PUT:
+        elif kind == PUT:
             self._compare_put(parse_protobuf_fields(content), condition)
-        elif kind == _DELETE:
+        elif kind == DELETE:
             fields = parse_protobuf_fields(content)
             key, range_end = fields.get(1, b""), fields.get(2, b"")
             if self._was_rejected(key, condition):

@@ -75,6 +75,18 @@ def probe_store(store: SnapshotStore) -> StoreProbe:
     return probe
 
 
+def write_test_object(store: SnapshotStore) -> None:
+    """Write a small object, and delete it if the store allows that; :func:`probe_store` deletes those that are left.
+
+    Raises:
+        StoreError: It could not be written.
+    """
+    key = f"{_PROBE_FOLDER}{secrets.token_hex(8)}"
+    store.put(key, os.urandom(64), only_new=True)
+    with suppress(StoreError):
+        store.delete(key)
+
+
 def _try_undelete(store: SnapshotStore, folder: str, contents: dict[str, bytes], probe: StoreProbe) -> None:
     try:
         history = store.originals()

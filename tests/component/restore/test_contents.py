@@ -56,12 +56,12 @@ def test_short_leases_and_the_nospace_alarm_are_not_restored(members: LoopbackCl
     members.file.write_text(original_text.replace("\netcd:\n", "\netcd:\n  quota: 2MiB\n"))
     plan_notes = read_plan_notes(members)
     for expected in (
-        "not restored: keys with a lease: 1 key below /service/main/ (TTL 30 s)",
+        "lost: keys with a lease, which clients have to create again: 1 key below /service/main/ (TTL 30 s)",
         "restored with their full TTL: keys with a lease: 1 key below /certificates/",
         "NOSPACE alarm is cleared",
     ):
         assert expected in plan_notes, plan_notes
-    assert re.search(r"revisions \d+ to \d+ of etcd-01, etcd-02, etcd-03 will be lost", plan_notes), plan_notes
+    assert re.search(r"undone: 5\d writes, revisions \d+ to \d+, and any that follow", plan_notes), plan_notes
     result = members.run("disaster-restore", "--snapshot", "latest", "--confirm", "demo")
     members.file.write_text(original_text)
     (lost,) = result["loss"]["lost"]

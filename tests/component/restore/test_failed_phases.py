@@ -108,7 +108,7 @@ def backed_up(shared_backed_up: RestorableCluster) -> RestorableCluster:
 @pytest.mark.parametrize(
     "point",
     [
-        pytest.param("safety-snapshot", marks=extended),
+        pytest.param("check-storage", marks=extended),
         pytest.param(f"{SECOND}/config", marks=extended),
         pytest.param(f"{SECOND}/unpack", marks=extended),
         "trial-start",

@@ -16,10 +16,11 @@ import pytest
 from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
 from tasks.errors import SnapshotDamaged
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.restore.last_writes import LogPosition, list_logged_writes
 from tasks.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
 from tasks.snapshots.capture.importing import check_database_file
 from tasks.snapshots.database.bolt_file import META_PAGES_BYTES
-from tasks.snapshots.database.contents import SECTOR_BYTES, read_database_contents
+from tasks.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, read_database_contents
 from tasks.snapshots.replay import records
 from tasks.snapshots.salvage.index import Doubt
 from tasks.snapshots.salvage.snapshot import salvage_database
@@ -252,8 +253,8 @@ def list_entry_records(data_dir: Path) -> list[records.LogRecord]:
 
 
 @pytest.mark.extended  # it needs a cluster
-def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_reported(
-    make_members: Callable[..., list[Member]], reader: DataDirReader, monkeypatch: pytest.MonkeyPatch
+def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_kept_apart(
+    make_members: Callable[..., list[Member]], reader: DataDirReader
 ) -> None:
     first, second = make_members(members=2)
     first.start(ready=False)
@@ -269,19 +270,16 @@ def test_a_last_write_that_only_the_lost_database_showed_as_committed_is_reporte
     if later_offsets := [offset for offset in offsets if offset > last_write.offset]:
         overwrite_log(data_dir, later_offsets[0], bytes(measure_log(data_dir)))
     shutil.rmtree(data_dir / "member/snap")
-    emit = Mock()
-    monkeypatch.setattr("tasks.cluster.data_dir_reader.emit", emit)
 
     copy = read_directory(reader, data_dir)
-    assert (copy.has_whole_log, copy.keys) == (False, 1)
-    level, text = emit.call_args.args
-    assert (level, "1 request" in text) == ("warning", True)
+    assert (copy.has_whole_log, copy.keys) == (True, 1)
+    assert copy.tail is not None
+    (writes,) = list_logged_writes(copy.tail, LogPosition(copy.status.raft_index, copy.status.raft_term), None)
+    assert writes.changes == (("put", b"/last"),)
 
-    # The files of a member that was killed before it flushed its database: only a salvage names the key.
+    # The files of a member that was killed before it flushed its database: a salvage only names the key.
     (data_dir / MEMBER_DB_PATH).parent.mkdir()
-    shutil.copyfile(copy.database, data_dir / MEMBER_DB_PATH)
-    assert read_directory(reader, data_dir).has_whole_log
-    assert emit.call_args.args[0] == "detail"
+    (data_dir / MEMBER_DB_PATH).write_bytes(copy.database.read_bytes()[:-CHECKSUM_TRAILER_BYTES])
     doubts = dict[bytes, Doubt]()
     salvage_database(data_dir, reader.scratch / "salvaged.db", get_release(), doubts.__setitem__)
     assert doubts == {b"/last": "log"}

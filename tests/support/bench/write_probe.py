@@ -48,8 +48,17 @@ class WriteProbe:
     @property
     def longest_outage(self) -> float:
         """The most seconds in a row in which no member accepted a write, since the start of the block."""
+        start, end = self._find_longest_outage()
+        return end - start
+
+    @property
+    def seconds_until_restored(self) -> float:
+        """Seconds from the start of the block until the first write after the longest outage."""
+        return self._find_longest_outage()[1] - self._started_at
+
+    def _find_longest_outage(self) -> tuple[float, float]:
         times = sorted([self._started_at, *self._write_times])
-        return max(later - earlier for earlier, later in pairwise(times))
+        return max(pairwise(times), key=lambda pair: pair[1] - pair[0])
 
     def _keep_writing(self, host: LabHost) -> None:
         connection = HTTPSConnection(host.address, 2379, timeout=_REQUEST_SECONDS, context=self._tls)

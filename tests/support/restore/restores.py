@@ -7,15 +7,17 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster, RestoreHook, RestoreHooks
+from tasks.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
 from tasks.config.snapshots import StoreSettings
+from tasks.hosts.facts import DataDirProcess, FileFact, HostFacts
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
-from tasks.restore.source import RestoreSource
 from tasks.timelines import rules
-from tasks.timelines.loss import ComparedCopy, DataComparison
+from tasks.timelines.previous_copies import ComparedCopy, DataComparison
 from tasks.timelines.record import TimelineSource, new_timeline
 from tests.support.config import etcd_specs
 from tests.support.members.member_facts import CURRENT_TIMELINE, Condition, make_cluster_state
+from tests.support.restore.sources import make_source
 
 SNAPSHOT = "20261224T143000Z-6f3a9c1e"
 #: Number of the timeline that these restores create.
@@ -51,7 +53,7 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
         named: Whether the operator has named the snapshot; otherwise it is restored as the newest data.
     """
     source_timeline = rules.newest_data_version(state.observed)[0] or CURRENT_TIMELINE.number
-    source = RestoreSource(SNAPSHOT, None, 20512, "a" * 64, True, 100, 20, 1.0, timeline=source_timeline)
+    source = make_source(SNAPSHOT, timeline=source_timeline)
     members = state.cluster
     if rules.has_split_brain_risk(state.observed):
         members = members.with_only_hosts(state.facts)
@@ -61,7 +63,23 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
     choice = SnapshotChoice(SNAPSHOT if named else "")
     request = RestoreRequest(choice, lost_hosts=state.lost_hosts, creates_cluster=creates_cluster)
     data = replace(data, creates_cluster=creates_cluster)
-    return Restore(state, request, data, Path("snapshot.db"), needs_safety_snapshot=state.quorum is not None)
+    copies = [
+        ComparedCopy(f"{name}:{state.facts[name].data_dir.path}", name, source_timeline, 100, 100, "history")
+        for name in state.views
+        if state.facts[name].state
+    ]
+    facts = {name: _with_open_files(state.cluster.host(name), host_facts) for name, host_facts in state.facts.items()}
+    state = replace(state, facts=facts)
+    return Restore(state, request, data, Path("snapshot.db"), source_comparison=DataComparison(tuple(copies)))
+
+
+def _with_open_files(host: Host, facts: HostFacts) -> HostFacts:
+    """A member that etcd-flows has set up runs with its unit, and has its database open."""
+    if not (facts.service.running and facts.state):
+        return facts
+    process = DataDirProcess(facts.service.main_pid, "/opt/bin/etcd", "/system.slice/etcd.service", facts.data_dir.path)
+    unit = FileFact(host.paths.unit_file, "file", content=MANAGED_FILE_HEADER.encode())
+    return replace(facts, data_dir=replace(facts.data_dir, users=(process,)), files={**facts.files, unit.path: unit})
 
 
 def make_rollback(state: ClusterState) -> Restore:

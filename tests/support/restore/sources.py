@@ -9,11 +9,11 @@ from typing import Any
 
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import HashKV
-from tasks.restore.fetch_source import FetchedSource, fetch_source
+from tasks.restore.fetch_source import fetch_source
 from tasks.restore.model import RestoredData, SnapshotChoice
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.database.bolt_file import BoltEditor
-from tasks.snapshots.database.contents import append_checksum
+from tasks.snapshots.database.contents import DatabaseContents, append_checksum
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.timelines.record import TimelineSource as Origin
 from tasks.timelines.record import new_timeline
@@ -24,6 +24,7 @@ from tests.support.snapshots.store_builder import add_stored_snapshot
 
 TIMELINE_NUMBER = 20261124150000
 SNAPSHOT = "20261124T143000Z-6f3a9c1e"
+CONTENTS = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "", 1, 1, ())
 
 
 def make_cluster(count: int = 3) -> Cluster:
@@ -32,20 +33,30 @@ def make_cluster(count: int = 3) -> Cluster:
     return specs.make_cluster(*hosts)
 
 
+def make_source(name: str = SNAPSHOT, **changes: Any) -> RestoreSource:
+    """Return a small snapshot, with 20 keys at revision 100."""
+    return replace(RestoreSource(name, Path("snapshot.db"), 20512, "a" * 64, True, 100, CONTENTS, 1.0), **changes)
+
+
 def make_restored_data(
-    restored_cluster: Cluster, name: str = SNAPSHOT, *, clone: bool = False, **changes: Any
+    restored_cluster: Cluster,
+    name: str = SNAPSHOT,
+    *,
+    clone: bool = False,
+    contents: DatabaseContents = CONTENTS,
+    **changes: Any,
 ) -> RestoredData:
     """Return the restored data of a small snapshot."""
-    source = RestoreSource(name, None, 20512, "a" * 64, True, 100, 20, 1.0, timeline=20261101000000)
+    source = make_source(name, contents=contents, timeline=20261101000000)
     origin = Origin("snapshot", name, source.timeline, source.revision)
     timeline = new_timeline(restored_cluster, TIMELINE_NUMBER, "uuid-1", "fresh", origin, clone=clone)
     return replace(RestoredData(timeline, source, "a" * 64, 20512, True, 100, 20, 1_000_000_000), **changes)
 
 
-def fetch_choice(restored_cluster: Cluster, choice: SnapshotChoice, scratch: Path) -> FetchedSource:
+def fetch_choice(restored_cluster: Cluster, choice: SnapshotChoice, scratch: Path) -> RestoreSource:
     """Fetch the source that ``choice`` selects."""
     scratch.mkdir()
-    return fetch_source(restored_cluster, choice, (), scratch)
+    return fetch_source(restored_cluster, choice, (), scratch, marks_damage=False)
 
 
 def add_openable_snapshot(tmp_path: Path, taken: datetime, until: int, *stores: DirectoryStore) -> str:

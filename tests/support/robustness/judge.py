@@ -335,7 +335,7 @@ class Judge:
             statements.check_restored_data(command, report, restored_writes, truth)
             statements.check_restored_leases(report, restored_copies, truth)
             statements.check_restored_revision(restored_copies, truth)
-        source = truth.copies.get(restored["source"])
+        source = truth.copies.get(restored["snapshot"])
         statements.check_loss_claims(loss, source, truth, reads_all_hosts=True)
         statements.check_undo(report, truth)
         if report["safety_snapshot"]:

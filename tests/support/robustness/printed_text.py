@@ -15,7 +15,7 @@ from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.statements import Document
 
 _NOTHING_LOST = r"\b(nothing|no writes?|no data) (is|are|was|were|will be) lost|\blost +nothing"
-_ALL_WRITES_KEPT = r"restored data has all writes|none of the writes"
+_ALL_WRITES_KEPT = r"none of the (other )?writes"
 _ALL_DATA_GONE = r"^ *lost +whatever was written after "
 _HEALTHY = r"^\S+: healthy\b"
 
@@ -45,7 +45,8 @@ def check_text(command: Sequence[str], report: Document, text: str) -> None:
 
 
 def _check_no_false_comfort(loss: Document, text: str) -> None:
-    if loss["lost"] or loss["not_compared"] or loss["unknown"] or loss["later_writes"]:
+    has_left_out_writes = any(entry["obstacle"] for entry in loss["logged"])
+    if loss["lost"] or loss["not_compared"] or loss["unknown"] or loss["later_writes"] or has_left_out_writes:
         _forbid(text, _NOTHING_LOST)
     if loss["lost"]:
         _forbid(text, _ALL_WRITES_KEPT)
@@ -63,8 +64,11 @@ def _check_loss_is_printed(loss: Document, text: str) -> None:
             _require_line(text, "unknown", entry["name"])
     if loss["later_writes"] and not re.search(r"undone .* and any that follow", text):
         _require_line(text, "clients", "until the members")
-    if loss["last_write_uncertain"]:
-        _require_line(text, "very last write")
+    for entry in loss["logged"]:
+        keys = [change["key"] for change in entry["changes"][:1]]
+        _require_line(text, entry["name"], "not applied" if entry["obstacle"] else "restored", *keys)
+    if loss["leased_keys"]:
+        _require_line(text, "lost", "keys with a lease")
 
 
 def _count_writes(entry: Document) -> str:

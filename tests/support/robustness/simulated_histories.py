@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 from tests.support.cli.cluster_cli import CliResult
+from tests.support.robustness.observations import MARKER_PREFIX
 from tests.support.robustness.operator import Operator
 from tests.support.robustness.printed_text import check_output, check_text
 from tests.support.robustness.simulation import HOSTS, Simulation, build_copy
@@ -28,14 +29,14 @@ def name_not_compared(copy: str, last: int, snapshot: str = "") -> dict[str, Any
 
 def describe_loss(*entries: dict[str, Any], unknown: Mapping[str, str] = {}, **fields: object) -> dict[str, Any]:
     unknown_entries = [{"name": name, "reason": reason} for name, reason in unknown.items()]
-    flags = {"later_writes": False, "last_write_uncertain": False}
+    flags = {"later_writes": False, "logged": [], "leased_keys": 0}
     return {"lost": entries, "not_compared": [], "unknown": unknown_entries} | flags | fields
 
 
 def describe_restore(source: str, revision: int, loss: dict[str, Any], undo: str = "") -> dict[str, Any]:
     return {
         "applied": True,
-        "restored": {"number": 2, "source": source, "revision": revision},
+        "restored": {"number": 2, "source": source, "snapshot": source, "revision": revision},
         "loss": loss,
         "safety_snapshot": undo,
         "undo": f"etcd-flows disaster-restore F --snapshot {undo}" if undo else "",
@@ -59,7 +60,12 @@ STORED_LOSS = describe_loss(name_lost(FIRST, 11, 22, "last"))
 LOSS_OF_OTHER_SIDE = describe_loss(name_lost(FIRST, 11, 15, "others"))
 OTHER_SIDE_NOT_COMPARED = describe_loss(not_compared=[name_not_compared(FIRST, 15, "others")])
 UNKNOWN_LOSS = describe_loss(unknown={"etcd-01": "no-data", "etcd-02": "no-data"})
-LAST_WRITE_UNCERTAIN = describe_loss(last_write_uncertain=True)
+
+
+def name_logged(*writes: str) -> dict[str, Any]:
+    """Return the loss that names these writes as left out of a log."""
+    changes = [{"key": MARKER_PREFIX + write} for write in writes]
+    return describe_loss(logged=[{"name": FIRST, "obstacle": "other-data", "changes": changes}])
 
 
 # --- the histories --------------------------------------------------------------------------------------------------
@@ -231,7 +237,7 @@ def restore_after_a_crash(
     site: Simulation,
     *,
     has_logs: bool = True,
-    loss: dict[str, Any] = LAST_WRITE_UNCERTAIN,
+    loss: dict[str, Any] | None = None,
 ) -> None:
     """The last write is only in the logs, and not marked as committed."""
     site.write(10)
@@ -243,7 +249,7 @@ def restore_after_a_crash(
     with site.run("disaster-restore F") as report:
         site.store("safety", FIRST)
         site.restore("safety")
-        report.update(describe_restore("safety", 19, loss))
+        report.update(describe_restore("safety", 19, loss or name_logged(last_write)))
     site.end()
 
 

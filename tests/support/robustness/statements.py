@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.support.robustness.observations import (
+    MARKER_PREFIX,
     STORE,
     Copy,
     SiteObservation,
@@ -192,18 +193,25 @@ def check_restored_data(command: Sequence[str], report: Document, restored_write
     source, named_source = report["restored"]["source"], find_source(command)
     if "--snapshot" in command and named_source not in ("latest", source):
         raise Violation(Rule.SOURCE_RESTORED, f"{source} was restored instead of {named_source}")
-    if ":" in source:  # a directory that could not be stored; its member may have written more since
+    if not report["restored"]["snapshot"]:  # a member's data that could not be stored; it may have written more since
         return
-    snapshot = truth.open_snapshot(source)
+    snapshot = truth.open_snapshot(report["restored"]["snapshot"])
     if snapshot.revision != report["restored"]["revision"]:
         raise Violation(Rule.SOURCE_RESTORED, f"{source} has the revision {snapshot.revision}")
-    if differences := (snapshot.writes ^ restored_writes) & truth.start.acknowledged.keys():
+    last_writes = _list_logged_writes(entry for entry in report["loss"]["logged"] if entry["obstacle"] is None)
+    if differences := ((snapshot.writes | last_writes) ^ restored_writes) & truth.start.acknowledged.keys():
         raise Violation(Rule.SOURCE_RESTORED, f"the cluster and {source} differ in {describe_writes(differences)}")
+
+
+def _list_logged_writes(entries: Iterable[Document]) -> set[Write]:
+    """The writes that these entries of ``logged`` name."""
+    keys = [change["key"] for entry in entries for change in entry["changes"]]
+    return {key.removeprefix(MARKER_PREFIX) for key in keys if key.startswith(MARKER_PREFIX)}
 
 
 def check_restored_leases(report: Document, restored_copies: Iterable[Copy], truth: Truth) -> None:
     """Check which of the source's keys with a lease the cluster has. No client creates one of them again."""
-    source = truth.copies.get(report["restored"]["source"])
+    source = truth.copies.get(report["restored"]["snapshot"])
     if source is None:
         return
     kept_keys = {key for key in source.leased_keys if get_lease_ttl(key) > _SHORT_LEASE_SECONDS}
@@ -297,7 +305,7 @@ def _is_really_unknown(entry: Document, truth: Truth, *, reads_all_hosts: bool) 
     place = get_place(entry["name"])
     if place in truth.unreachable:
         return True
-    if entry["reason"] == "not-read":
+    if entry["reason"] in ("not-read", "log-not-read"):
         return not reads_all_hosts or STORE in truth.unreachable
     if entry["reason"] == "outdated":
         member_copy = truth.start.member_copies.get(place)
@@ -321,8 +329,7 @@ def find_uncovered_writes(loss: Document, lost_writes: Collection[Write], truth:
         place = get_place(entry["name"])
         candidates = lost_writes if entry["reason"] == "not-read" else unreadable_writes
         covered |= {write for write in candidates if place in truth.holders.get(write, ())}
-    if loss["last_write_uncertain"]:
-        covered |= {write for copy in truth.copies.values() for write in copy.uncommitted & unreadable_writes}
+    covered |= _list_logged_writes(loss["logged"]) & unreadable_writes
     return set(lost_writes) - covered
 
 

@@ -21,8 +21,9 @@ from flows.reports.backup import BackupReport
 from flows.reports.bootstrap import BootstrapReport, list_first_steps
 from flows.reports.checks import CheckReport
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
+from flows.reports.loss import LossModel
 from flows.reports.monitoring import MonitoringReport
-from flows.reports.restore import LossModel, RestoredTimeline, RestoreReport
+from flows.reports.restore import RestoredTimeline, RestoreReport
 from flows.snapshot_backup import plan_backup
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence, NewestBackup
@@ -39,11 +40,12 @@ from tasks.output.progress import report_phase
 from tasks.output.report import Report
 from tasks.plans.model import Plan
 from tasks.plans.render import announce_plan
+from tasks.restore.loss import RestoredOrigin, compute_loss
 from tasks.restore.summary import describe_restored_data
 from tasks.snapshots.capture.pipeline import TransferStats
 from tasks.snapshots.capture.upload import CompletedBackup
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.timelines.loss import DataComparison
+from tasks.timelines.previous_copies import DataComparison
 from tests.support.cli.terminal import draw_screen, run_on_terminal
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.monitoring.plans import make_monitored_cluster
@@ -124,7 +126,7 @@ def make_restore_run() -> FinishedRun:
         phases=[PhaseTiming(phase=phase.name, seconds=1.0) for phase in plan.phases],
         seconds_until_writable=3.0,
         seconds_until_verified=5.0,
-        loss=LossModel.from_result(DataComparison(tuple(stored_copies))),
+        loss=LossModel.from_loss(compute_loss(RestoredOrigin(), DataComparison(tuple(stored_copies)))),
         data_description=describe_restored_data(restore),
         has_new_ca=restore.replaces_ca,
         undo=Command("disaster-restore", "--snapshot", "20261225T000000Z-0a0a0a0a", "--plan", cluster=CLUSTER),

@@ -19,9 +19,8 @@ from tasks.install.host_steps import pending_hooks_path, unstored_data_path
 from tasks.messages import Command
 from tasks.restore import checks, repetition
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION
-from tasks.restore.fetch_source import FetchedSource
 from tasks.restore.model import RestoreRequest, SnapshotChoice
-from tasks.restore.source import RestoreSource
+from tasks.restore.source import OtherCopies, RestoreSource
 from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease
 from tasks.snapshots.format.manifest import ManifestMember
 from tasks.timelines.record import TimelineSource
@@ -32,6 +31,7 @@ from tests.support.members.member_facts import (
     make_member_facts,
 )
 from tests.support.restore.restores import SNAPSHOT, make_cluster, make_restore, make_state
+from tests.support.restore.sources import make_source
 
 NEWEST, NAMED = SnapshotChoice(), SnapshotChoice(SNAPSHOT)
 
@@ -156,7 +156,7 @@ AGAIN = Command("disaster-restore", "--again", cluster="prod-a")
 
 
 def make_fetched_source(name: str = SNAPSHOT, revision: int = 0) -> RestoreSource:
-    return RestoreSource(name, None, 0, "", True, revision, None, 0.0)
+    return make_source(name, revision=revision)
 
 
 @pytest.mark.parametrize(
@@ -331,7 +331,7 @@ def test_a_bootstrap_from_a_snapshot_never_replaces_data(
         assert repetition.is_created_from_snapshot(state, state.cluster, request)
 
 
-OWN_SNAPSHOT = RestoreSource(SNAPSHOT, None, 1, "a" * 64, True, 100, 20, 0.0, "3.6.16", "prod-a", CURRENT_TIMELINE.uuid)
+OWN_SNAPSHOT = make_source(SNAPSHOT, version="3.6.16", cluster="prod-a", uuid=CURRENT_TIMELINE.uuid)
 #: Nothing listens there.
 OLD_MEMBER = ManifestMember(
     id="b1", name="old-01", peer_urls=("https://127.0.0.9:2",), client_urls=("https://127.0.0.9:1",), learner=False
@@ -344,30 +344,34 @@ def make_file(*members: str, alarms: tuple[str, ...] = ()) -> RestoreSource:
     return replace(OWN_SNAPSHOT, name="file:a.db", cluster="", uuid="", contents=contents)
 
 
+def with_old_member(source: RestoreSource) -> RestoreSource:
+    return replace(source, others=OtherCopies(members=(OLD_MEMBER,)))
+
+
 CREATES: dict[str, Any] = {"creates_cluster": True}
 
 
 @pytest.mark.parametrize(
     ("fetched", "options", "message"),
     [
-        (FetchedSource(OWN_SNAPSHOT), {}, ""),
-        (FetchedSource(replace(OWN_SNAPSHOT, uuid="uuid-2")), {}, "belongs to the cluster"),
-        (FetchedSource(make_file("c1", "https://10.0.0.11:2380")), {}, ""),
-        (FetchedSource(make_file("c1", "https://10.9.9.9:2380")), {}, "has other members"),
-        (FetchedSource(make_file("c1", "https://10.9.9.9:2380")), {"accept": ("other-cluster",)}, ""),
-        (FetchedSource(make_file("c1", "https://10.9.9.9:2380")), CREATES, ""),
-        (FetchedSource(make_file("c1"), members=(OLD_MEMBER,)), {**CREATES, "clone": True}, "has other members"),
-        (FetchedSource(make_file("b1"), members=(OLD_MEMBER,)), {}, ""),
-        (FetchedSource(make_file("https://10.0.0.11:2380"), members=(OLD_MEMBER,)), {**CREATES, "clone": True}, ""),
-        (FetchedSource(make_file(alarms=("CORRUPT",))), {}, "has a CORRUPT alarm"),
-        (FetchedSource(make_file(alarms=("CORRUPT",))), {"accept": ("corrupt",)}, ""),
-        (FetchedSource(OWN_SNAPSHOT, members=(OLD_MEMBER,)), CREATES, "old-01 may still have newer data"),
-        (FetchedSource(OWN_SNAPSHOT, members=(OLD_MEMBER,)), {**CREATES, "accept": ("old-members-off",)}, ""),
-        (FetchedSource(OWN_SNAPSHOT, members=(OLD_MEMBER,)), {**CREATES, "clone": True}, ""),
+        (OWN_SNAPSHOT, {}, ""),
+        (replace(OWN_SNAPSHOT, uuid="uuid-2"), {}, "belongs to the cluster"),
+        (make_file("c1", "https://10.0.0.11:2380"), {}, ""),
+        (make_file("c1", "https://10.9.9.9:2380"), {}, "has other members"),
+        (make_file("c1", "https://10.9.9.9:2380"), {"accept": ("other-cluster",)}, ""),
+        (make_file("c1", "https://10.9.9.9:2380"), CREATES, ""),
+        (with_old_member(make_file("c1")), {**CREATES, "clone": True}, "has other members"),
+        (with_old_member(make_file("b1")), {}, ""),
+        (with_old_member(make_file("https://10.0.0.11:2380")), {**CREATES, "clone": True}, ""),
+        (make_file(alarms=("CORRUPT",)), {}, "has a CORRUPT alarm"),
+        (make_file(alarms=("CORRUPT",)), {"accept": ("corrupt",)}, ""),
+        (with_old_member(OWN_SNAPSHOT), CREATES, "old-01 may still have newer data"),
+        (with_old_member(OWN_SNAPSHOT), {**CREATES, "accept": ("old-members-off",)}, ""),
+        (with_old_member(OWN_SNAPSHOT), {**CREATES, "clone": True}, ""),
     ],
 )
 def test_data_is_refused_if_it_is_foreign_or_corrupt_or_its_members_may_return(
-    fetched: FetchedSource, options: dict[str, Any], message: str
+    fetched: RestoreSource, options: dict[str, Any], message: str
 ) -> None:
     with refused_with(message):
         checks.check_source_allowed(

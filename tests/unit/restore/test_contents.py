@@ -25,14 +25,17 @@ from tasks.restore.contents import (
     restored_quota_notes,
     snapshot_contents_notes,
 )
-from tasks.restore.fetch_source import FetchedSource, prepare_snapshot_file
+from tasks.restore.loss_text import list_loss_statements
+from tasks.restore.previous_data import compute_planned_loss
+from tasks.restore.snapshot_file import prepare_snapshot_file
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease, PasswordUser, read_database_contents
 from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
 from tests.support.config import etcd_specs as specs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
-from tests.support.restore.sources import make_cluster, make_restored_data
+from tests.support.restore.restores import make_restore, make_state
+from tests.support.restore.sources import make_cluster, make_restored_data, make_source
 from tests.support.snapshots.etcd_tools import create_empty_database
 
 LEADER = DatabaseLease("a1", 30, (b"/db/main/leader", b"/db/main/members/pg1", b"/locks/x/leader"))
@@ -45,12 +48,14 @@ USERS = ("etcd-flows-operator", "etcd-01-etcdctl", "etcd-02-etcdctl", "etcd-03-e
 
 
 def source(contents: DatabaseContents) -> RestoreSource:
-    return RestoreSource("file:a.db", None, 1 << 30, "a" * 64, True, 200, 100, 1.0, contents=contents)
+    return make_source("file:a.db", bytes=1 << 30, revision=200, contents=contents)
 
 
 def test_the_notes_escape_what_clients_have_put_into_keys() -> None:
     lease = DatabaseLease("a1", 30, (b"/a\n\xff/leader", b"/a\n\xff/members/pg1"))
-    notes = snapshot_contents_notes(make_cluster(), make_restored_data(make_cluster()), replace(FULL, leases=(lease,)))
+    notes = snapshot_contents_notes(
+        make_cluster(), make_restored_data(make_cluster(), contents=replace(FULL, leases=(lease,)))
+    )
     assert all(str(note).isprintable() for note in notes), notes
     assert sum("\\xff/" in note for note in notes) == 2, "among the leases, and as Patroni's scope"
 
@@ -72,58 +77,27 @@ def test_data_that_etcd_can_serve_is_not_refused() -> None:
 @pytest.mark.parametrize(
     ("choice", "revoked"), [("", (EVENTS, LEADER, MASTER)), ("keep", ()), ("drop", (LONG, EVENTS, LEADER, MASTER))]
 )
-def test_the_notes_name_the_leases_that_are_restored_and_those_that_are_not(
+def test_the_plan_names_the_leases_that_are_restored_and_those_that_are_not(
     choice: str, revoked: tuple[DatabaseLease, ...]
 ) -> None:
-    restore = make_restored_data(make_cluster(), revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
+    data = make_restored_data(make_cluster(), contents=FULL, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[choice])
     assert plan_database_changes(FULL, REVOKED_TTL_BY_LEASE_OPTION[choice], ()).revoke == revoked
-    notes = "\n".join(map(str, snapshot_contents_notes(make_cluster(), restore, FULL)))
-    assert ("not restored: keys with a lease: " in notes) == bool(revoked)
+    loss = compute_planned_loss(replace(make_restore(make_state("runs", "runs", "runs")), data=data))
+    notes = "\n".join([*list_loss_statements(loss), *map(str, snapshot_contents_notes(make_cluster(), data))])
+    assert ("lost: keys with a lease" in notes, "lost: nothing\n" in notes) == (bool(revoked), not revoked)
     assert ("restored with their full TTL" in notes) == (choice != "drop")
     assert "40 keys below /registry/events/ (TTL 1 h" in notes
     assert "1 key without a path (TTL 1 d 1 h)" in notes, "a name without a path may be a secret"
     assert "delete the keys `sync` and `failover` below /db/main/; then start Patroni" in notes
 
 
-@pytest.mark.parametrize(
-    ("name", "clone", "possible"),
-    [
-        ("20261124T143000Z-6f3a9c1e", False, True),
-        ("20261124T143000Z-6f3a9c1e", True, False),
-        ("file:a.db", False, False),
-    ],
-)
-def test_the_command_for_leased_keys_is_shown_only_if_it_can_work(name: str, *, clone: bool, possible: bool) -> None:
-    """With the path of the cluster file: after a total loss, its name is not enough."""
-    restored_cluster = replace(make_cluster(), source=Path("found/cluster.yaml"))
-    command = f": etcd-flows restore-keys found/cluster.yaml --from {name} --with-leased --prefix ''"
-    notes = snapshot_contents_notes(
-        restored_cluster,
-        make_restored_data(restored_cluster, name, clone=clone, revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[""]),
-        FULL,
-    )
-    assert any(str(note).endswith(command) for note in notes) == possible
-
-
 def test_the_ttl_of_a_lease_that_ended_later_is_unknown() -> None:
     """A revoked lease of 30 days is rebuilt with a short one, so `--leases keep` does not save its keys for long."""
     with_ended_lease = replace(FULL, leases=(DatabaseLease("77", FALLBACK_LEASE_TTL_SECONDS, (b"/acme/tenant",)),))
     notes = snapshot_contents_notes(
-        make_cluster(), make_restored_data(make_cluster(), "20261124T143000Z-6f3a9c1e@8"), with_ended_lease
+        make_cluster(), make_restored_data(make_cluster(), "20261124T143000Z-6f3a9c1e@8", contents=with_ended_lease)
     )
     assert any("is unknown: 1 min is used" in note for note in notes)
-
-
-def test_the_plan_names_dropped_leases_before_the_data_is_stored() -> None:
-    """A survivor's data is stored after the plan was shown; with --confirm, the restore then continues immediately."""
-    notes, kept_notes = (
-        " ".join(
-            map(str, snapshot_contents_notes(make_cluster(), make_restored_data(make_cluster(), revoked_ttl=ttl), None))
-        )
-        for ttl in (REVOKED_TTL_BY_LEASE_OPTION[""], 0)
-    )
-    assert "keys with a lease of up to 2 h will not be restored" in notes
-    assert "will not be restored" not in kept_notes
 
 
 @pytest.mark.parametrize("contents", [{"leases": (EVENTS,)}, {"leases": (MASTER,)}, {"encrypted": ("aescbc key1",)}])
@@ -132,7 +106,7 @@ def test_the_notes_say_what_kubernetes_needs_before_the_restore(contents: dict[s
         map(
             str,
             snapshot_contents_notes(
-                make_cluster(), make_restored_data(make_cluster()), replace(FULL, **{"leases": ()} | contents)
+                make_cluster(), make_restored_data(make_cluster(), contents=replace(FULL, **{"leases": ()} | contents))
             ),
         )
     )
@@ -143,10 +117,9 @@ def test_the_notes_say_what_kubernetes_needs_before_the_restore(contents: dict[s
     assert ("encrypted with aescbc key1: BEFORE the restore" in notes) == ("encrypted" in contents)
 
 
-@pytest.mark.parametrize("contents", [FULL, None], ids=["fetched", "not fetched"])
-def test_nobody_is_told_to_restart_controllers_that_the_restore_restarts(contents: DatabaseContents | None) -> None:
-    data = make_restored_data(make_cluster())
-    notes = "\n".join(map(str, snapshot_contents_notes(make_cluster(), data, contents, starts_kubernetes=True)))
+def test_nobody_is_told_to_restart_controllers_that_the_restore_restarts() -> None:
+    data = make_restored_data(make_cluster(), contents=FULL)
+    notes = "\n".join(map(str, snapshot_contents_notes(make_cluster(), data, starts_kubernetes=True)))
     assert "CronJobs that have run since the snapshot will run again" in notes
     assert "kube-controller-manager" not in notes
 
@@ -175,8 +148,7 @@ def test_the_notes_say_who_has_access_after_the_restore(
 ) -> None:
     notes = snapshot_contents_notes(
         make_cluster(),
-        make_restored_data(make_cluster()),
-        replace(FULL, leases=(), **contents),
+        make_restored_data(make_cluster(), contents=replace(FULL, leases=(), **contents)),
         [ClusterView(STATUS, (), (), **current_auth)],
     )
     assert len(notes) == len(expected_notes)
@@ -185,14 +157,9 @@ def test_the_notes_say_who_has_access_after_the_restore(
 
 def test_without_quorum_the_plan_says_that_authentication_may_be_lost() -> None:
     """Once it is enabled without users for etcd-flows, all backups fail: the newest one is from before."""
-    (note,) = snapshot_contents_notes(make_cluster(), make_restored_data(make_cluster()), replace(FULL, leases=()))
+    (note,) = snapshot_contents_notes(make_cluster(), make_restored_data(make_cluster()))
     assert "off in the snapshot: if you enabled it later, create the users again" in note
-    assert (
-        snapshot_contents_notes(
-            make_cluster(), make_restored_data(make_cluster(), clone=True), replace(FULL, leases=())
-        )
-        == ()
-    )
+    assert snapshot_contents_notes(make_cluster(), make_restored_data(make_cluster(), clone=True)) == ()
 
 
 def put(revision: int, key: bytes, lease: int, value: bytes = b"x") -> tuple[bytes, bytes]:
@@ -253,7 +220,7 @@ def test_the_plan_says_if_the_login_differs_from_the_snapshot(
     root = {"users": ("root",), "root_users": ("root",), "password_users": (OLD_ROOT,)}
     contents = replace(FULL, leases=(), **ON | root | users)
     cluster = replace(make_cluster(), client_login=LOGIN)
-    _, *notes = snapshot_contents_notes(cluster, make_restored_data(cluster), contents)
+    _, *notes = snapshot_contents_notes(cluster, make_restored_data(cluster, contents=contents))
     assert [expected_note in note for note in notes] == ([True] if expected_note else [])
     edits, repeated_edits = (plan_database_changes(contents, 0, NAMES, login=LOGIN) for _ in range(2))
     assert (bool(edits), edits.admins) == (bool(expected_note), ())
@@ -294,7 +261,7 @@ def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
         editor.replace(b"key", [put(2, b"leader", 7), put(3, b"kept", 0)])
         editor.commit()
     before = db.read_bytes()
-    fetched = FetchedSource(replace(source(read_database_contents(db)), path=db))
+    fetched = replace(source(read_database_contents(db)), path=db)
     files = [prepare_snapshot_file(make_cluster(), fetched, "", scratch, names=NAMES) for _ in range(2)]
     assert files[0] == files[1], "a run that continues gives the other members the same data"
     after = read_database_contents(files[0].path)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -16,7 +15,6 @@ from tasks.etcd.members import HashKV, MemberStatus
 from tasks.overrides import Override
 from tasks.restore.checks import restore_source_errors
 from tasks.restore.revision_bump import MAX_BUMPED_REVISION, WEEK_SECONDS, compute_revision_bump
-from tasks.restore.source import RestoreSource
 from tasks.restore.verification import (
     ExpectedMemberData,
     RestoredMemberStatus,
@@ -25,7 +23,7 @@ from tasks.restore.verification import (
 from tasks.snapshots.database.contents import DatabaseContents
 from tasks.timelines.record import MIN_REVISION_BUMP
 from tests.support.config import etcd_specs as specs
-from tests.support.restore.sources import make_cluster, make_restored_data
+from tests.support.restore.sources import make_cluster, make_restored_data, make_source
 
 # --- the bump ---------------------------------------------------------------------------------------------------------
 
@@ -56,7 +54,7 @@ def test_a_bump_beyond_the_highest_revision_is_refused() -> None:
 
 # --- sources ----------------------------------------------------------------------------------------------------------
 
-GOOD = RestoreSource("id", Path("/f"), 20512, "a" * 64, True, 100, None, 0.0, "3.6.16", "prod-a", "uuid-1")
+GOOD = make_source("id", version="3.6.16", cluster="prod-a", uuid="uuid-1")
 NEWER = DatabaseContents(100, 100, 0, 20, (), (), False, (), (), "3.7", 1, 1, ())
 
 

@@ -55,7 +55,7 @@ def test_latest_is_refused_if_a_store_is_a_directory_of_another_machine(
         fetch_choice(cluster, SnapshotChoice(), tmp_path / "one")
     assert ("local has no backups on this machine" if exists else "does not exist") in excinfo.value.message
     assert (f"mount {tmp_path}/local here; if local" if exists else "mount its file system") in str(excinfo.value)
-    assert fetch_choice(cluster, SnapshotChoice(store="offsite"), tmp_path / "two").source.name == old
+    assert fetch_choice(cluster, SnapshotChoice(store="offsite"), tmp_path / "two").name == old
     with open_cluster_stores(cluster, "local") as local_only:
         assert len(read_repository(cluster, local_only, TRUSTED).catalogs) == (with_key and exists), (
             "where backups are taken, it may be new"
@@ -75,7 +75,7 @@ def test_a_store_without_its_secret_blocks_latest_but_not_the_backup_to_another_
     with pytest.raises(Refused, match="store offsite is unavailable") as excinfo:
         fetch_choice(cluster, SnapshotChoice(), tmp_path / "one")
     assert "set OFFSITE_KEY for" in (excinfo.value.remedy or "")
-    assert fetch_choice(cluster, SnapshotChoice(store="local"), tmp_path / "two").source.name == old
+    assert fetch_choice(cluster, SnapshotChoice(store="local"), tmp_path / "two").name == old
     data, now = fake_database("x", 4000), datetime.now(UTC)
     request, capture = (
         BackupRequest(cluster, None, "scheduled", "run"),
@@ -96,7 +96,7 @@ def test_an_old_copy_below_an_unmounted_disk_is_neither_read_nor_written(
     add_openable_snapshot(tmp_path, datetime.now(UTC) - 2000 * HOUR, 10, stores[0])
     shutil.copytree(local, mount_point)
     newest = add_openable_snapshot(tmp_path, datetime.now(UTC) - HOUR, 100, stores[0])
-    assert fetch_choice(cluster, SnapshotChoice(store="local"), tmp_path / "one").source.name == newest
+    assert fetch_choice(cluster, SnapshotChoice(store="local"), tmp_path / "one").name == newest
     local.rename(disk)
     mount_point.rename(local)
     with pytest.raises(StoreMissing, match=f"earlier snapshots are missing.*{newest}"):
@@ -183,7 +183,7 @@ def test_data_from_before_a_cluster_was_created_again_is_restored_only_by_its_id
     new = add_stored_snapshot(stores[0], datetime.now(UTC) - HOUR, cluster_uuid="re-created")
     with open_repository(cluster) as repository:
         assert find_stored_state(repository.filter_by_cluster_uuid("re-created").catalogs, "latest").id == new.id
-    assert fetch_source(cluster, SnapshotChoice(old), (), tmp_path, uuid="re-created").source.name == old
+    assert fetch_source(cluster, SnapshotChoice(old), (), tmp_path, uuid="re-created").name == old
 
 
 def test_a_damaged_snapshot_is_read_from_another_store_or_the_one_before_it_is_named(
@@ -195,7 +195,7 @@ def test_a_damaged_snapshot_is_read_from_another_store_or_the_one_before_it_is_n
     )
     local_file, offsite_file = (next((tmp_path / store.name).rglob(f"data/{new}/snapshot.db*")) for store in stores)
     flip_byte(local_file)
-    assert fetch_choice(cluster, SnapshotChoice("latest"), tmp_path / "first").source.name == new
+    assert fetch_choice(cluster, SnapshotChoice("latest"), tmp_path / "first").name == new
     flip_byte(offsite_file)
     with pytest.raises(StoreCorrupt) as damage:
         fetch_choice(cluster, SnapshotChoice("latest"), tmp_path / "second")
@@ -203,7 +203,7 @@ def test_a_damaged_snapshot_is_read_from_another_store_or_the_one_before_it_is_n
 
     with pytest.raises(StoreCorrupt):
         fetch_source(cluster, SnapshotChoice("latest"), (), tmp_path, marks_damage=True)
-    assert fetch_choice(cluster, SnapshotChoice("latest"), tmp_path / "third").source.name == old
+    assert fetch_choice(cluster, SnapshotChoice("latest"), tmp_path / "third").name == old
 
 
 def test_an_unreadable_manifest_is_ignored_unless_all_are_unreadable(stores: Stores) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import cast
 
 import pytest
 from hypothesis import assume, given
@@ -14,14 +13,13 @@ from hypothesis import strategies as st
 from flows.disaster_restore import plan_restore
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import CommandFailed
-from tasks.hosts.facts import DataDirProcess, FileFact
+from tasks.hosts.facts import FileFact
 from tasks.install.actions import StartMember
 from tasks.install.data_dirs import StopAndHoldMember, WriteStateFile
 from tasks.install.host_steps import unstored_data_path
 from tasks.plans.model import NoLock, Outcome, PhaseFailure, Plan, RunContext, Stage, Step
 from tasks.restore.hooks import RunHook
 from tasks.restore.model import Restore
-from tasks.restore.phases import store_current_data, store_last_writes
 from tasks.restore.previous_data import list_unstored_data_dirs
 from tasks.restore.unpack import UnpackSnapshot
 from tasks.timelines import rules
@@ -41,12 +39,13 @@ ALL = "etcd-01 etcd-02 etcd-03"
 STOP = "-- on failure: the run stops; no member was stopped"
 ROLL_BACK = "-- on failure: the members are started on their previous data"
 FINISH = "-- on failure: the restore is finished without hosts that have stopped responding, if they are a minority"
+FAIL_LATER = "-- on failure: the run continues, and then fails; the previous data stays on the hosts"
 WARN = "-- on failure: the run continues with a warning"
 
 
 def test_a_named_snapshot_is_restored_by_stopping_all_members_then_starting_them_one_by_one() -> None:
     assert outline_plan(plan_example_restore()) == [
-        "safety-snapshot",
+        "check-storage",
         f"install-etcd {ALL}",
         f"copy-data {ALL} & trial-start",
         STOP,
@@ -60,7 +59,7 @@ def test_a_named_snapshot_is_restored_by_stopping_all_members_then_starting_them
         "run-start-hooks app",
         FINISH,
         "store-previous-data",
-        WARN,
+        FAIL_LATER,
         "back-up",
         WARN,
     ]
@@ -74,7 +73,7 @@ def test_the_newest_data_is_compared_with_the_member_that_ran_until_it_was_stopp
         STOP,
         "stop-member etcd-01 etcd-02",
         "check-revision etcd-02",
-        ROLL_BACK,
+        "-- on failure: the members that have previous data are started on it: etcd-02",
         "start-member etcd-01",
         "start-member etcd-02",
         "start-member etcd-03",
@@ -97,7 +96,7 @@ def test_a_lost_host_is_in_no_phase() -> None:
         "verify-data etcd-02 etcd-03",
         FINISH,
         "store-previous-data",
-        WARN,
+        FAIL_LATER,
         "back-up",
         WARN,
     ]
@@ -105,7 +104,6 @@ def test_a_lost_host_is_in_no_phase() -> None:
 
 def test_the_data_of_another_tool_is_recorded_before_its_members_are_stopped() -> None:
     assert outline_plan(plan_restore(make_restore(make_state("by hand", "by hand", "by hand")))) == [
-        "safety-snapshot",
         f"install-etcd {ALL}",
         f"record-timeline {ALL}",
         f"assign-data {ALL}",
@@ -119,7 +117,7 @@ def test_the_data_of_another_tool_is_recorded_before_its_members_are_stopped() -
         f"verify-data {ALL}",
         FINISH,
         "store-previous-data",
-        WARN,
+        FAIL_LATER,
         "back-up",
         WARN,
     ]
@@ -318,25 +316,9 @@ def test_writes_while_a_plan_waits_for_approval_do_not_change_it() -> None:
     assert plan_restore(after_writes).digest == plan_restore(restore).digest
 
 
-@pytest.mark.parametrize(
-    ("conditions", "has_files_open", "is_postponed"),
-    [
-        pytest.param("emptied emptied stalled", True, True, id="too few members run"),
-        pytest.param("emptied emptied stalled", False, False, id="its files were replaced"),
-        pytest.param("emptied stalled stalled", True, False, id="a majority runs, and may only not answer us"),
-        pytest.param("runs runs runs", True, False, id="the cluster serves"),
-    ],
-)
-def test_waiting_clients_do_not_wait_for_a_snapshot_of_data_that_is_safe_on_disk(
-    conditions: str, *, has_files_open: bool, is_postponed: bool
-) -> None:
-    state = make_state(*cast(list[Condition], conditions.split()))
-    facts = dict(state.facts)
-    for name, host_facts in state.facts.items():
-        process = DataDirProcess(1, "/opt/bin/etcd", "/system.slice/etcd.service", host_facts.data_dir.path)
-        users = (process,) if has_files_open and host_facts.service.running else ()
-        facts[name] = replace(host_facts, data_dir=replace(host_facts.data_dir, users=users))
-    restore = replace(make_restore(replace(state, facts=facts)), needs_safety_snapshot=True)
-    phases = (store_current_data(restore), store_last_writes(restore))
-    tasks_that_need_a_store = [phase.task for phase in phases if phase.steps and phase.needs == "store"]
-    assert tasks_that_need_a_store == ["store-previous-data" if is_postponed else "safety-snapshot"]
+def test_only_a_member_whose_open_files_are_gone_is_stored_before_it_is_stopped() -> None:
+    restore = make_restore(make_state("runs", "runs", "runs"))
+    facts = dict(restore.state.facts)
+    facts["etcd-02"] = replace(facts["etcd-02"], data_dir=replace(facts["etcd-02"].data_dir, users=()))
+    outline = outline_plan(plan_restore(replace(restore, state=replace(restore.state, facts=facts))))
+    assert outline[outline.index(STOP) - 1] == "safety-snapshot etcd-02"

@@ -7,13 +7,15 @@ from dataclasses import replace
 import pytest
 
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
-from flows.reports.restore import LossModel, RestoredTimeline, RestoreReport
+from flows.reports.loss import LossModel
+from flows.reports.restore import RestoredTimeline, RestoreReport
 from tasks.output.markdown import format_markdown
 from tasks.output.plain import format_plain, format_state_message
 from tasks.plans.model import Outcome, PhaseRecord
+from tasks.restore.loss import RestoredOrigin, compute_loss
 from tasks.restore.model import Milestone
 from tasks.run import Run
-from tasks.timelines.loss import ComparedCopy, DataComparison
+from tasks.timelines.previous_copies import ComparedCopy, DataComparison
 from tests.support.members.member_facts import Condition
 from tests.support.plans.examples import plan_example_restore
 from tests.support.restore.restores import SNAPSHOT, make_restore, make_state
@@ -41,7 +43,7 @@ def make_report(**changes: object) -> RestoreReport:
 
 def test_the_text_and_the_state_message_have_the_loss_and_the_command_that_undoes_it() -> None:
     copy = ComparedCopy("etcd-01:/data", "etcd-01", 1, 252, 100, "history", "20261225T000000Z-0a0a0a0a")
-    report = make_report(loss=LossModel.from_result(DataComparison((copy,))))
+    report = make_report(loss=LossModel.from_loss(compute_loss(RestoredOrigin(), DataComparison((copy,)))))
     lines = [
         f"prod-a: restored from {SNAPSHOT}; 3 members, leader etcd-01",
         "restored   the state of 14:30; 20 keys",
@@ -51,7 +53,7 @@ def test_the_text_and_the_state_message_have_the_loss_and_the_command_that_undoe
     ]
     assert [line.strip() for line in format_plain(report.render()).splitlines() if line] == lines
     assert format_state_message(report.render(), failed=False).split("\n  | ") == lines
-    assert "revisions 101 to 252 of etcd-01 were lost" in format_plain(report.render_details())
+    assert "undone: 152 writes, revisions 101 to 252" in format_plain(report.render_details())
     assert report.exit_code == 0
 
 

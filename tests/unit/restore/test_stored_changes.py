@@ -17,9 +17,11 @@ from tasks.backup.segment_writer import merge_and_verify_segments
 from tasks.config.cluster import Cluster
 from tasks.errors import ChangesUnreadable, InputError, StoreError, StoreUnavailable
 from tasks.restore.model import SnapshotChoice
+from tasks.restore.pending_changes import upload_pending_changes
 from tasks.snapshots.catalog.segments import (
     SEGMENT_KEY_PREFIX,
     encode_segment,
+    prepare_segment_backlog_dir,
 )
 from tasks.snapshots.download.fetch import prefetch_segments
 from tasks.snapshots.format.age_keys import EncryptionKeys
@@ -66,7 +68,7 @@ def test_unreadable_changes_are_refused_with_the_command_for_the_state_before_th
         fetch_choice(cluster, SnapshotChoice(option="--from-snapshot"), tmp_path / "one")
     assert f"--from-snapshot {base}@20" in (excinfo.value.remedy or "")
     assert "use another store" in (excinfo.value.remedy or "")
-    assert fetch_choice(cluster, SnapshotChoice(f"{base}@20"), tmp_path / "two").source.revision == 20
+    assert fetch_choice(cluster, SnapshotChoice(f"{base}@20"), tmp_path / "two").revision == 20
 
     stores[0].delete(damaged)
     corrupt_segment(stores[0], make_changes(10, 30, NOW))
@@ -75,7 +77,23 @@ def test_unreadable_changes_are_refused_with_the_command_for_the_state_before_th
     with pytest.raises(ChangesUnreadable) as excinfo:
         fetch_choice(cluster, SnapshotChoice(), tmp_path / "three")
     assert f"--snapshot {base}" in (excinfo.value.remedy or "")
-    assert fetch_choice(cluster, SnapshotChoice(base), tmp_path / "four").source.revision == 10
+    assert fetch_choice(cluster, SnapshotChoice(base), tmp_path / "four").revision == 10
+
+
+def test_changes_that_wait_on_this_machine_are_restored_without_being_uploaded(
+    cluster: Cluster, stores: Stores, tmp_path: Path
+) -> None:
+    base = add_openable_snapshot(tmp_path, NOW, 10, stores[0])
+    add_segments(stores[0], make_changes(10, 20, NOW))
+    key, content = encode_segment(make_changes(20, 30, NOW + MINUTE), None, KEY)
+    backlog_file = prepare_segment_backlog_dir(cluster) / stores[0].name / key.replace("/", "+")
+    backlog_file.parent.mkdir(parents=True)
+    backlog_file.write_bytes(content)
+    assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").name == f"{base}@30"
+    assert stores[0].head(key) is None
+
+    upload_pending_changes(cluster)
+    assert (stores[0].get(key), backlog_file.exists()) == (content, False)
 
 
 def test_a_time_without_stored_changes_is_refused_with_the_last_state_before_it(
@@ -98,7 +116,7 @@ def test_small_files_of_changes_are_read_in_parallel(cluster: Cluster, stores: S
     # It is read first.
     (last_key,) = (segment.key for segment in read_store_catalog(stores[0]).segments if segment.until == 60)
     with before_reading(SEGMENT_KEY_PREFIX, lambda key: key == last_key or two_readers.wait()):
-        assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").source.revision == 60
+        assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").revision == 60
     large, calls = [replace(segment, bytes=8 << 20) for segment in read_store_catalog(stores[0]).segments], Mock()
     _, result = next(prefetch_segments(large, calls))
     assert result() is calls.return_value
@@ -148,7 +166,7 @@ def test_changes_that_are_merged_while_the_snapshot_is_fetched_are_restored(
         merged_counts.append(result.merged)
 
     with before_reading("data/", merge):
-        assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").source.revision == 40
+        assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").revision == 40
     assert merged_counts == [3]
 
 
@@ -175,6 +193,6 @@ def test_changes_that_another_machine_signs_with_its_own_key_are_ignored(
             make_changes(5, 50, NOW, lineage=f"{LINEAGE}.{new_snapshot_id(NOW + MINUTE)}"), None, UNTRUSTED_KEY
         )
     )
-    assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").source.name == f"{own_snapshot}@40"
+    assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").name == f"{own_snapshot}@40"
     catalog = read_store_catalog(stores[0], f"{TRUSTED} {format_public_key(UNTRUSTED_KEY)}")
     assert len(catalog.segments) == 2, "the other key is an earlier one of this cluster"

@@ -1,0 +1,45 @@
+"""The changes that wait on this machine for a store that has failed. A restore reads them here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from tasks.config.cluster import Cluster
+from tasks.errors import StoreError
+from tasks.messages import Message
+from tasks.output.progress import emit
+from tasks.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores, open_repository
+from tasks.snapshots.catalog.segment_chains import SegmentIndex
+from tasks.snapshots.catalog.segments import list_backlog_segments, prepare_segment_backlog_dir, upload_segment_backlog
+from tasks.snapshots.format.signing import load_trusted_public_keys
+
+#: Seconds for the backlog of one store. If it was unavailable for a day, continuous-backup uploads the rest.
+_UPLOAD_SECONDS = 60.0
+
+
+@contextmanager
+def open_repository_with_pending_changes(cluster: Cluster, only: str = "") -> Iterator[SnapshotRepository]:
+    """Like :func:`~tasks.snapshots.catalog.repository.open_repository`, as if each store had got its backlog."""
+    store_names, trusted_keys = [store.name for store in cluster.snapshots.stores], load_trusted_public_keys(cluster)
+    # Before the stores: a segment that is uploaded meanwhile is then in at least one of the two lists.
+    backlog = list_backlog_segments(prepare_segment_backlog_dir(cluster), store_names, trusted_keys)
+    with open_repository(cluster, only) as repository:
+        catalogs = []
+        for catalog in repository.catalogs:
+            pending = [segment for segment in backlog if segment.store == catalog.store and not segment.is_untrusted]
+            segments_by_key = {segment.key: segment for segment in (*pending, *catalog.segments)}
+            catalogs.append(replace(catalog, segments=SegmentIndex(segments_by_key.values())) if pending else catalog)
+        yield replace(repository, catalogs=tuple(catalogs))
+
+
+def upload_pending_changes(cluster: Cluster) -> None:
+    """Upload the backlogs, so that other machines find the states that a restore has named. A failure only warns."""
+    backlog_dir = prepare_segment_backlog_dir(cluster)
+    with open_cluster_stores(cluster) as stores:
+        for store in stores.values():
+            try:
+                upload_segment_backlog(store, backlog_dir, _UPLOAD_SECONDS)
+            except StoreError as error:
+                emit("warning", Message(f"changes still wait on this machine for store {store.name}: ", error.message))
