@@ -6,6 +6,7 @@ that is damaged. The result has the entries that the member knew to be committed
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -123,16 +124,16 @@ class DataDirReader:
         listing, copy = self._copy_files(host, listing, data_dir_copy.copy_replayable_files)
         return replace(self._read_copy(host, listing, copy), timeline=timeline, read_at=read_at)
 
-    def copy_log_tail(self, host: Host, directory: str, applied_index: int) -> LogTail:
-        """Copy the end of the log of a member that runs, and has applied the entries up to an index.
+    def copy_log_tail(self, host: Host, directory: str, index: int) -> LogTail:
+        """Copy only the end of a member's log, from an index on. The member may run, and may lack its database.
 
         Raises:
             EtcdFlowsError: The host or this machine has failed.
         """
         shell = Shell(host)
         listing = data_dir_copy.list_remote_data_dir(shell, directory)
-        paths = data_dir_copy.copy_last_log_files(listing, self.scratch / f"log-{host.name}", shell, applied_index)
-        return LogTail.from_log(listing.where, read_member_log(paths), applied_index)
+        paths = data_dir_copy.copy_last_log_files(listing, self._create_target(host), shell, index)
+        return LogTail.from_log(listing.where, read_member_log(paths), index)
 
     def copy(self, host: Host, directory: str) -> tuple[DataDirListing, Path]:
         """Copy all files of a host's data directory, however damaged; returns the list of files, and the copy."""
@@ -201,8 +202,8 @@ class DataDirReader:
     ) -> tuple[DataDirListing, Path]:
         shell = Shell(host) if listing.host else None
         emit("start", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
-        target = self.scratch / f"copy-{host.name}-{Path(listing.directory).parent.name}"  # the parent of `member`
         check_local_disk_space(self.scratch, 2 * listing.bytes + MEMBER_DISK_OVERHEAD_BYTES)
+        target = self._create_target(host)
         try:
             return listing, copy_files(listing, target, shell)
         except (HostError, SnapshotError):
@@ -213,6 +214,10 @@ class DataDirReader:
         with data_dir_copy.stop_etcd_temporarily(shell):
             listing = replace(data_dir_copy.list_remote_data_dir(shell, listing.directory), where=listing.where)
             return listing, copy_files(listing, target, shell)
+
+    def _create_target(self, host: Host) -> Path:
+        """Several directories of a host may have the same name."""
+        return Path(tempfile.mkdtemp(prefix=f"copy-{host.name}-", dir=self.scratch))
 
     def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
         """Replay the log of a copy; if etcd can use none of it, read only the database."""

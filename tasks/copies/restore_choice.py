@@ -15,8 +15,8 @@ before another snapshot, a member or a directory, unless only the latter has the
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -154,8 +154,15 @@ class RestoreSurvey:
         Raises:
             EtcdFlowsError: A host or this machine has failed.
         """
-        read_dirs = filter(None, self._get_used_dirs().values())
-        tails, unread = [read_dir.tail for read_dir in read_dirs if read_dir.tail], list[UnreadCopy]()
+        tails, unread = list[LogTail](), list[UnreadCopy]()
+        for name, read_dir in self._get_used_dirs().items():
+            host_name, _, path = name.partition(":")
+            if read_dir is None:  # its log still shows what the cluster has written
+                with suppress(InputError):
+                    log_tail = self.reader.copy_log_tail(self.state.cluster.host(host_name), path, index)
+                    tails.append(replace(log_tail, applied_index=0))
+            elif read_dir.tail:
+                tails.append(read_dir.tail)
         for name, copy in self.copies.members.copies.items():
             if copy.cluster_id != cluster_id or self.copies.members.statuses[name].has_leader:
                 continue

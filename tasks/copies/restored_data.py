@@ -132,7 +132,7 @@ def compare_named_source(
     readers = members.create_hash_readers()
     compared = list[ComparedCopy]()
     with open_source_comparer(state, source, stored, scratch) as comparer:
-        if source.name in readers:
+        if source.name in readers and source_dir is None:
             comparer = replace(comparer, read_hash=readers[source.name])
         for history in group_by_history(members.copies.values(), readers):
             newest = history[0]
@@ -236,6 +236,7 @@ def to_compared_copy(copy: DataCopy, common: CommonRevision, history: str) -> Co
         history=history,
         is_assumed=not is_enough(common.containment, Purpose.SAY_NOTHING_LOST),
         is_outvoted=copy.is_outvoted,
+        is_running=copy.kind == "member",
     )
 
 

@@ -340,11 +340,13 @@ class StoredDataDir:
         snapshot: Id of its snapshot; empty if it was not stored.
         verdict: Of the comparison with the cluster's data at the same revision.
         is_outvoted: Whether it differs from that of a majority of the members.
+        revision: Of the snapshot, if its member went on accepting writes; otherwise 0.
     """
 
     snapshot: str = ""
     verdict: PreviousDataVerdict = "not-compared"
     is_outvoted: bool = False
+    revision: int = 0
 
 
 @dataclass

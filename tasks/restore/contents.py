@@ -150,7 +150,7 @@ def snapshot_contents_notes(
         drop = "" if data.creates_cluster else Message(". To leave them out, add ", Options("--leases", "drop"))
         notes.append(Message(f"restored with their full TTL: keys with a lease: {describe_leased_keys(kept)}", drop))
     if not data.timeline.clone:
-        has_unknown_ttl = "@" in data.source.name and any(
+        has_unknown_ttl = data.source.has_stored_changes and any(
             lease.ttl == FALLBACK_LEASE_TTL_SECONDS for lease in contents.leases
         )
         if has_unknown_ttl:

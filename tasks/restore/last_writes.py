@@ -50,7 +50,10 @@ class Obstacle(NamedTuple):
 def find_later_copy(data: DataCopy, copies: Iterable[DataCopy]) -> DataCopy | None:
     """Return a copy of the same etcd cluster that has committed more than this data; None if there is none. Pure."""
     other_copies = [copy for copy in copies if copy.cluster_id == data.cluster_id and copy.name != data.name]
-    later_copies = [copy for copy in other_copies if copy.revision > data.revision or copy.raft_index > data.raft_index]
+    # The revision comes first: a restore by hand may keep the cluster's id, and start a new log.
+    later_copies = [
+        copy for copy in other_copies if (copy.revision, copy.raft_index) > (data.revision, data.raft_index)
+    ]
     return max(later_copies, key=lambda copy: (copy.revision, copy.raft_index), default=None)
 
 
@@ -90,6 +93,8 @@ def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: Obstacle 
     }
     if not changes_by_index:
         return []
+    if max(changes_by_index) <= position.last_index:
+        obstacle = Obstacle("overtaken")
     writes = LoggedWrites(
         tail.where,
         entries=frozenset((index, entries[index].term) for index in changes_by_index),
@@ -108,13 +113,13 @@ def get_log_position(source: RestoreSource) -> LogPosition:
 
 
 def apply_last_writes(
-    cluster: Cluster, source: RestoreSource, tails: Sequence[LogTail], later_name: str, scratch: Path
+    cluster: Cluster, source: RestoreSource, tails: Sequence[LogTail], obstacle: Obstacle | None, scratch: Path
 ) -> tuple[RestoreSource, list[LoggedWrites]]:
     """Apply the end of a log to a copy of the source, by the rules in the module's docstring.
 
     Args:
         tails: Of all logs of the source's etcd cluster that could be read.
-        later_name: Of a copy that has committed more than the source's database; empty if there is none.
+        obstacle: What the other copies hold against all of them; None for nothing.
 
     Returns:
         The source with these writes; and the writes of each log, applied or not.
@@ -125,8 +130,8 @@ def apply_last_writes(
     position = get_log_position(source)
     obstacles = dict[str, Obstacle | None]()
     for tail in tails:
-        if later_name and tail.applied_index:
-            obstacles[tail.where] = Obstacle("later-data", later_name)
+        if obstacle and tail.applied_index:
+            obstacles[tail.where] = obstacle
         else:
             obstacles[tail.where] = find_obstacle(tail, position, tails)
 

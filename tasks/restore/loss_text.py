@@ -34,11 +34,13 @@ _UNREAD_REASONS: dict[UnreadReason, str] = {
 }
 #: ``{name}`` is the copy that stands against the writes.
 _LOG_OBSTACLES: dict[LogObstacle, str] = {
+    "overtaken": "the restored data is later, and has all that was committed",
+    "unread-copy": "another copy, which might contradict them, could not be read",
     "other-data": "the restored data does not lead up to them",
     "later-data": "{name} has later data",
     "other-entries": "the log of {name} has other entries there",
     "gap": "that log has a gap",
-    "no-database": "its database is lost",
+    "no-database": "its database is lost or damaged",
     "replay-failed": "etcd fails when it applies them",
 }
 _ACTIONS = {"put": "put", "delete": "delete", "delete-range": "delete keys from", "revoke-lease": "revoke the lease"}
@@ -121,7 +123,7 @@ def _describe_place(copy: ComparedCopy, loss: Loss) -> str:
 
 
 def _describe_kept_writes(loss: Loss) -> Iterator[str]:
-    has_left_out_writes = any(writes.obstacle for writes in loss.logged)
+    has_left_out_writes = any(writes.may_be_lost for writes in loss.logged)
     if not loss.kept_hosts or loss.undone or (loss.is_planned and loss.has_later_writes):
         return
     if loss.unknown or loss.not_compared or loss.has_later_writes or has_left_out_writes:
@@ -155,7 +157,7 @@ def _describe_doubts(loss: Loss) -> Iterator[str]:
         if history.newest.history not in undone_histories:
             yield _describe_uncompared_copies(history, loss)
     if loss.has_later_writes and not loss.is_planned:
-        yield "whether clients wrote more until the members were stopped: that would be only on the hosts"
+        yield "whether clients wrote more until the members were stopped: that would be in no snapshot"
     names_by_explanation = dict[str, list[str]]()
     for copy in sorted(loss.unknown, key=lambda copy: get_args(UnreadReason).index(copy.reason)):
         names_by_explanation.setdefault(_explain_unknown_copy(copy, loss), []).append(copy.name)

@@ -111,11 +111,7 @@ def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
 
 def list_running_members_to_store(restore: Restore) -> list[ComparedCopy]:
     """Return the data of the running members that has to be stored, before or after the restore. Pure."""
-    running_names = {name for name, facts in restore.state.facts.items() if facts.service.running}
-    copies = [copy for copy in restore.comparison.compared if copy.host in running_names]
-    read_names = {read_dir.data.where for read_dir in restore.data.source.others.read_dirs}
-    read_names |= {restore.moved_dirs.get(name, name) for name in read_names}
-    return [copy for copy in copies if copy.name not in read_names and _must_be_stored(restore, copy.name)]
+    return [copy for copy in restore.comparison.compared if copy.is_running and _must_be_stored(restore, copy.name)]
 
 
 def list_members_without_files(restore: Restore) -> list[ComparedCopy]:
@@ -152,9 +148,12 @@ def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredO
 
 def add_member_snapshots(comparison: DataComparison, outcome: Outcome) -> DataComparison:
     """Return a comparison with the snapshots of the members that were stored before they were stopped. Pure."""
-    snapshot_ids = {name: stored.snapshot for name, stored in outcome.stored_data_dirs.items()}
-    copies = [copy for copy in comparison.compared if copy.host in snapshot_ids]
-    return comparison.updated_with([replace(copy, snapshot=snapshot_ids[copy.host]) for copy in copies])
+    stored_copies = [
+        replace(copy, snapshot=stored.snapshot, revision=max(copy.revision, stored.revision))
+        for copy in comparison.compared
+        if copy.is_running and (stored := outcome.stored_data_dirs.get(copy.host))
+    ]
+    return comparison.updated_with(stored_copies)
 
 
 def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> None:
@@ -190,18 +189,18 @@ def store_members_without_files(restore: Restore, context: RunContext) -> None:
     Raises:
         Refused: That has failed.
     """
-    state, snapshot_ids = restore.state, dict[str, str]()
+    state, stored_by_group = restore.state, dict[str, StoredDataDir]()
     for copy in sorted(list_members_without_files(restore), key=lambda copy: -copy.revision):
         group = copy.equal_group or copy.name
-        if group not in snapshot_ids:
+        if group not in stored_by_group:
             timeline = timeline_to_sign(state.cluster, state.facts, state.find_timeline(copy.timeline))
             member, number = state.cluster.with_only_hosts([copy.host]), restore.data.timeline_number
             try:
                 backup = take_snapshot(member, timeline, "safety", PREVIOUS_DATA_REASON, superseded_by=number)
             except EtcdFlowsError as error:
                 raise not_stored_error(error) from error
-            snapshot_ids[group] = backup.manifest.id
-        context.outcome.stored_data_dirs[copy.host] = StoredDataDir(snapshot_ids[group])
+            stored_by_group[group] = StoredDataDir(backup.manifest.id, revision=backup.manifest.revision_min)
+        context.outcome.stored_data_dirs[copy.host] = stored_by_group[group]
 
 
 def store_source(restore: Restore, context: RunContext) -> None:

@@ -244,7 +244,27 @@ class _PreviousDataRun:
                 best_member = _ReadMember(copy, read_dir, tuple(followers))
             if read_dir.has_whole_log and copy.revision >= max(revisions.values(), default=0):
                 break
+        if best_member is None:
+            self._note_unstored_members(group)
         return best_member
+
+    def _note_unstored_members(self, group: Sequence[PreviousDataDir]) -> None:
+        """Damage is no failure of the restore, unless a member has still had its data until the restore stopped it."""
+        damaged_names = {copy.name for copy in self.unread}
+        for directory in group:
+            copy = self.earlier.find(directory.name)
+            if copy and copy.is_running and not copy.snapshot and copy.name in damaged_names:
+                self.errors.append(SnapshotDamaged(f"{directory.path} can't be read", host=directory.host))
+
+    def _list_stored_followers(self, members: Sequence[_ReadMember]) -> list[ComparedCopy]:
+        """The members that were stored before the stop, and were equal to one of these, which has got further."""
+        read_names, followers = {member.copy.name for member in members}, list[ComparedCopy]()
+        groups = {copy.equal_group for copy in self.earlier.compared if copy.name in read_names} - {""}
+        for copy in self.earlier.compared:
+            is_contained = copy.equal_group in groups and copy.revision <= members[0].copy.revision
+            if copy.snapshot and is_contained and copy.name not in read_names:
+                followers.append(copy)
+        return followers
 
     def _read_revisions(self, group: Sequence[PreviousDataDir]) -> dict[PreviousDataDir, int]:
         """Those that can't be read are left out."""
@@ -318,6 +338,7 @@ class _PreviousDataRun:
         newest_copy = replace(to_compared_copy(newest, common, f"read from {newest.name}"), snapshot=snapshot_id)
         copies: list[DataCopy | ComparedCopy] = [member.copy for member in history]
         copies += [follower for member in history for follower in member.followers]
+        copies += self._list_stored_followers(history)
         for copy in copies:
             member_copy = replace(newest_copy, name=copy.name, host=copy.host, timeline=copy.timeline)
             common_revision = min(common.revision, copy.revision)
@@ -349,7 +370,8 @@ class _PreviousDataRun:
         for member in history:
             tail = member.read_dir.tail
             if tail and tail.applied_index:
-                self.logged += list_logged_writes(tail, position, Obstacle("other-data"))
+                logged = list_logged_writes(tail, position, Obstacle("other-data"))
+                self.logged += [writes for writes in logged if writes.may_be_lost]
 
 
 def _rank_newest_first(copy: DataCopy) -> tuple[int, bool, int, str]:

@@ -24,6 +24,7 @@ from tasks.copies.restore_choice import RestoreSurvey, choose_data_to_restore, c
 from tasks.copies.restored_data import compare_only_head
 from tasks.copies.survey import CopySurvey
 from tasks.errors import (
+    EtcdFlowsError,
     Refused,
     SnapshotDamaged,
     SnapshotError,
@@ -37,13 +38,14 @@ from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.restore.fetch_source import add_store_contents, fetch_source, find_fallback, read_source_file
-from tasks.restore.last_writes import apply_last_writes, find_later_copy, get_log_position, list_logged_writes
+from tasks.restore.last_writes import Obstacle, apply_last_writes, find_later_copy, get_log_position, list_logged_writes
 from tasks.restore.model import SnapshotChoice
 from tasks.restore.pending_changes import open_repository_with_pending_changes
 from tasks.restore.source import RestoreSource
 from tasks.snapshots.capture.tasks import save_snapshot
 from tasks.snapshots.catalog.find import find_named_snapshot, find_skipped_newer_snapshots
 from tasks.snapshots.catalog.model import Catalog
+from tasks.timelines.previous_copies import UnreadCopy
 
 
 def select_restore_source(
@@ -187,10 +189,10 @@ def _add_last_writes(
     tails, unread_logs = survey.read_log_tails(data.cluster_id, source.contents.consistent_index)
     position = replace(data, revision=max(data.revision, source.revision))
     later_copy = find_later_copy(position, copies)
-    later_name = later_copy.name if later_copy else ""
-    if data.is_replayed:  # stored changes do not show which entries they are from
-        later_name, tails = source.name, [tail for tail in tails if tail.applied_index]
-    source, logged = apply_last_writes(survey.state.cluster, source, tails, later_name, survey.reader.scratch)
+    obstacle = Obstacle("later-data", later_copy.name) if later_copy else None
+    if source.has_stored_changes:  # they do not show which entries they are from
+        obstacle, tails = Obstacle("later-data", source.name), [tail for tail in tails if tail.applied_index]
+    source, logged = apply_last_writes(survey.state.cluster, source, tails, obstacle, survey.reader.scratch)
     read_dirs = tuple(filter(None, survey.copies.read_dirs.values()))
     others = replace(source.others, read_dirs=read_dirs, logged=tuple(logged), unread_logs=tuple(unread_logs))
     return replace(source, others=others)
@@ -218,10 +220,17 @@ def _complete_named_data(state: ClusterState, source: RestoreSource, data: DataC
     """Add the last writes to a member's data. Only all other copies of its etcd cluster show whether they count."""
     survey = _start_survey(state, source.others.catalogs, scratch)
     survey.copies.read_dirs |= {read_dir.data.where: read_dir for read_dir in source.others.read_dirs}
-    for copy in survey.copies.take_inventory().containers:
-        if copy.kind == "directory" and copy.cluster_id == data.cluster_id and not copy.is_left_behind:
-            survey.read_data_dir(copy)
-    return _add_last_writes(source, data, survey, survey.copies.take_inventory().containers)
+    try:
+        for copy in survey.copies.take_inventory().containers:
+            if copy.kind == "directory" and copy.cluster_id == data.cluster_id and not copy.is_left_behind:
+                survey.read_data_dir(copy)
+        return _add_last_writes(source, data, survey, survey.copies.take_inventory().containers)
+    except EtcdFlowsError as error:  # data that is named must not depend on other hosts
+        emit("warning", Message("the end of its write-ahead log is not applied: ", error.message))
+    tails = [read_dir.tail for read_dir in source.others.read_dirs if read_dir.tail]
+    source, logged = apply_last_writes(state.cluster, source, tails, Obstacle("unread-copy"), scratch)
+    unread_logs = () if tails else (UnreadCopy(source.name, "log-not-read"),)
+    return replace(source, others=replace(source.others, logged=tuple(logged), unread_logs=unread_logs))
 
 
 def _fetch_from_member(state: ClusterState, member: MemberStatus, scratch: Path) -> RestoreSource:

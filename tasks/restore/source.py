@@ -90,3 +90,8 @@ class RestoreSource:
     def is_stored(self) -> bool:
         """Whether it is from a store."""
         return is_snapshot_id(self.name.partition("@")[0])
+
+    @property
+    def has_stored_changes(self) -> bool:
+        """Whether it is a snapshot that was rebuilt as of another revision."""
+        return self.is_stored and "@" in self.name

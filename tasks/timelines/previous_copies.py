@@ -15,7 +15,9 @@ from tasks.timelines.record import EMPTY_REVISION
 DataDirProblem = Literal["damaged", "no-database", "damaged-log", "no-log"]
 UnreadReason = Literal["unreachable", "no-data", "outdated", DataDirProblem, "not-read", "log-not-read", "store"]
 #: Why the end of a member's log is not applied; :mod:`tasks.restore.last_writes` has the rules.
-LogObstacle = Literal["other-data", "later-data", "other-entries", "gap", "no-database", "replay-failed"]
+LogObstacle = Literal[
+    "overtaken", "other-data", "later-data", "unread-copy", "other-entries", "gap", "no-database", "replay-failed"
+]
 
 
 @dataclass(frozen=True)
@@ -31,6 +33,7 @@ class ComparedCopy:
         snapshot: Name of a snapshot that was verified to have its data; empty if there is none.
         is_assumed: Whether the common revision follows only from revisions and times, since hashes can't be compared.
         is_outvoted: Whether it is the snapshot of a member's data from which a majority differed.
+        is_running: Whether it is the data that a running member has reported.
         equal_group: The same for members that followed one leader, and had equal hashes; otherwise empty.
     """
 
@@ -43,6 +46,7 @@ class ComparedCopy:
     snapshot: str = ""
     is_assumed: bool = False
     is_outvoted: bool = False
+    is_running: bool = False
     equal_group: str = ""
 
     @property
@@ -101,6 +105,11 @@ class LoggedWrites:
     changes: tuple[LoggedChange, ...] = field(repr=False)
     obstacle: LogObstacle | None = None
     obstacle_name: str = ""
+
+    @property
+    def may_be_lost(self) -> bool:
+        """Whether some of them may have been acknowledged, and are not restored."""
+        return self.obstacle not in (None, "overtaken")
 
 
 @dataclass(frozen=True)

@@ -32,8 +32,11 @@ KILL_AND_HOLD = f"{KILL}; sed -i s/^HELD=.*/HELD=yes/ {STATE_FILE}"
 
 @pytest.fixture(scope="module")
 def cluster(lab: Lab, make_product: MakeProduct) -> RunningCluster:
-    """A leader that is cut off still accepts requests for one election timeout."""
-    return bootstrap_with_store(make_product(), lab.boot_fresh_hosts(3), etcd={"election_ms": 5000})
+    """A restored one, whose logs can't replace a lost database. A leader that is cut off goes on for 5 s."""
+    cluster = bootstrap_with_store(make_product(), lab.boot_fresh_hosts(3), etcd={"election_ms": 5000})
+    cluster.product.run_ok("snapshot-backup")
+    cluster.product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM)
+    return cluster
 
 
 def is_leader(host: LabHost) -> bool:
@@ -95,9 +98,16 @@ def test_the_end_of_the_survivors_log_is_restored_but_not_stored(
     check(cluster, "healthy")
 
 
-@pytest.mark.parametrize("witness", ["backup", pytest.param("member", marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    ("witness", "obstacle"),
+    [
+        ("backup", "later-data"),
+        pytest.param("member", "later-data", marks=pytest.mark.extended),
+        pytest.param("log", "other-entries", marks=pytest.mark.extended),
+    ],
+)
 def test_the_deletions_of_a_leader_that_was_cut_off_are_named_and_not_applied(
-    cluster: RunningCluster, witness: str
+    cluster: RunningCluster, witness: str, obstacle: str
 ) -> None:
     """The others have elected a new leader, and have not accepted any write since."""
     product, hosts, prefix = cluster.product, cluster.hosts, f"cut-off-{witness}"
@@ -108,15 +118,17 @@ def test_the_deletions_of_a_leader_that_was_cut_off_are_named_and_not_applied(
     if witness == "backup":
         product.run("snapshot-backup")
     others[0].exec(KILL)
+    if witness == "log":
+        others[0].exec(f"rm {data_dir(others[0])}/member/snap/db")
     for host in others if witness == "backup" else others[1:]:
         lose_data(host)
 
     source = f"{old_leader.name}:{data_dir(old_leader)}"
-    expected = ("later-data", {f"delete-range {prefix}/"})
+    changes = {f"delete-range {prefix}/"}
     if witness == "backup":
-        assert list_changes(product.run_ok("disaster-restore", "--plan").json["loss"]) == expected
+        assert list_changes(product.run_ok("disaster-restore", "--plan").json["loss"]) == ("overtaken", changes)
     report = product.run_ok("disaster-restore", "--from-data-dir", source, *CONFIRM).json
-    assert list_changes(report["loss"]) == expected
+    assert list_changes(report["loss"]) == (obstacle, changes)
     assert count_keys(old_leader, prefix) == 3
     check(cluster, "healthy")
 
@@ -124,7 +136,6 @@ def test_the_deletions_of_a_leader_that_was_cut_off_are_named_and_not_applied(
 def test_logs_whose_databases_are_lost_are_not_called_damaged(cluster: RunningCluster) -> None:
     product, hosts = cluster.product, cluster.hosts
     product.run_ok("snapshot-backup")
-    product.run_ok("disaster-restore", "--snapshot", "latest", *CONFIRM)  # a log that starts from nothing is replayed
     write_keys(hosts[0], "logged", 20)
     for host in hosts:
         host.exec(f"{KILL}; rm {data_dir(host)}/member/snap/db")

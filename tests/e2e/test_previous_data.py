@@ -113,12 +113,15 @@ def test_the_undo_names_the_directory_if_the_store_fails_after_the_switch(
     check(cluster, "healthy")
 
 
-def test_members_whose_databases_were_deleted_are_stored_before_they_are_stopped(cluster: RunningCluster) -> None:
+@pytest.mark.parametrize("count", [3, pytest.param(2, marks=pytest.mark.extended)])
+def test_members_whose_databases_were_deleted_are_stored_before_they_are_stopped(
+    cluster: RunningCluster, count: int
+) -> None:
     product, hosts = cluster.product, cluster.hosts
     backup = product.run_ok("snapshot-backup").json["snapshot"]
     write_keys(hosts[0], "open", 3)
-    for host in hosts:
-        host.exec(f"rm -r {data_dir(host)}/member/snap/db")
+    for host in hosts[:count]:
+        host.exec(f"rm {data_dir(host)}/member/snap/db")
     report = product.run_ok("disaster-restore", "--snapshot", backup, *CONFIRM).json
     assert len(list_keys_in_snapshot(cluster, report["safety_snapshot"], "open")) == 3
     assert [lost["snapshot"] for lost in report["loss"]["lost"]] == [report["safety_snapshot"]]

@@ -145,7 +145,7 @@ def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) ->
     """Copy a data directory to this machine; returns the copy.
 
     Args:
-        target: Private directory that does not exist yet.
+        target: Private directory that is empty, or does not exist yet.
         shell: Of its host; None for this machine.
 
     Raises:

@@ -64,7 +64,7 @@ def make_restore(state: ClusterState, *, named: bool = True, creates_cluster: bo
     request = RestoreRequest(choice, lost_hosts=state.lost_hosts, creates_cluster=creates_cluster)
     data = replace(data, creates_cluster=creates_cluster)
     copies = [
-        ComparedCopy(f"{name}:{state.facts[name].data_dir.path}", name, source_timeline, 100, 100, "history")
+        ComparedCopy(f"{name}:{state.facts[name].data_dir.path}", name, source_timeline, 100, 100, "", is_running=True)
         for name in state.views
         if state.facts[name].state
     ]
@@ -89,7 +89,7 @@ def make_rollback(state: ClusterState) -> Restore:
     taken_at = datetime(2026, 12, 24, 14, 30, tzinfo=UTC).timestamp()
     data = replace(restore.data, source=replace(restore.data.source, taken_at=taken_at), keys=65)
     copies = [
-        ComparedCopy(f"{name}:{facts.data_dir.path}", name, 1, 250, 100, "history")
+        ComparedCopy(f"{name}:{facts.data_dir.path}", name, 1, 250, 100, "history", is_running=True)
         for name, facts in state.facts.items()
     ]
     comparison = DataComparison(tuple(copies), timeline=1, has_later_writes=True)

@@ -45,7 +45,7 @@ def check_text(command: Sequence[str], report: Document, text: str) -> None:
 
 
 def _check_no_false_comfort(loss: Document, text: str) -> None:
-    has_left_out_writes = any(entry["obstacle"] for entry in loss["logged"])
+    has_left_out_writes = any(entry["obstacle"] not in (None, "overtaken") for entry in loss["logged"])
     if loss["lost"] or loss["not_compared"] or loss["unknown"] or loss["later_writes"] or has_left_out_writes:
         _forbid(text, _NOTHING_LOST)
     if loss["lost"]:

@@ -329,7 +329,8 @@ def find_uncovered_writes(loss: Document, lost_writes: Collection[Write], truth:
         place = get_place(entry["name"])
         candidates = lost_writes if entry["reason"] == "not-read" else unreadable_writes
         covered |= {write for write in candidates if place in truth.holders.get(write, ())}
-    covered |= _list_logged_writes(loss["logged"]) & unreadable_writes
+    logged = [entry for entry in loss["logged"] if entry["obstacle"] != "overtaken"]
+    covered |= _list_logged_writes(logged) & unreadable_writes
     return set(lost_writes) - covered
 
 

@@ -83,7 +83,7 @@ REPORTS = {
         compare(member("a", 30), has_later_writes=True),
         [
             "undone: 10 writes, revisions 21 to 30; kept only in a:/data",
-            "unknown: whether clients wrote more until the members were stopped: that would be only on the hosts",
+            "unknown: whether clients wrote more until the members were stopped: that would be in no snapshot",
         ],
     ),
     "no common revision is known": (

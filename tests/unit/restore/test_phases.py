@@ -195,7 +195,7 @@ def assert_the_previous_data_stays_current_before_the_commit_stage(plan: Plan, s
             assert step.action.state.timeline == state.member(step.host).runs
     assert is_switch(plan.stages[commit].phases[0].steps[0])
     recoveries = [line for line in outline_plan(Plan("", "", plan.stages[commit:])) if line.startswith("--")]
-    assert recoveries in ([FINISH, WARN], [FINISH, WARN, WARN])
+    assert recoveries in ([FINISH, WARN], [FINISH, FAIL_LATER, WARN])
 
 
 def assert_members_start_one_per_phase(plan: Plan, state: ClusterState) -> None:
