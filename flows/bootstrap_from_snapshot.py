@@ -97,6 +97,7 @@ def plan_bootstrap_from_snapshot(restore: Restore) -> Plan:
             on_failure=stop_with_state("no member was started"),
         ),
         Stage(
+            phases.switch_versions(restore, restore.start_order),
             *(phases.switch_and_start_member(restore, host) for host in restore.start_order),
             phases.verify_restored_data(restore, restore.start_order),
             on_failure=finish_with_majority(restore),

@@ -128,6 +128,7 @@ def plan_restore(restore: Restore) -> Plan:
         ),
         # The commit point: once the first member is switched to the restored data, there is no automatic rollback.
         Stage(
+            phases.switch_versions(restore, restore.start_order),
             *(phases.switch_and_start_member(restore, host) for host in restore.start_order),  # one by one
             phases.verify_restored_data(restore, restore.start_order),
             phases.run_hooks_after_verification(restore),

@@ -68,6 +68,16 @@ class ActivateRelease(PlainAction):
         shell.run(script, what=f"switching to the programs of etcd {self.version}")
 
 
+def plan_activate_release(host: Host, version: str) -> Step:
+    """The step that makes an installed version the one that the member starts next."""
+    return Step(host.name, "use", f"use the programs of etcd {version}", ActivateRelease(version))
+
+
+def version_dir(host: Host, version: str) -> str:
+    """The directory with the programs of an installed version, whether or not it is the current one."""
+    return f"{host.paths.install_dir}/etcd-v{version}"
+
+
 def install_receipt_path(host: Host) -> str:
     """The file on a host that records what was installed there."""
     return f"{host.paths.record_dir}/release.json"
@@ -204,8 +214,8 @@ def plan_install_etcd(
     Args:
         facts: Of the host, with the paths of :func:`install_fact_paths`.
         replaces_data: Whether the member gets new data, so that it can get the same version as the others. If the
-            cluster file sets another version, that must also be able to open the previous data, for a rollback;
-            except on a member that is too old to run.
+            cluster file sets another version, that must be a direct upgrade, except on a member that is too old to
+            run. The plan also needs the step of :func:`plan_version_switch`.
 
     Returns:
         A step if a program is missing, has another version, or differs from the installed file; a refusal if it would
@@ -218,19 +228,29 @@ def plan_install_etcd(
         is_older = replaces_data and parse_version(installed) < parse_version(expected_version)
         unreadable = not is_older or direct_upgrade_error(installed, expected_version)
         needs_newer_version = is_older and is_too_old_error(facts.service.failure)
-        needs_rollback = cluster.release.version_set and not needs_newer_version
-        if not replaces_data or (needs_rollback and unreadable):
+        must_be_upgrade = cluster.release.version_set and not needs_newer_version
+        if not replaces_data or (must_be_upgrade and unreadable):
             return _version_mismatch_error(host, installed, expected_version, restores=is_older)
     reason = _reason_to_install(host, facts, expected_version)
     if reason is None:
         return None
-    return Step(
-        host.name,
-        "release",
-        f"install etcd {expected_version} in {host.paths.install_dir}",
-        InstallRelease(expected_version, facts.arch),
-        why=reason,
-    )
+    activate = not (replaces_data and plan_version_switch(cluster, host, facts))
+    directory = host.paths.install_dir if activate else version_dir(host, expected_version)
+    action = InstallRelease(expected_version, facts.arch, activate)
+    return Step(host.name, "release", f"install etcd {expected_version} in {directory}", action, why=reason)
+
+
+def plan_version_switch(cluster: Cluster, host: Host, facts: HostFacts) -> Step | None:
+    """Plan to give the cluster's version to a member whose data is replaced, and was run by another version.
+
+    Until this step, the new programs are only next to the current ones. It belongs where nothing can start the member
+    on its previous data any more, also if the run ends there (rule 58).
+    """
+    version = version_features(cluster.release.version).version
+    runs_our_programs = get_host_kind(host).permits_setup_changes
+    if not runs_our_programs or facts.data_dir.kind != "etcd" or installed_etcd_version(host, facts) in (None, version):
+        return None
+    return plan_activate_release(host, version)
 
 
 def _version_mismatch_error(host: Host, installed: str, expected_version: str, *, restores: bool) -> Refused:

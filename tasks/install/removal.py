@@ -14,7 +14,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
-from tasks.install.binaries import install_receipt_path
+from tasks.install.binaries import install_receipt_path, version_dir
 from tasks.install.config import member_config_paths
 from tasks.install.data_dirs import change_data_script, mark_data_dirs_replaced_script
 from tasks.install.host_steps import drained_marker_path, pending_hooks_path, unstored_data_path
@@ -100,7 +100,7 @@ def plan_uninstall_member(
     files = tuple(path for path in managed_paths if facts.file(path).present)
     if facts.state:
         files += (host.paths.state_file,)
-    version_dirs = tuple(f"{host.paths.install_dir}/etcd-v{version}" for version in facts.etcd_kept)
+    version_dirs = tuple(version_dir(host, version) for version in facts.etcd_kept)
     files += tuple(f"{version_dir}/{name}" for version_dir in version_dirs for name in (*ETCD_BINARIES, "release.json"))
     has_data_dir = facts.data_dir.kind in ("etcd", "empty") or facts.data_dir.all
     data_dir = host.paths.data_dir if delete_data and has_data_dir else None

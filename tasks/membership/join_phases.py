@@ -18,6 +18,7 @@ from tasks.copies.old_directories import find_prepared_heads
 from tasks.errors import HealthCheckFailed, Refused
 from tasks.hosts.kinds import get_host_kind
 from tasks.install.actions import StartMember
+from tasks.install.binaries import plan_version_switch
 from tasks.install.data_dirs import CreateEmptyDataDir, SwitchToEmptyDataDir, build_state_file, data_dirs_to_replace
 from tasks.install.host_steps import plan_readiness_check
 from tasks.install.removal import StopMember
@@ -123,6 +124,7 @@ def start_learner(join: MemberJoin) -> Phase:
     switch = SwitchToEmptyDataDir(replace(state_file, joins=True), facts.state, replaced)
     steps = [
         Step(name, "switch", f"point etcd to {join.data_dir}", switch),
+        plan_version_switch(join.state.cluster, join.host, facts),
         Step(name, "start", "start etcd without data", StartMember(restart=False)),
     ]
     return host_phase("start-member", f"start {name}", steps)

@@ -12,7 +12,7 @@ from functools import partial
 from tasks.config.cluster import Host
 from tasks.copies.restored_data import RestoredState
 from tasks.install.actions import StartMember
-from tasks.install.binaries import plan_install_etcd
+from tasks.install.binaries import plan_install_etcd, plan_version_switch
 from tasks.install.data_dirs import WriteStateFile, build_state_file, plan_stop_and_hold
 from tasks.install.host_steps import plan_readiness_check, plan_system_user, plan_write_config
 from tasks.install.liveness import plan_liveness_check
@@ -97,7 +97,9 @@ def _copy_steps(restore: Restore, host: Host) -> Iterator[Step]:
     if data.revision_bump:
         summary += f", revisions raised by {data.revision_bump}"
         why = "clients must never see the same revision with different data"
-    yield Step(host.name, "unpack", summary, UnpackSnapshot(restore.file, data), why=why)
+    changes_version = plan_version_switch(restore.cluster, host, restore.state.facts[host.name])
+    unpack = UnpackSnapshot(restore.file, data, restore.cluster.release.version if changes_version else "")
+    yield Step(host.name, "unpack", summary, unpack, why=why)
     if note := plan_note(restore.state, host, list_data_dirs_to_store(restore)):
         yield note
 
@@ -140,6 +142,16 @@ def check_no_newer_data(restore: Restore) -> Phase:
             compare = CompareRevision(f"{facts.data_dir.path}/member/snap/db", source.revision, bool(member.etcd))
             steps.append(Step(host.name, "compare", "compare its newest revision with the restored data", compare))
     return host_phase("check-revision", "check that no member has newer data", steps)
+
+
+def switch_versions(restore: Restore, hosts: Iterable[Host]) -> Phase:
+    """Make the cluster's version of etcd the current one on hosts that have another.
+
+    That follows the last rollback, which would start it on the previous data. It precedes the first switch of data,
+    after which bootstrap-cluster may switch the other members.
+    """
+    steps = (plan_version_switch(restore.cluster, host, restore.state.facts[host.name]) for host in hosts)
+    return host_phase("switch-version", f"switch to etcd {restore.cluster.release.version}", steps)
 
 
 def switch_and_start_member(restore: Restore, host: Host) -> Phase:

@@ -142,7 +142,8 @@ def _finish_without_lost_hosts(restore: Restore, context: RunContext, error: Etc
 
     # It may be unknown whether the first host was switched. All are held, so it is safe to switch another one.
     switches = (phases.plan_switch(restore, host) for host in hosts)
-    run_phases([host_phase("switch-member", "switch the other hosts to the restored data", switches)], context)
+    switch_data = host_phase("switch-member", "switch the other hosts to the restored data", switches)
+    run_phases([phases.switch_versions(restore, hosts), switch_data], context)
 
     state = _inspect_switched_cluster(restore, context.cluster, host_errors)
     remaining_phases = [

@@ -12,6 +12,7 @@ from tasks.config.cluster import Host
 from tasks.errors import CommandFailed
 from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE
 from tasks.hosts.kinds import get_host_kind
+from tasks.install.binaries import version_dir
 from tasks.install.data_dirs import base_data_dir_script, write_record_copy
 from tasks.plans.model import RunContext, fingerprint
 from tasks.restore.model import RestoredData
@@ -76,10 +77,15 @@ lacks=$(( needed - free - ${there%%[!0-9]*} ))
 
 @dataclass(frozen=True)
 class UnpackSnapshot:
-    """Create the new data directory with etcdutl, which compares the snapshot's checksum."""
+    """Create the new data directory with etcdutl, which compares the snapshot's checksum.
+
+    Args:
+        version: Of the etcdutl to use, if that is not the host's current version yet.
+    """
 
     local: Path
     data: RestoredData
+    version: str = ""
 
     def fingerprint(self) -> str:
         """See :class:`tasks.plans.model.Action`."""
@@ -91,7 +97,7 @@ class UnpackSnapshot:
         write_record_copy(shell, timeline)
         unpack = partial(
             owner_shell.run,
-            unpack_snapshot_script(host, self.data),
+            unpack_snapshot_script(host, self.data, self.version),
             stdin=[timeline.to_bytes()],
             timeout=300.0 + self.data.bytes / MIN_UNPACK_BYTES_PER_SECOND,
             what="unpacking",
@@ -108,7 +114,7 @@ class UnpackSnapshot:
 _UNPACK_SCRIPT = load_script(__file__, "unpack.sh")
 
 
-def unpack_snapshot_script(host: Host, data: RestoredData) -> str:
+def unpack_snapshot_script(host: Host, data: RestoredData, version: str = "") -> str:
     """A script that creates the new data directory, then removes the file; it reads the directory's record."""
     timeline = data.timeline
     options = [
@@ -123,7 +129,7 @@ def unpack_snapshot_script(host: Host, data: RestoredData) -> str:
         base=host.paths.data_dir,
         new=data.data_dir(host),
         file=pushed_snapshot_path(host, data),
-        etcdutl=f"{host.paths.install_dir}/etcdutl",
+        etcdutl=f"{version_dir(host, version) if version else host.paths.install_dir}/etcdutl",
         record=PREPARED_RECORD_FILE,
         size=str(len(timeline.for_member(host.name).to_bytes())),
     )

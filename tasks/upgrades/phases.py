@@ -11,7 +11,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
-from tasks.install.binaries import ActivateRelease, InstallRelease
+from tasks.install.binaries import InstallRelease, plan_activate_release, version_dir
 from tasks.install.download import fetch_etcd_releases
 from tasks.messages import Message, Options
 from tasks.output.progress import emit
@@ -122,13 +122,8 @@ def plan_missing_releases(version: str, hosts: Iterable[Host], facts: Mapping[st
 
 
 def _plan_install_release(host: Host, version: str, facts: HostFacts, *, activate: bool = False) -> Step:
-    summary = f"install etcd {version} in {host.paths.install_dir}/etcd-v{version}"
+    summary = f"install etcd {version} in {version_dir(host, version)}"
     return Step(host.name, "release", summary, InstallRelease(version, facts.arch, activate))
-
-
-def plan_activate_release(host: Host, version: str) -> Step:
-    """The step that makes an installed version the one that the member starts next."""
-    return Step(host.name, "use", f"use the programs of etcd {version}", ActivateRelease(version))
 
 
 def fetch_upgrade_releases(state: ClusterState, cluster: Cluster, plan: Plan) -> dict[str, CachedRelease]:

@@ -23,6 +23,7 @@ from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
 from tasks.install.actions import WriteConfig
+from tasks.install.binaries import plan_activate_release
 from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.plans.executor import run_phases
@@ -34,7 +35,7 @@ from tasks.releases.etcd_versions import (
 )
 from tasks.run import task
 from tasks.shared_steps.rolling import plan_pending_restart_hooks
-from tasks.upgrades.phases import plan_activate_release, plan_missing_releases, plan_prepared_restart_cleanup
+from tasks.upgrades.phases import plan_missing_releases, plan_prepared_restart_cleanup
 from tasks.upgrades.versions import VersionChange, find_version_changes, get_running_versions
 
 #: Returns the phases that move all members to a version.

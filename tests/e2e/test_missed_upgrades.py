@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
+import shlex
 import tempfile
 from pathlib import Path
 
 import pytest
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
-from tests.lab.hosts import DiskImage
+from tests.lab.hosts import DiskImage, LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import (
+    KILLED_CLI,
     RunningCluster,
     assert_healthy,
     bootstrap_with_store,
@@ -31,7 +33,7 @@ def trio(lab: Lab, make_product: MakeProduct) -> RunningCluster:
     return bootstrap_with_store(make_product(), lab.boot_fresh_hosts(3), version=OLD)
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def old_images(lab: Lab, trio: RunningCluster) -> dict[str, DiskImage]:
     """Take an image of each host; then upgrade the cluster, and write a key."""
     directory = Path(tempfile.mkdtemp(dir=lab.directory))
@@ -44,6 +46,11 @@ def old_images(lab: Lab, trio: RunningCluster) -> dict[str, DiskImage]:
     return images
 
 
+def read_current_version(host: LabHost) -> str:
+    """Return the version that systemd would start."""
+    return host.exec("/opt/bin/etcd --version").split()[2]
+
+
 def assert_recovered(trio: RunningCluster) -> None:
     assert_healthy(trio.hosts)
     for host in trio.hosts:
@@ -51,6 +58,7 @@ def assert_recovered(trio: RunningCluster) -> None:
         assert etcdctl(host, "get after-upgrade --print-value-only").strip() == "kept"
 
 
+@pytest.mark.usefixtures("old_images")
 def test_old_programs_on_all_hosts_are_replaced_one_minor_version_at_a_time(trio: RunningCluster) -> None:
     for host in trio.hosts:
         host.exec("systemctl stop etcd; rm -r /opt/bin; mv /opt/old-bin /opt/bin")
@@ -66,9 +74,12 @@ def test_old_programs_on_all_hosts_are_replaced_one_minor_version_at_a_time(trio
     assert_recovered(trio)
 
 
-@pytest.mark.parametrize(("reset_count", "flow"), [(1, "replace-member"), (2, "disaster-restore")])
-def test_hosts_from_old_images_get_the_data_and_the_version_of_the_others(
-    trio: RunningCluster, old_images: dict[str, DiskImage], reset_count: int, flow: str
+@pytest.mark.parametrize(
+    ("reset_count", "flow", "last_point_on_old_data"),
+    [(1, "replace-member", "start/*/switch"), (2, "disaster-restore", "start/*/hold")],
+)
+def test_hosts_from_old_images_get_the_version_of_the_others_only_with_their_data(
+    trio: RunningCluster, old_images: dict[str, DiskImage], reset_count: int, flow: str, last_point_on_old_data: str
 ) -> None:
     reset_hosts = trio.hosts[-reset_count:]
     for host in reset_hosts:
@@ -82,8 +93,32 @@ def test_hosts_from_old_images_get_the_data_and_the_version_of_the_others(
     report = trio.product.run("check-cluster").json
     assert f"its etcd {OLD} is too old for the cluster" in join_advice(report)
     assert report["command"].startswith(f"etcd-flows {flow} ")
-    repair = trio.product.run_printed_command(report["command"])
-    if "--accept other-version" in repair.output:  # an old member's log may have all writes, and be chosen
-        repair = trio.product.run_printed_command(report["command"] + " --accept other-version")
+    # An old member's log may have all writes, and be chosen.
+    accept = " --accept other-version" if flow == "disaster-restore" else ""
+    options = shlex.split(report["command"].replace("--plan", "--confirm prod-a") + accept)[3:]
+
+    killed = trio.product.run(flow, *options, program=(*KILLED_CLI, last_point_on_old_data))
+    assert killed.code < 0, killed.output
+    assert {read_current_version(host) for host in reset_hosts} == {OLD}
+
+    killed = trio.product.run(flow, *options, program=(*KILLED_CLI, "done/*/use"))
+    assert killed.code < 0, killed.output
+    command = trio.product.run("check-cluster").json["command"]
+    assert command.startswith(f"etcd-flows {flow} ")
+    repair = trio.product.run_printed_command(command + accept)
     assert repair.code == 0, repair.output
     assert_recovered(trio)
+
+
+def test_a_restore_that_is_rolled_back_starts_the_previous_version(trio: RunningCluster) -> None:
+    trio.product.run_ok("snapshot-backup")
+    trio.update_etcd_settings(version=NEXT)
+    # A member is not held while its program runs outside the unit, too.
+    trio.hosts[0].exec("systemd-run --unit gateway /opt/bin/etcd gateway start")
+    restore = trio.product.run(
+        "disaster-restore", "--snapshot", "latest", "--accept", "other-version", "--confirm", "prod-a"
+    )
+    assert "the members run on their previous data" in restore.output
+    assert_healthy(trio.hosts)
+    for host in trio.hosts:
+        assert OLD in etcdctl(host, "endpoint status")

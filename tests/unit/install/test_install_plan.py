@@ -237,7 +237,7 @@ def test_a_restore_gives_a_majority_that_is_too_old_the_version_of_the_last_memb
     )
     result = plan_install_etcd(cluster, HOST, hosts[0], replaces_data=True)
     assert isinstance(result, Step)
-    assert result.action == InstallRelease("3.7.4", "arm64")
+    assert result.action == InstallRelease("3.7.4", "arm64", activate=False)
 
 
 def test_a_restore_does_not_downgrade_a_member_that_is_too_old() -> None:
@@ -254,7 +254,7 @@ def test_members_of_a_half_finished_upgrade_keep_their_versions() -> None:
         assert plan_install_etcd(with_member_version(cluster, HOST, host_facts), HOST, host_facts) is None
         result = plan_install_etcd(cluster, HOST, host_facts, replaces_data=True)
         assert isinstance(result, Step), "new data is written by the version of the others"
-        assert result.action == InstallRelease(others, "arm64")
+        assert result.action == InstallRelease(others, "arm64", activate=False)
 
 
 @pytest.mark.parametrize(
@@ -262,7 +262,7 @@ def test_members_of_a_half_finished_upgrade_keep_their_versions() -> None:
     [
         ("3.5.7", "3.5.36", True),  # which can raise revisions
         ("3.5.36", "3.6.17", True),
-        ("3.5.7", "3.6.17", False),  # the previous data could not be opened after a rollback
+        ("3.5.7", "3.6.17", False),  # it lacks a patch release
         ("3.5.36", "3.7.4", False),
         ("3.6.17", "3.7.3", False),
         ("3.7.4", "3.6.17", False),

@@ -14,7 +14,9 @@ from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.snapshots import StoreSettings
 from tasks.errors import CommandFailed, HealthCheckFailed, Refused
 from tasks.etcd.members import MemberStatus
-from tasks.install.data_dirs import CreateEmptyDataDir, build_state_file
+from tasks.install.actions import StartMember
+from tasks.install.binaries import ActivateRelease, InstallRelease
+from tasks.install.data_dirs import CreateEmptyDataDir, SwitchToEmptyDataDir, build_state_file
 from tasks.membership.join_phases import check_quorum_without
 from tasks.membership.learner import LearnerProgress, StallDetector
 from tasks.monitoring.targets import PublishedMembers
@@ -29,6 +31,7 @@ from tests.support.members.member_facts import (
     make_cluster_state,
     make_cluster_views,
     make_member_facts,
+    make_state_with_versions,
 )
 from tests.support.plans.examples import plan_example_addition, plan_example_replacement
 
@@ -44,6 +47,13 @@ def list_labels(plan: Plan) -> list[str]:
 def with_store(state: ClusterState, directory: Path) -> ClusterState:
     snapshots = CLUSTER.snapshots.replace(stores=(StoreSettings(name="local", directory=directory),))
     return replace(state, cluster=replace(CLUSTER, snapshots=snapshots))
+
+
+def test_a_member_that_is_too_old_gets_the_version_of_the_others_after_it_has_left_its_data() -> None:
+    plan = plan_join_of(make_state_with_versions("runs 3.7.4, runs 3.7.4, too-old 3.5.36"), "etcd-03")
+    assert [step.action.activate for step in plan.steps if isinstance(step.action, InstallRelease)] == [False]
+    (start,) = (phase for phase in plan.phases if phase.name == "start etcd-03")
+    assert [type(step.action) for step in start.steps] == [SwitchToEmptyDataDir, ActivateRelease, StartMember]
 
 
 def test_a_member_is_removed_before_its_replacement_is_added_and_the_quorum_is_checked_before_each_change() -> None:

@@ -15,6 +15,7 @@ from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import CommandFailed
 from tasks.hosts.facts import FileFact
 from tasks.install.actions import StartMember
+from tasks.install.binaries import InstallRelease
 from tasks.install.data_dirs import StopAndHoldMember, WriteStateFile
 from tasks.install.host_steps import unstored_data_path
 from tasks.plans.model import NoLock, Outcome, PhaseFailure, Plan, RunContext, Stage, Step
@@ -62,6 +63,23 @@ def test_a_named_snapshot_is_restored_by_stopping_all_members_then_starting_them
         FAIL_LATER,
         "back-up",
         WARN,
+    ]
+
+
+def test_hosts_get_another_version_after_the_last_rollback_and_before_any_gets_the_data() -> None:
+    state = make_state("runs", "runs", "new")
+    plan = plan_restore(make_restore(replace(state, cluster=state.cluster.with_version("3.7.4"))))
+    outline = outline_plan(plan)
+    assert outline[outline.index(ROLL_BACK) + 1 :][:2] == ["switch-version etcd-01 etcd-02", "start-member etcd-01"]
+    assert [step.action.activate for step in plan.steps if isinstance(step.action, InstallRelease)] == [
+        False,
+        False,
+        True,
+    ]
+    assert [step.action.version for step in plan.steps if isinstance(step.action, UnpackSnapshot)] == [
+        "3.7.4",
+        "3.7.4",
+        "",
     ]
 
 
