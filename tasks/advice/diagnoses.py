@@ -232,8 +232,10 @@ _PROCESSES = (
     ),
     Diagnosis(
         "programs-too-old",
-        "Each member that has data ends with `invalid downgrade`, or since the version of its data `is not supported`.",
-        "Set the next minor version in the cluster file, and run `bootstrap-cluster`.",
+        "Each member that has the current data ends with `invalid downgrade`, or since the version of its data "
+        "`is not supported`.",
+        "Set the next minor version in the cluster file, or the patch release that it requires, and run "
+        "`bootstrap-cluster`.",
         processes.advise_on_old_programs,
     ),
     Diagnosis(

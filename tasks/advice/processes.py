@@ -20,7 +20,7 @@ from tasks.install.binaries import keeps_own_version
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_age, format_size
-from tasks.releases.etcd_versions import find_next_minor_version, parse_version
+from tasks.releases.etcd_versions import find_next_version, parse_version
 from tasks.timelines import rules
 
 #: Seconds in which a new process may not serve yet: members that start together wait 7 s for each other's hash.
@@ -142,20 +142,20 @@ def advise_on_missing_installation(evidence: Evidence) -> Advice | None:
 
 
 def advise_on_old_programs(evidence: Evidence) -> Advice | None:
-    """Advise the next minor version if no host shows which one the data needs: that one can't be too new."""
+    """Advise the next version of an upgrade if no host shows which one the data needs: that one can't be too new."""
     state, cluster = evidence.state, evidence.cluster
     version_by_name = faults.find_too_old_members(state)
-    names = tuple(name for name, facts in state.facts.items() if facts.data_dir.has_wal)
+    names = tuple(host.name for host in state.observed.hosts if state.current_timeline_number in dict(host.data))
     if not names or not set(names) <= version_by_name.keys() or not evidence.members_to_start:
         return None
-    version = find_next_minor_version(min(version_by_name.values(), key=parse_version))
+    version = find_next_version(min((version_by_name[name] for name in names), key=parse_version))
     if version is None:
         return None
     headline = f"The installed etcd is older than the data on {join_names(names)}."
-    start = bootstrap_step(cluster, "Install the next minor version, and start etcd")
+    start = bootstrap_step(cluster, f"Install etcd {version}, and start it")
     advice = Advice(headline, (*bring_back_steps(state), start), names)
     if any(keeps_own_version(cluster, cluster.host(name), state.facts[name]) for name in names):
-        text = f'Set `version: "{version}"` below `etcd` in the cluster file, since no minor version may be skipped'
+        text = f'Set `version: "{version}"` below `etcd` in the cluster file, since that version may not be skipped'
         return advice.with_steps(NextStep("fix", text))
     return advice
 

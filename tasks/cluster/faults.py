@@ -16,9 +16,8 @@ from tasks.errors import EtcdFlowsError
 from tasks.etcd.members import MemberListEntry, count_voters, match_hosts_to_members
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
-from tasks.hosts.service_logs import is_too_old_error
 from tasks.install import host_steps, unmanaged
-from tasks.install.binaries import plan_install_etcd, with_installed_version, with_member_version
+from tasks.install.binaries import is_too_old, plan_install_etcd, with_installed_version, with_member_version
 from tasks.pki.plan import plan_certificates
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, direct_upgrade_error, minor_version_of, parse_version
 from tasks.snapshots.database.bolt_file import parse_meta_pages
@@ -205,7 +204,7 @@ def find_too_old_members(state: ClusterState) -> dict[str, str]:
     return {
         name: facts.etcd_version
         for name, facts in state.facts.items()
-        if facts.etcd_version and is_too_old_error(facts.service.failure)
+        if facts.etcd_version and is_too_old(facts)
         if minor_version_of(facts.etcd_version) in NEWEST_ETCD_VERSIONS
     }
 

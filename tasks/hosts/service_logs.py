@@ -57,8 +57,14 @@ _HOST_PROBLEM = re.compile(
 )
 
 
-#: How etcd refuses a log or a database of a newer version.
-_TOO_OLD = re.compile(r"lower than determined cluster version|version \S+ is not supported")
+#: How etcd refuses a log or a database of a newer version, which it names.
+_NEEDED_VERSION = re.compile(
+    r'lower than determined cluster version: (\d{1,4}\.\d{1,4})|version "(\d{1,4}\.\d{1,4})\S* is not supported'
+)
+
+
+#: The fields of a line in JSON that make up its message.
+_MESSAGE_FIELDS = ("msg", "error", "panic", "remote-peer-id", "determined-cluster-version")
 
 
 _CLEAN_STOP = re.compile(r"^\S+: (Deactivated successfully|Succeeded)\.")
@@ -98,13 +104,14 @@ def explain_service_failure(report: str, client_error: str = "") -> str:
     return reason
 
 
-def is_too_old_error(reason: str) -> bool:
-    """Whether etcd has ended because its cluster, or its data, has a newer version than the program.
+def find_needed_version(reason: str) -> str:
+    """The minor version of the cluster or the data, if etcd has ended because it was older than that; else empty.
 
     Args:
         reason: Result of :func:`explain_service_failure`.
     """
-    return bool(_TOO_OLD.search(reason))
+    match = _NEEDED_VERSION.search(reason)
+    return match[1] or match[2] if match else ""
 
 
 def has_rejected_data(report: str) -> bool:
@@ -189,7 +196,7 @@ def _classify_log_line(line: str) -> tuple[int, str]:
             entry = from_json(line)
         except ValueError:
             return 0, ""
-        parts = (str(entry[key]) for key in ("msg", "error", "panic", "remote-peer-id") if entry.get(key))
+        parts = (str(entry[key]) for key in _MESSAGE_FIELDS if entry.get(key))
         return _SEVERITY_BY_LEVEL.get(str(entry.get("level")), 0), ": ".join(parts)
     severity = next((severity for pattern, severity in _SEVERITY_BY_PATTERN if pattern.search(line)), 0)
     return severity, re.sub(r"^etcd\.service: ", "", line)

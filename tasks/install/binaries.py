@@ -13,7 +13,7 @@ from tasks.errors import CommandFailed, HostError, Refused, ReleaseError
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.kinds import get_host_kind
-from tasks.hosts.service_logs import is_too_old_error
+from tasks.hosts.service_logs import find_needed_version
 from tasks.output.progress import MeteredFile, ProgressMeter
 from tasks.plans.model import PlainAction, RunContext, Step
 from tasks.releases.etcd_versions import (
@@ -127,7 +127,7 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
     too_old_minors = [
         parse_version(version)[:2]
         for name, version in version_by_host.items()
-        if version in supported_versions and is_too_old_error(facts[name].service.failure)
+        if version in supported_versions and is_too_old(facts[name])
     ]
     newer_versions = [
         version for version in supported_versions if all(parse_version(version)[:2] > minor for minor in too_old_minors)
@@ -144,8 +144,12 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
 def with_installed_version(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Cluster:
     """The cluster with the version that its members have, even if the cluster file sets another one.
 
-    That one is only for new clusters, restored data, and upgrade-cluster. Members that are too old to run don't count.
+    That one is only for new clusters, restored data, and upgrade-cluster. Members that are too old to run don't count,
+    nor do hosts that have missed a restore.
     """
+    numbers = {name: timeline.number for name in facts if (timeline := get_timeline_in_use(facts[name]))}
+    outdated_names = {name for name, number in numbers.items() if number < max(numbers.values())}
+    facts = {name: host_facts for name, host_facts in facts.items() if name not in outdated_names}
     expected_version = cluster.release.version
     kept_versions = {
         installed_etcd_version(host, facts[host.name])
@@ -154,9 +158,7 @@ def with_installed_version(cluster: Cluster, facts: Mapping[str, HostFacts]) -> 
     }
     if kept_versions <= {None, expected_version}:
         return cluster
-    usable_facts = {
-        name: host_facts for name, host_facts in facts.items() if not is_too_old_error(host_facts.service.failure)
-    }
+    usable_facts = {name: host_facts for name, host_facts in facts.items() if not is_too_old(host_facts)}
     return resolve_etcd_version(replace(cluster, release=replace(cluster.release, version_set=False)), usable_facts)
 
 
@@ -176,10 +178,19 @@ def keeps_own_version(cluster: Cluster, host: Host, facts: HostFacts) -> bool:
     if facts.data_dir.kind != "etcd":
         return False
     installed, version = installed_etcd_version(host, facts) or "", cluster.release.version
-    if not is_too_old_error(facts.service.failure) or minor_version_of(installed) not in NEWEST_ETCD_VERSIONS:
+    if not is_too_old(facts) or minor_version_of(installed) not in NEWEST_ETCD_VERSIONS:
         return True
-    is_older = parse_version(installed)[:2] < parse_version(version)[:2]
+    is_older = parse_version(installed) < parse_version(version)
     return not is_older or bool(direct_upgrade_error(installed, version))
+
+
+def is_too_old(facts: HostFacts) -> bool:
+    """Whether the installed etcd is older than the version that the member's last error asks for.
+
+    That error may be from programs that were replaced since, if the new ones were killed at their first start.
+    """
+    installed, needed = facts.etcd_version or "", find_needed_version(facts.service.failure)
+    return bool(needed and minor_version_of(installed)) and parse_version(installed) < parse_version(f"{needed}.0")
 
 
 def installed_etcd_version(host: Host, facts: HostFacts) -> str | None:
@@ -227,7 +238,7 @@ def plan_install_etcd(
         replaces_data = replaces_data and minor_version_of(installed) in NEWEST_ETCD_VERSIONS
         is_older = replaces_data and parse_version(installed) < parse_version(expected_version)
         unreadable = not is_older or direct_upgrade_error(installed, expected_version)
-        needs_newer_version = is_older and is_too_old_error(facts.service.failure)
+        needs_newer_version = is_older and is_too_old(facts)
         must_be_upgrade = cluster.release.version_set and not needs_newer_version
         if not replaces_data or (must_be_upgrade and unreadable):
             return _version_mismatch_error(host, installed, expected_version, restores=is_older)

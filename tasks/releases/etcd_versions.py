@@ -157,13 +157,11 @@ def direct_upgrade_error(before: str, after: str) -> str:
     return next((reason for versions, reason in _UPGRADE_RESTRICTIONS if old in versions), "")
 
 
-def find_next_minor_version(version: str) -> str | None:
-    """The newest release of the next minor version; None if there is none, or if it can't open this version's data."""
+def find_next_version(version: str) -> str | None:
+    """The first version on the way to the next minor version, which may be a patch release; None if there is none."""
     major, minor, _ = parse_version(version)
     next_version = NEWEST_ETCD_VERSIONS.get(f"{major}.{minor + 1}")
-    if next_version is None or direct_upgrade_error(version, next_version):
-        return None
-    return next_version
+    return compute_upgrade_path(version, next_version)[0] if next_version else None
 
 
 def compute_upgrade_path(before: str, after: str) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
 from tasks.hosts.env_file import parse_env_file, render_env_file
 from tasks.hosts.facts import DataDir, FileFact, HostFacts, ServiceFact
 from tasks.install.data_dirs import build_state_file
+from tasks.releases.etcd_versions import parse_version
 from tasks.timelines.record import Timeline, TimelineSource, new_timeline, timeline_data_dir
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import bare_host_facts
@@ -202,8 +203,17 @@ def make_cluster_state(
     )
 
 
+def make_too_old_error(version: str) -> str:
+    """Return the error of this version in a cluster that has the next minor version."""
+    major, minor, _ = parse_version(version)
+    return f"invalid downgrade; server version is lower than determined cluster version: {major}.{minor + 1}"
+
+
 def make_state_with_versions(members: str) -> ClusterState:
-    """Return the state of members such as ``runs 3.7.4, too-old 3.5.36``; the cluster has the first version."""
+    """Return the state of members such as ``runs 3.7.4, too-old 3.5.36``; the cluster has the first version.
+
+    The error of a member that is too old asks for the next minor version.
+    """
     descriptions = [member.split() for member in members.split(", ")]
     conditions: list[Any] = ["exits" if condition == "too-old" else condition for condition, _ in descriptions]
     state = make_cluster_state(*conditions)
@@ -211,8 +221,7 @@ def make_state_with_versions(members: str) -> ClusterState:
     for (name, host_facts), (condition, version) in zip(state.facts.items(), descriptions, strict=True):
         service = host_facts.service
         if condition == "too-old":
-            failure = "invalid downgrade; server version is lower than determined cluster version"
-            service = replace(service, failure=failure)
+            service = replace(service, failure=make_too_old_error(version))
         facts[name] = replace(host_facts, service=service, etcd_version=version)
     release = replace(state.cluster.release, version=descriptions[0][1])
     return replace(state, facts=facts, cluster=replace(state.cluster, release=release))

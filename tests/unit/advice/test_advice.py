@@ -19,6 +19,7 @@ from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import InputError, StoreError
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
+from tasks.install.binaries import with_installed_version
 from tasks.install.unmanaged import required_data_owner
 from tasks.restore import checks
 from tasks.restore.model import RestoreRequest, SnapshotChoice
@@ -100,6 +101,8 @@ def test_each_cluster_state_gets_the_expected_diagnosis_and_command(
         ("runs 3.6.17, runs 3.6.17, too-old 3.6.17", "member-exits", REPLACE),
         ("too-old 3.5.36, too-old 3.5.36, too-old 3.5.36", "programs-too-old", 'version: "3.6.'),
         ("too-old 3.6.17, too-old 3.6.17, too-old 3.6.17", "programs-too-old", 'version: "3.7.'),
+        ("too-old 3.5.7, too-old 3.5.7, too-old 3.5.7", "programs-too-old", 'version: "3.5.'),
+        ("too-old 3.5.36, too-old 3.5.36, old 3.5.36", "programs-too-old", 'version: "3.6.'),
         ("too-old 3.4.30, too-old 3.4.30, too-old 3.4.30", "member-exits", "invalid downgrade"),
         ("too-old 3.7.4, too-old 3.7.4, too-old 3.7.4", "member-exits", "invalid downgrade"),
     ],
@@ -110,6 +113,12 @@ def test_a_member_that_is_too_old_is_never_advised_to_skip_a_version(
     advice = advise(make_state_with_versions(members), BACKUP)
     assert advice.diagnosis == diagnosis
     assert instruction in str(advice.text)
+
+
+def test_a_host_that_has_missed_a_restore_does_not_keep_the_others_on_its_version() -> None:
+    state = make_state_with_versions("too-old 3.5.36, too-old 3.5.36, old 3.5.36")
+    cluster = state.cluster.with_version("3.6.17")
+    assert with_installed_version(cluster, state.facts).release.version == "3.6.17"
 
 
 def list_step_kinds(advice: Advice) -> list[str]:

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tasks.hosts.service_logs import explain_service_failure, has_rejected_data
+from tasks.hosts.service_logs import explain_service_failure, find_needed_version, has_rejected_data
 
 LOADED = "LoadState=loaded\nActiveState=activating\nResult=exit-code\nExecMainStatus=203\nDropInPaths="
 NOISE = """Starting etcd.service - etcd member etcd-01 of cluster prod-a...
@@ -88,6 +88,25 @@ def test_masked_invalid_and_overridden_units_are_explained() -> None:
 
 def test_the_client_error_is_used_if_the_service_logged_nothing() -> None:
     assert explain_service_failure(f"\n\n{NOISE}", "context deadline exceeded") == "context deadline exceeded"
+
+
+@pytest.mark.parametrize(
+    ("message", "fields", "version"),
+    [
+        (
+            "invalid downgrade; server version is lower than determined cluster version",
+            {"current-server-version": "3.5.36", "determined-cluster-version": "3.6"},
+            "3.6",
+        ),
+        ("discovery failed", {"error": 'cannot create migration plan: version "3.7.0" is not supported'}, "3.7"),
+        ("discovery failed", {"error": "address in use"}, ""),
+    ],
+)
+def test_the_error_of_programs_that_are_too_old_names_the_needed_version(
+    message: str, fields: dict[str, str], version: str
+) -> None:
+    report = "\n".join([LOADED, "", etcd_log_line("fatal", message, **fields)])
+    assert find_needed_version(explain_service_failure(report)) == version
 
 
 CRC_MISMATCH = etcd_log_line("fatal", "discovery failed", error="walpb: crc mismatch")

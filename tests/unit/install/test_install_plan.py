@@ -19,6 +19,7 @@ from tasks.install.binaries import (
 from tasks.plans.model import Step
 from tasks.timelines.record import TimelineSource, new_timeline
 from tests.support.config import etcd_specs as specs
+from tests.support.members.member_facts import make_too_old_error
 
 HOST = specs.make_host()
 
@@ -196,7 +197,7 @@ def test_the_version_in_the_data_only_counts_if_all_systems_were_reinstalled() -
 
 def make_too_old(version: str) -> HostFacts:
     """A host whose member has ended, since its cluster has a newer version."""
-    failure = "invalid downgrade; server version is lower than determined cluster version"
+    failure = make_too_old_error(version)
     return replace(make_facts(version, data="etcd"), service=ServiceFact(True, "failed", failure=failure, exits=True))
 
 
@@ -206,6 +207,8 @@ def make_too_old(version: str) -> HostFacts:
         ([make_too_old("3.6.17"), make_too_old("3.6.17"), make_facts("3.7.4", data="etcd")], None, "3.7.4"),
         ([make_too_old("3.6.17"), make_too_old("3.6.17"), make_facts("3.7.4", data="etcd")], "3.6.17", "3.7.4"),
         ([make_too_old("3.6.17")] * 3, "3.7.4", "3.7.4"),
+        ([make_too_old("3.5.7")] * 3, "3.5.36", "3.5.36"),
+        ([replace(make_too_old("3.5.36"), etcd_version="3.6.17")] * 3, "3.7.4", None),  # the error is not its own
         ([make_too_old("3.6.17")] * 3, None, None),  # nothing shows which version is needed
         ([make_too_old("3.5.36"), make_facts("3.7.4", data="etcd")], "3.7.4", None),  # it can't open that data
         ([make_facts("3.6.17", data="etcd"), make_facts("3.7.4", data="etcd")], "3.7.4", None),  # it was only stopped
