@@ -284,6 +284,13 @@ _PROCESSES = (
         processes.advise_on_busy_members,
     ),
     Diagnosis(
+        "log-behind-database",
+        "The only member runs, leads, and has applied its whole log, but its first write times out. etcd does that if "
+        "its log has lost entries that its database has.",
+        "`disaster-restore`, from its database or a newer backup.",
+        restore.advise_on_log_behind_database,
+    ),
+    Diagnosis(
         "member-silent",
         "Enough members run for a quorum, one does not answer, and no row above explains it.",
         "The cause is unknown: its last error is shown, with what was looked at. If the others serve, you can choose "
@@ -399,7 +406,8 @@ _DATA = (
     Diagnosis(
         "no-usable-data",
         "All hosts respond, and all data on them is seen to be damaged, or is from before the last restore.",
-        "`disaster-restore`. As the last resort, `salvage` a database that is newer than the newest backup.",
+        "`disaster-restore`; with `--accept no-checksum` if only the logs are gone or damaged. "
+        "As the last resort, `salvage` a database that is newer than the newest backup.",
         restore.advise_on_unusable_data,
     ),
     Diagnosis(

@@ -19,12 +19,17 @@ from tasks.advice.steps import (
 )
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
+from tasks.hosts.service_logs import is_publish_timeout
 from tasks.messages import NO_CLUSTER, Command, Message, Options
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.overrides import Override
 
 _FILE_OPTION = Options("--file", "PATH")
+_RESTORE_WITHOUT_LOG = (
+    "The write-ahead log can't be used: restore the newest data, which may be a database without it. That has no "
+    "checksum, and lacks writes that were only in the log"
+)
 
 
 def advise_on_changed_addresses(evidence: Evidence) -> Advice | None:
@@ -48,6 +53,25 @@ def advise_on_blocking_voters(evidence: Evidence) -> Advice | None:
     start = NextStep("fix", "If that address is right, start that member there, and add it to the cluster file")
     advice = Advice(headline, alternatives=(start,), details=("only a quorum could remove it",))
     return _add_restore(evidence, advice, "Restore the members' own newest data, which lists only them")
+
+
+def advise_on_log_behind_database(evidence: Evidence) -> Advice | None:
+    """Advise to restore the only member if it skips its own writes.
+
+    etcd cuts a torn log off, and then ignores each new entry whose index its database has already seen.
+    """
+    names = evidence.silent_members
+    probe = evidence.probes.get(names[0]) if names and len(evidence.cluster.hosts) == 1 else None
+    if probe is None or probe.metrics is None or not is_publish_timeout(probe.last_error):
+        return None
+    if not probe.metrics.has_leader or probe.metrics.is_applying:
+        return None
+    headline = (
+        f"etcd on {names[0]} ignores its own writes, as it does if its log has lost entries that its database has."
+    )
+    advice = Advice(headline, members=names, details=describe_reasons(evidence.last_errors))
+    options = ("--accept", Override.FAILED_START, "--accept", Override.NO_CHECKSUM)
+    return _add_restore(evidence, advice, _RESTORE_WITHOUT_LOG, *options)
 
 
 def _needs_restore(evidence: Evidence) -> bool:
@@ -113,16 +137,26 @@ def advise_on_unusable_data(evidence: Evidence) -> Advice | None:
         return None
     hosts, details = evidence.timelines.hosts, describe_newest_backup(evidence.backup)
     names = tuple(host.name for host in hosts)
-    if evidence.damaged_members:
+    has_only_databases = _has_only_databases(evidence.state)
+    if evidence.damaged_members or has_only_databases:
         details = (*describe_reasons(evidence.failures), *details)
         advice = Advice("No member can serve its data.", members=names, details=details)
-        advice = _add_restore(evidence, advice, "Restore the newest data that can be read")
+        if has_only_databases:
+            advice = _add_restore(evidence, advice, _RESTORE_WITHOUT_LOG, "--accept", Override.NO_CHECKSUM)
+        else:
+            advice = _add_restore(evidence, advice, "Restore the newest data that can be read")
         return advice.with_alternatives(*_list_salvage_steps(evidence))
     if with_older_data := [host.name for host in hosts if host.data]:
         details = (f"{join_names(with_older_data)}: has data from before the last restore", *details)
         advice = Advice("No member has current data.", members=names, details=details)
         return _add_restore(evidence, advice, "Restore the newest data, from the hosts or a backup")
     return None
+
+
+def _has_only_databases(state: ClusterState) -> bool:
+    """Whether all data that members use is a database whose log is unusable; such a database has no checksum."""
+    with_data = [facts for facts in state.facts.values() if facts.data_dir.has_data]
+    return bool(with_data) and all(map(faults.has_only_database, with_data))
 
 
 def _is_new(evidence: Evidence) -> bool:
@@ -184,15 +218,15 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
     return require_store(advice, backup.unreadable, "it may have newer data") if backup.unreadable else advice
 
 
-def _add_restore(evidence: Evidence, advice: Advice, text: str | Message) -> Advice:
+def _add_restore(evidence: Evidence, advice: Advice, text: str | Message, *options: str) -> Advice:
     """Add the step that restores the newest data. It is refused while a store that may have that can't be read."""
     cluster = evidence.cluster
-    advice = advice.with_steps(run_step(text, Command("disaster-restore", "--plan", cluster=cluster)))
+    advice = advice.with_steps(run_step(text, Command("disaster-restore", *options, "--plan", cluster=cluster)))
     if evidence.backup is None or not evidence.backup.unreadable:
         return advice
     without_store = run_step(
         "Only if the store can't be brought back, restore without it",
-        Command("disaster-restore", "--accept", Override.OLDER_DATA, "--plan", cluster=cluster),
+        Command("disaster-restore", *options, "--accept", Override.OLDER_DATA, "--plan", cluster=cluster),
     )
     return require_store(advice, evidence.backup.unreadable, "it may have newer data").with_alternatives(without_store)
 

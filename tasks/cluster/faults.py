@@ -16,6 +16,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.etcd.members import MemberListEntry, count_voters, match_hosts_to_members
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.service_logs import is_log_error
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import is_too_old, plan_install_etcd, with_installed_version, with_member_version
 from tasks.pki.plan import plan_certificates
@@ -195,6 +196,15 @@ def find_damaged_members(state: ClusterState) -> dict[str, str]:
             name: "its directory was deleted" for name in find_silent_members(state) if state.member(name).unsaved
         }
     return reasons
+
+
+def has_only_database(facts: HostFacts) -> bool:
+    """Whether a member's log is seen to be gone or damaged, and it has a database in which no damage was seen."""
+    directory, service = facts.data_dir.in_use, facts.service
+    if directory is None or not directory.database or directory.replaced or describe_database_damage(facts):
+        return False
+    is_log_rejected = service.rejects_data and is_log_error(service.failure)
+    return not directory.log or facts.data_dir.is_log_header_damaged or is_log_rejected
 
 
 def find_too_old_members(state: ClusterState) -> dict[str, str]:

@@ -106,6 +106,7 @@ class MemberMetrics:
     hashed_compaction: int = 0  # revision of its last compaction, if it has the hash of that in memory; otherwise 0
     is_compacting: bool = False
     has_leader: bool = False
+    is_applying: bool = False  # whether it has committed entries left to apply
     is_defragmenting: bool = False
     is_loading_snapshot: bool = False  # whether it receives or applies the whole database of the leader
 
@@ -182,6 +183,7 @@ def _parse_samples(text: str) -> MemberMetrics:
         hashed_compaction=int(values["etcd_debugging_mvcc_compact_revision"]) if has_compaction_hash else 0,
         is_compacting=started_compactions > finished_compactions,
         has_leader=values["etcd_server_has_leader"] > 0,
+        is_applying=values["etcd_server_proposals_applied_total"] < values["etcd_server_proposals_committed_total"],
         is_defragmenting=values["etcd_disk_defrag_inflight"] > 0,
         is_loading_snapshot=any(values[name] > 0 for name in _SNAPSHOT_METRICS),
     )

@@ -35,6 +35,14 @@ _ROUTINE_WARNING = re.compile(
 )
 
 
+#: What etcd logs before it exits because of its log (wal, raft). A record that is no protobuf fails before its checksum
+#: is compared, with an error that does not name the log.
+_REJECTED_LOG = re.compile(
+    r"\bwal(pb)?: |failed to (read|repair) WAL|discovery failed: proto:|cannot use none as id"
+    r"|(tocommit|state\.commit).* out of range"
+)
+
+
 #: What etcd logs before it exits because of the content of its data directory; docs/etcd-wont-start.md has examples.
 _REJECTED_DATA = re.compile(
     # Its database (bbolt, mvcc)
@@ -42,8 +50,7 @@ _REJECTED_DATA = re.compile(
     r"|invalid page type|invalid freelist page|page \d+ already freed|unexpected fault address|failed to unmarshal"
     # A database that is older than the log
     r"|failed to recover v3 backend from snapshot|recovering backend from snapshot error"
-    # Its log (wal, raft)
-    r"|\bwal(pb)?: |failed to (read|repair) WAL|cannot use none as id|(tocommit|state\.commit).* out of range"
+    rf"|{_REJECTED_LOG.pattern}"
     # Data that its cluster does not accept
     r"|permanently removed from the cluster|data inconsistency with peers"
 )
@@ -112,6 +119,24 @@ def find_needed_version(reason: str) -> str:
     """
     match = _NEEDED_VERSION.search(reason)
     return match[1] or match[2] if match else ""
+
+
+def is_log_error(reason: str) -> bool:
+    """Whether the data that etcd has rejected is its write-ahead log.
+
+    Args:
+        reason: Result of :func:`explain_service_failure`.
+    """
+    return bool(_REJECTED_LOG.search(reason))
+
+
+def is_publish_timeout(reason: str) -> bool:
+    """Whether etcd has waited in vain for the write with which a member announces itself, before it serves.
+
+    Args:
+        reason: Result of :func:`find_failure_in_log`.
+    """
+    return reason.startswith("failed to publish local member") and bool(re.search("timed out|deadline", reason))
 
 
 def has_rejected_data(report: str) -> bool:

@@ -132,7 +132,8 @@ def _check_restore_needed(state: ClusterState, *, has_start_failed: bool) -> Non
     if rules.advise_recovery(with_any_backup) not in ("start", "replace", "healthy"):
         return
     advice = diagnose_cluster(state)
-    if "choose" in advice.step_kinds:  # a restore may be needed, of data that the operator has to name
+    # A restore may be needed: of data that the operator has to name, or with the options that the advice has.
+    if "choose" in advice.step_kinds or advice.flow == "disaster-restore":
         raise advice.to_error()
     if not state.quorum:  # the members have their data, and a backup would only be older
         if "review" in advice.step_kinds and not has_start_failed:

@@ -1,6 +1,6 @@
 """Damaged files and interrupted restores: the advice names what is left, and following it ends.
 
-The tests share one cluster, and run in order. Each leaves it healthy.
+Most tests share one cluster, and run in order. Each leaves it healthy.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.lab import Lab
+from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import (
     KILLED_CLI,
     ClusterCli,
@@ -99,3 +100,39 @@ def test_new_machines_get_the_backup_before_a_damaged_one(trio: RunningCluster, 
     assert product.run_printed_command(product.run("check-cluster").json["command"]).code == 1
     assert follow_advice(RunningCluster(product, hosts)) == ["bootstrap-cluster"]
     assert etcdctl(hosts[0], "get kept --print-value-only") == "for-new-machines\n"
+
+
+#: Commands that damage ``$log``, in which the records of its entries start at the offsets in ``$entries``.
+LOG_DAMAGE = {
+    "zeros in the last record": "dd if=/dev/zero of=$log bs=1 count=16 seek=${entries##* } conv=notrunc",
+    "wrong checksum at the end": "printf xx | dd of=$log bs=1 seek=$((${entries##* } + 30)) conv=notrunc",
+    "cut off before applied entries": "truncate -s $(echo $entries | cut -d ' ' -f 9) $log",
+    "emptied": "truncate -s 0 $log",
+    "deleted": "rm -r ${log%/*}",
+}
+
+
+@pytest.mark.parametrize("damage", LOG_DAMAGE)
+def test_the_first_advice_for_a_single_member_with_an_unusable_log_restores_all_keys(
+    lab: Lab, product: ClusterCli, damage: str
+) -> None:
+    single = bootstrap_with_store(product, lab.boot_fresh_hosts(1))
+    (host,) = single.hosts
+    back_up_value(single, "first-value")
+    host.exec("for number in $(seq 40); do etcdctl put key-$number value; done; etcdctl put kept last-value")
+    keys = etcdctl(host, "get k --prefix")
+    host.exec(f"""
+        log=$(echo {data_dir(host)}/member/wal/*.wal)
+        systemctl stop etcd
+        entries=$(head -c 99999 $log | LC_ALL=C grep -aboP '\\x00[\\x00\\x81-\\x87]\\K\\x08\\x02\\x10' |
+          cut -d: -f1 | xargs)
+        {LOG_DAMAGE[damage]}
+        systemctl start --no-block etcd
+    """)
+    wait_until("its start is over", lambda: product.run("check-cluster").json["diagnosis"] != "member-busy", 90)
+    report = product.run("check-cluster").json
+    assert str(report["command"]).startswith("etcd-flows disaster-restore "), join_advice(report)
+    restore = product.run_printed_command(report["command"])
+    assert restore.code == 0, restore.output
+    assert etcdctl(host, "get k --prefix") == keys
+    product.run_ok("check-cluster")

@@ -19,6 +19,7 @@ from tasks.copies.data_copy import DataCopy
 from tasks.copies.missing_data import MissingData
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable
 from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
+from tasks.etcd.health import MemberMetrics
 from tasks.etcd.members import HashKV, MemberListEntry
 from tasks.findings import Finding
 from tasks.hosts.facts import EtcdIds
@@ -30,6 +31,7 @@ from tasks.kubernetes.certificates import NodeCertificates
 from tasks.next_steps import NextStep
 from tasks.preflight.probe import ListeningSocket
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_state_with_versions
+from tests.support.restore.restores import make_cluster
 
 BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
 THIRD = HOSTS[2]
@@ -68,6 +70,13 @@ def compare_during_alarm(conditions: str, blamed: str, data: str) -> Evidence:
 def probe_third(condition: str, **probe: Any) -> Evidence:
     """Two members serve; the third is in that condition, and a closer look has shown this."""
     return observe(f"runs, runs, {condition}", probes={THIRD.name: MemberProbe(**probe)})
+
+
+def probe_single_member(**metrics: Any) -> Evidence:
+    """The only member runs, its first write times out, and it has these metrics."""
+    error = "failed to publish local member to cluster through raft: etcdserver: request timed out"
+    probe = MemberProbe(process=OLD_PROCESS, metrics=MemberMetrics(None, None, 0, 0, 0, **metrics), last_error=error)
+    return Evidence(make_state("stalled", cluster=make_cluster(1)), probes={"etcd-01": probe})
 
 
 def block_third(error: EtcdFlowsError) -> Evidence:
@@ -169,6 +178,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "client-port-blocked": probe_third("stalled", process=OLD_PROCESS, loopback_port="serves", client_port="none"),
     "peers-refuse": observe("runs, runs, stalled", handshakes=(Handshake("etcd-03", "etcd-01", "refused", "bad"),)),
     "member-busy": probe_third("stalled", process=replace(OLD_PROCESS, age_seconds=4)),
+    "log-behind-database": probe_single_member(has_leader=True),
     "member-silent": probe_third("stalled", process=OLD_PROCESS),
     "no-leader": ask_client_ports("0"),
     "member-corrupt": observe("runs, runs, corrupt"),
@@ -284,6 +294,33 @@ def test_a_corrupt_alarm_is_not_healthy_because_of_a_learner_that_is_not_in_the_
 @pytest.mark.parametrize("damage", [{"database_header": b"garbage"}, {"is_log_header_damaged": True}])
 def test_damage_in_the_files_is_seen_without_a_start(damage: dict[str, Any]) -> None:
     assert diagnose(change_data_dirs("runs, runs, stopped", {}, {}, damage)).diagnosis == "member-without-data"
+
+
+@pytest.mark.parametrize("metrics", [{"has_leader": False}, {"has_leader": True, "is_applying": True}])
+def test_a_single_member_that_lacks_votes_or_replays_its_log_is_not_restored(metrics: dict[str, bool]) -> None:
+    assert diagnose(probe_single_member(**metrics)).diagnosis == "member-silent"
+
+
+@pytest.mark.parametrize(
+    ("failure", "damage", "has_log", "options"),
+    [
+        ("discovery failed: walpb: crc mismatch", {}, True, "--accept no-checksum "),
+        ("", {"is_log_header_damaged": True}, True, "--accept no-checksum "),
+        ("", {}, False, "--accept no-checksum "),
+        ("invalid database", {}, True, ""),
+        ("discovery failed: walpb: crc mismatch", {"database_header": b"garbage"}, True, ""),
+    ],
+)
+def test_a_database_without_a_checksum_is_accepted_only_if_its_log_alone_is_unusable(
+    failure: str, damage: dict[str, Any], has_log: bool, options: str
+) -> None:
+    state = make_state("damaged", cluster=make_cluster(1))
+    facts = state.facts["etcd-01"]
+    data_dir = replace(facts.data_dir, all=(replace(facts.data_dir.all[0], log=has_log),), **damage)
+    service = replace(facts.service, failure=failure, rejects_data=bool(failure))
+    state = build_cluster_state(state.cluster, {"etcd-01": replace(facts, data_dir=data_dir, service=service)})
+    advice = diagnose(Evidence(state, backup=BACKUP))
+    assert str(advice.command) == f"etcd-flows disaster-restore prod-a {options}--plan"
 
 
 def test_a_changed_data_dir_is_advised_the_value_that_it_had() -> None:

@@ -54,6 +54,12 @@ def test_slow_disks_networks_and_watchers_are_reported_with_a_remedy(vitals: Mem
     assert all(finding.remedy for finding in findings if finding.level != "ok")
 
 
+@pytest.mark.parametrize(("applied", "is_applying"), [(8, True), (9, False)])
+def test_a_member_is_applying_until_it_has_reached_its_commit(applied: int, is_applying: bool) -> None:
+    text = f"etcd_server_proposals_applied_total {applied}\netcd_server_proposals_committed_total 9\n"
+    assert parse_member_metrics("etcd-01", text).is_applying is is_applying
+
+
 def test_what_was_not_measured_is_not_called_fast_enough() -> None:
     (finding,) = member_metrics_findings(specs.make_cluster(), {"etcd-01": MemberMetrics(0.004, None, 0, 0, 0)})
     assert "disks: fast enough, network: too few samples" in str(finding.text)

@@ -116,6 +116,8 @@ CRC_MISMATCH = etcd_log_line("fatal", "discovery failed", error="walpb: crc mism
     ("lines", "is_rejected"),
     [
         ([CRC_MISMATCH], True),
+        ([etcd_log_line("fatal", "discovery failed", error="proto:\xa0cannot parse invalid wire-format data")], True),
+        ([etcd_log_line("fatal", "discovery failed", error="proto: Record: illegal tag 0 (wire type 0)")], True),
         (["panic: freepages: failed to get all reachable pages"], True),
         ([etcd_log_line("panic", "tocommit(40) is out of range [lastIndex(9)]")], True),
         ([CRC_MISMATCH, "Starting etcd"], True),
