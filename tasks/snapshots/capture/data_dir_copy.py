@@ -184,7 +184,7 @@ def copy_last_log_files(listing: DataDirListing, target: Path, shell: Shell, ind
     etcd may run meanwhile: it only appends to its log, and each record has a checksum.
     """
     paths = select_log_files_since((Path(file.path) for file in listing.files), index)
-    return [_copy_file(listing, str(path), target, shell) for path in paths]
+    return [_copy_file(listing, str(path), target, shell, verify=False) for path in paths]
 
 
 def _copy_database(listing: DataDirListing, path: str, target: Path, shell: Shell | None) -> Path:
@@ -198,13 +198,13 @@ def _copy_database(listing: DataDirListing, path: str, target: Path, shell: Shel
     return _copy_file(listing, path, target, shell)
 
 
-def _copy_file(listing: DataDirListing, path: str, target: Path, shell: Shell | None) -> Path:
+def _copy_file(listing: DataDirListing, path: str, target: Path, shell: Shell | None, *, verify: bool = True) -> Path:
     source, target_path = f"{listing.directory}/{path}", _prepare_target_path(target, path)
     if shell is None:
         shutil.copyfile(source, target_path)
     else:
         with target_path.open("wb") as output:
-            output.writelines(pull_file(shell, source))
+            output.writelines(pull_file(shell, source, verify=verify))
     return target_path
 
 

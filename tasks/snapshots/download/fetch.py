@@ -229,34 +229,34 @@ class VerifyingSnapshotReader:
         self._manifest = manifest
         self._store = store
         self._meter = meter
-        self._hasher = hashlib.sha256()
+        self._hasher = SnapshotHasher()
         self._read_bytes = 0
         self._chunks = store.read(manifest.object)
 
     def __iter__(self) -> Iterator[bytes]:
         for chunk in self._chunks:
-            self._hasher.update(chunk)
+            self._hasher.feed(chunk)
             self._read_bytes += len(chunk)
             self._meter.update(self._read_bytes, self._manifest.object_bytes)
             yield chunk
 
-    def check_against_manifest(self) -> None:
-        """Read the rest, and compare all bytes with the manifest.
+    def check_against_manifest(self) -> DatabaseDigest:
+        """Read the rest, and compare all bytes with the manifest; returns their digest.
 
         Raises:
             StoreCorrupt: They differ.
         """
         for _ in self:
             pass
-        manifest = self._manifest
-        if (self._read_bytes, self._hasher.hexdigest()) == (manifest.object_bytes, manifest.object_sha256):
-            return
+        manifest, digest = self._manifest, self._hasher.finish()
+        if (digest.bytes, digest.sha256) == (manifest.object_bytes, manifest.object_sha256):
+            return digest
         damage = "truncated" if self._read_bytes < manifest.object_bytes else "longer than the original"
         if self._read_bytes == manifest.object_bytes:
             damage = "modified, by a failing disk or on purpose"
         raise StoreCorrupt(
             f"the data in {self._store.name} is {damage}: {self._read_bytes} bytes with SHA-256 "
-            f"{self._hasher.hexdigest()[:12]}..., expected {manifest.object_bytes} bytes with "
+            f"{digest.sha256[:12]}..., expected {manifest.object_bytes} bytes with "
             f"{manifest.object_sha256[:12]}...",
             state="this copy of the snapshot is unusable",
             remedy="use another snapshot, or this one from another store; verify the others in this store",
@@ -280,36 +280,44 @@ def _decode_into_file(
             half of the time.
     """
     reader = VerifyingSnapshotReader(manifest, store, meter)
+    is_stored_as_it_is = (manifest.compression, manifest.encryption) == ("none", "none")  # then one hash is both
     hasher, written_bytes = SnapshotHasher(), 0
-    hash_thread = ContextThreadPool(1, thread_name_prefix="hash")  # hashes a chunk while the next one is decoded
-    hashing: Future[None] | None = None
+    helper_thread = ContextThreadPool(1, thread_name_prefix="fetch")  # takes a chunk while the next one is decoded
+    pending: Future[None] | None = None
 
     def write(chunk: bytes) -> None:
-        nonlocal written_bytes, hashing
+        with _translate_disk_errors(Path(file.name)):
+            file.write(chunk)
+            write_back_early(file, len(chunk))
+
+    def take_chunk(chunk: bytes) -> None:
+        nonlocal written_bytes, pending
         written_bytes += len(chunk)
         if written_bytes > manifest.db_bytes:
             raise SnapshotDamaged(
                 f"{manifest.id} decompresses to more than the {manifest.db_bytes} bytes captured",
                 remedy=Message("use another copy (", Options("--store"), ") or another snapshot"),
             )
-        if hashing:
-            hashing.result()
-        if hashed:
-            hashing = hash_thread.submit(hasher.feed, chunk)
-        with _translate_disk_errors(Path(file.name)):
-            file.write(chunk)
-            write_back_early(file, len(chunk))
+        if pending:
+            pending.result()
+        if is_stored_as_it_is or not hashed:
+            pending = helper_thread.submit(write, chunk)
+        else:
+            pending = helper_thread.submit(hasher.feed, chunk)
+            write(chunk)
 
     try:
-        with hash_thread:
-            decode_snapshot_stream(reader, manifest.compression, manifest.encryption, keys, write)
+        with helper_thread:
+            decode_snapshot_stream(reader, manifest.compression, manifest.encryption, keys, take_chunk)
+        if pending:
+            pending.result()
     except SnapshotError as error:
         reader.check_against_manifest()  # if the stored bytes were changed, this error explains more
         raise _decoding_error(error, manifest, store) from error
-    reader.check_against_manifest()
-    if hashing:
-        hashing.result()
-    if hashed:
+    stored_digest = reader.check_against_manifest()
+    if is_stored_as_it_is:
+        digest = stored_digest
+    elif hashed:
         digest = hasher.finish()
     else:
         digest = DatabaseDigest(written_bytes, manifest.db_sha256, has_trailer=True, trailer_matches=True)
