@@ -5,6 +5,8 @@ It is verified on the worker before any host is changed.
 
 from __future__ import annotations
 
+import os
+import shutil
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -40,7 +42,7 @@ from tasks.snapshots.catalog.repository import (
     open_cluster_stores,
 )
 from tasks.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
-from tasks.snapshots.database.contents import read_database_contents
+from tasks.snapshots.database.contents import check_local_disk_space, read_database_contents
 from tasks.snapshots.download.fetch import download_snapshot
 from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.format.manifest import ManifestMember
@@ -83,11 +85,24 @@ def fetch_source(
         SnapshotError, StoreCorrupt: It is damaged in all stores; the error names the backup before it.
     """
     if choice.file:
-        return add_store_contents(cluster, read_source_file(cluster, Path(choice.file)))
+        return add_store_contents(cluster, read_source_file(cluster, _copy_named_file(Path(choice.file), scratch)))
     with open_repository_with_pending_changes(cluster, choice.store) as repository:
         repository.check_any_store_readable()
         repository, entry = _select_snapshot(repository, choice, accept, uuid)
         return _fetch_any_copy(repository, entry, choice, scratch, marks_damage=marks_damage)
+
+
+def _copy_named_file(path: Path, scratch: Path) -> Path:
+    """The operator's file may be replaced while the restore runs, so a private copy is verified and used."""
+    target = scratch / path.name
+    try:
+        check_local_disk_space(scratch, path.stat().st_size)
+        shutil.copyfile(path, target)
+        os.utime(target, (path.stat().st_atime, path.stat().st_mtime))
+    except OSError as error:
+        remedy = "correct the path or the file's permissions"
+        raise InputError(f"{path} can't be read: {error.strerror or error}", remedy=remedy) from error
+    return target
 
 
 def _fetch_any_copy(

@@ -46,7 +46,7 @@ def prepare_snapshot_file(
         )
     deleted = sum(len(lease.keys) for lease in changes.revoke)
     emit("detail", "preparing the snapshot for the restore" + ", without its history" * compacted)
-    # The operator's file, and a member's data that is still to be stored, are in other directories.
+    # A member's data, which is still to be stored as it is, has a directory of its own.
     target = source.path if source.path.parent == scratch else scratch / "prepared.db"
     edited = write_edited_snapshot(source.path, target, changes)
     revision = changes.revision if deleted else contents.last_record

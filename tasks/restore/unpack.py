@@ -47,9 +47,7 @@ class PushSnapshot:
         shell.run(base_data_dir_script(host, user), what=what)
         values = shell_assignments(base=host.paths.data_dir, needed=str(self.data.required_disk_bytes), file=file)
         owner_shell.run(values + _CHECK_FREE_SPACE_SCRIPT, what=what)
-        # The operator's own file may have been replaced since it was checked, by one whose checksum is also valid.
-        verify = self.data.source.is_file or not self.data.has_checksum
-        _push_snapshot(owner_shell, self.local, self.data, verify=verify)
+        _push_snapshot(owner_shell, self.local, self.data, verify=not self.data.has_checksum)
 
 
 def _push_snapshot(shell: Shell, local: Path, data: RestoredData, *, verify: bool) -> None:

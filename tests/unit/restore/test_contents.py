@@ -266,7 +266,7 @@ def test_keys_with_short_leases_are_left_out_of_a_copy(tmp_path: Path) -> None:
     assert files[0] == files[1], "a run that continues gives the other members the same data"
     after = read_database_contents(files[0].path)
     assert (after.revision, after.keys, after.leases) == (files[0].revision, files[0].keys, ()) == (4, 1, ())
-    assert db.read_bytes() == before, "the operator's file is only read"
+    assert db.read_bytes() == before, "a member's data is stored as it was read"
     assert prepare_snapshot_file(make_cluster(), fetched, "keep", scratch, names=NAMES).path == db
 
 

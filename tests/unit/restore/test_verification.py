@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from tasks.config.cluster import Cluster
-from tasks.errors import CommandFailed, EtcdFlowsError, HostError, Refused
+from tasks.errors import CommandFailed, EtcdFlowsError, Refused
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.plans.executor import run_phase
 from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, Step, make_plan
 from tasks.plans.phases import HostPhase
 from tasks.restore import verification
-from tasks.restore.model import RestoredData
+from tasks.restore.model import RestoredData, SnapshotChoice
 from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
 from tasks.restore.verification import CompareRevision
 from tasks.snapshots.database.bolt_file import BoltEditor
@@ -27,7 +27,7 @@ from tasks.snapshots.verify.temporary_member import TemporaryMemberFailed
 from tasks.ssh.shell import close_all_connections
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.restore.restores import make_restore, make_state
-from tests.support.restore.sources import SNAPSHOT, make_restored_data
+from tests.support.restore.sources import SNAPSHOT, fetch_choice, make_restored_data
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import make_changes
 from tests.support.snapshots.store_builder import NOW
@@ -96,12 +96,13 @@ def test_a_copy_that_a_power_cut_has_damaged_is_sent_again(context: RunContext, 
     assert not copy.parent.exists()
 
 
-def test_a_named_file_that_was_replaced_by_another_snapshot_is_refused(context: RunContext) -> None:
-    snapshot, data = prepare_snapshot(context, "file:latest.db")
-    snapshot.unlink()
-    append_checksum(create_empty_database(snapshot))
-    with pytest.raises(HostError, match="different SHA-256"):
-        apply(context, PushSnapshot(snapshot, data))
+def test_a_named_file_that_is_replaced_later_is_restored_as_it_was_verified(
+    context: RunContext, tmp_path: Path
+) -> None:
+    snapshot, data = prepare_snapshot(context, "file:db")
+    source = fetch_choice(context.cluster, SnapshotChoice(file=str(snapshot)), tmp_path / "scratch")
+    snapshot.write_bytes(b"another snapshot")
+    assert (source.name, append_checksum(source.path).sha256) == (data.source.name, data.sha256)
 
 
 def run_trial_start(cluster: Cluster, file: Path, **data_changes: Any) -> None:
