@@ -27,7 +27,13 @@ from tasks.releases.etcd_versions import (
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.scripts import load_script, shell_assignments
 from tasks.ssh.shell import Shell
-from tasks.timelines.host_timelines import get_timeline_in_use
+from tasks.timelines.host_timelines import (
+    find_prepared_data_dir,
+    get_data_dir_timeline,
+    get_state_file,
+    get_timeline_in_use,
+)
+from tasks.timelines.record import Timeline
 
 _DISK_RESERVE_BYTES = 16 << 20  # bytes left free on the disk with the programs
 _INSTALL_TIMEOUT_SECONDS = 600.0  # seconds for 25 MB, enough for connections down to 0.4 Mbit/s
@@ -127,7 +133,7 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
     too_old_minors = [
         parse_version(version)[:2]
         for name, version in version_by_host.items()
-        if version in supported_versions and is_too_old(facts[name])
+        if version in supported_versions and _needs_newer_version(facts[name])
     ]
     newer_versions = [
         version for version in supported_versions if all(parse_version(version)[:2] > minor for minor in too_old_minors)
@@ -193,6 +199,21 @@ def is_too_old(facts: HostFacts) -> bool:
     return bool(needed and minor_version_of(installed)) and parse_version(installed) < parse_version(f"{needed}.0")
 
 
+def _needs_newer_version(facts: HostFacts) -> bool:
+    """Like :func:`is_too_old`. Once a restore has held the member, its error is gone, but the prepared data shows it."""
+    state_file, timeline = get_state_file(facts), get_data_dir_timeline(find_prepared_data_dir(facts))
+    if state_file and state_file.held and timeline and plan_switch_to_version_of(timeline, facts):
+        return parse_version(facts.etcd_version or "0.0.0") < parse_version(timeline.version)
+    return is_too_old(facts)
+
+
+def plan_switch_to_version_of(timeline: Timeline, facts: HostFacts) -> Step | None:
+    """Plan to use the programs that a restore has installed for its data; None if they are current, or not there."""
+    if timeline.version not in facts.etcd_kept or timeline.version == facts.etcd_version:
+        return None
+    return Step(facts.host, "use", f"use the programs of etcd {timeline.version}", ActivateRelease(timeline.version))
+
+
 def installed_etcd_version(host: Host, facts: HostFacts) -> str | None:
     """The installed version, if the host has data, or programs installed by etcd-flows; else None."""
     receipt = parse_json_object(facts.file(install_receipt_path(host)).content)
@@ -238,7 +259,7 @@ def plan_install_etcd(
         replaces_data = replaces_data and minor_version_of(installed) in NEWEST_ETCD_VERSIONS
         is_older = replaces_data and parse_version(installed) < parse_version(expected_version)
         unreadable = not is_older or direct_upgrade_error(installed, expected_version)
-        needs_newer_version = is_older and is_too_old(facts)
+        needs_newer_version = is_older and _needs_newer_version(facts)
         must_be_upgrade = cluster.release.version_set and not needs_newer_version
         if not replaces_data or (must_be_upgrade and unreadable):
             return _version_mismatch_error(host, installed, expected_version, restores=is_older)

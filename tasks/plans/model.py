@@ -36,6 +36,7 @@ PhaseRole = Literal[
     "store-history",
     "store-safety-snapshot",
     "remove-old-data",
+    "switch-version",
 ]
 
 #: ``keys``: those that encrypt and sign a snapshot. ``store``: these, and a store for it. ``age-key``: to decrypt it.

@@ -6,11 +6,11 @@ It is verified on the worker before any host is changed.
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import chain
 from pathlib import Path
 
 from tasks.config.cluster import Cluster
@@ -22,6 +22,7 @@ from tasks.errors import (
     InputError,
     Refused,
     SnapshotDamaged,
+    SnapshotError,
     StoreCorrupt,
 )
 from tasks.install.download import fetch_worker_tools
@@ -34,7 +35,7 @@ from tasks.restore.model import SnapshotChoice
 from tasks.restore.pending_changes import open_repository_with_pending_changes
 from tasks.restore.source import OtherCopies, RestoreSource
 from tasks.run import current_run
-from tasks.snapshots.capture.importing import check_database_file
+from tasks.snapshots.capture.importing import check_database_file, read_file_pieces
 from tasks.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import (
@@ -94,14 +95,17 @@ def fetch_source(
 
 def _copy_named_file(path: Path, scratch: Path) -> Path:
     """The operator's file may be replaced while the restore runs, so a private copy is verified and used."""
-    target = scratch / path.name
+    target, pieces = scratch / path.name, read_file_pieces(path)
+    first_piece = next(pieces, b"")  # raises if it can't be read
     try:
-        check_local_disk_space(scratch, path.stat().st_size)
-        shutil.copyfile(path, target)
-        os.utime(target, (path.stat().st_atime, path.stat().st_mtime))
+        status = path.stat()
+        check_local_disk_space(scratch, status.st_size)
+        with target.open("wb") as file:
+            file.writelines(chain([first_piece], pieces))
+        os.utime(target, (status.st_atime, status.st_mtime))
     except OSError as error:
-        remedy = "correct the path or the file's permissions"
-        raise InputError(f"{path} can't be read: {error.strerror or error}", remedy=remedy) from error
+        remedy = f"free up disk space in {scratch.parent}, then run again"
+        raise SnapshotError(f"could not copy {path} to {scratch}: {error.strerror}", remedy=remedy) from error
     return target
 
 

@@ -73,7 +73,8 @@ def install_and_configure(restore: Restore) -> Phase:
         steps.append(plan_system_user(cluster, host, facts))
         steps.append(install if isinstance(install, Step) else None)
         steps += [step for step in restore.certificates.steps if step.host == host.name]
-        steps.append(plan_write_config(cluster, host, facts, replaces_data=True))
+        if not plan_version_switch(cluster, host, facts):  # otherwise, the settings come with the version
+            steps.append(plan_write_config(cluster, host, facts, replaces_data=True))
     return host_phase("install-etcd", "prepare the hosts", steps)
 
 
@@ -145,13 +146,18 @@ def check_no_newer_data(restore: Restore) -> Phase:
 
 
 def switch_versions(restore: Restore, hosts: Iterable[Host]) -> Phase:
-    """Make the cluster's version of etcd the current one on hosts that have another.
+    """Make the cluster's version of etcd the current one on hosts that have another, and write its settings.
 
     That follows the last rollback, which would start it on the previous data. It precedes the first switch of data,
     after which bootstrap-cluster may switch the other members.
     """
-    steps = (plan_version_switch(restore.cluster, host, restore.state.facts[host.name]) for host in hosts)
-    return host_phase("switch-version", f"switch to etcd {restore.cluster.release.version}", steps)
+    steps = list[Step | None]()
+    for host in hosts:
+        facts = restore.state.facts[host.name]
+        if switch := plan_version_switch(restore.cluster, host, facts):
+            steps += [plan_write_config(restore.cluster, host, facts, replaces_data=True), switch]
+    name = f"switch to etcd {restore.cluster.release.version}"
+    return host_phase("switch-version", name, steps, role="switch-version")
 
 
 def switch_and_start_member(restore: Restore, host: Host) -> Phase:

@@ -124,6 +124,9 @@ def finish_with_majority(restore: Restore) -> Recovery:
         except EtcdFlowsError as error:
             error.state = "the restored data may be in use; some members may not have been started"
             error.command = Command("bootstrap-cluster", cluster=context.cluster)
+            if error is failure.error and failure.phase.role == "switch-version":
+                error.state = "no member was switched to the restored data, and all are stopped"
+                error.command = Command("check-cluster", cluster=context.cluster)
             raise
 
     return Recovery(

@@ -14,6 +14,7 @@ from tasks.config.cluster import Host
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.install import unmanaged
+from tasks.install.binaries import plan_switch_to_version_of
 from tasks.install.data_dirs import CreateEmptyDataDir, RecordTimeline, WriteStateFile, build_state_file
 from tasks.install.removal import StopMember
 from tasks.plans.model import Phase, Step
@@ -74,6 +75,7 @@ def plan_data_dir_assignment(state: ClusterState, identity: ClusterIdentity) -> 
             summary = "stop etcd, which runs on previous data"
             stops.append(Step(rule_step.host.name, "stop", summary, StopMember(), destructive=True))
         elif rule_step.what in ("write the state file", "switch", "lift the hold"):
+            writes += _plan_missed_version_switch(state, rule_step)
             writes.append(_plan_state_file_write(state, rule_step))
     stop = host_phase("stop-member", "stop members that run on previous data", stops)
     assign = host_phase("assign-data", "assign the data directories to the members", writes)
@@ -167,6 +169,16 @@ def _uses_unrecorded_data(host: Host, facts: HostFacts) -> bool:
     paths_with_data = {directory.path for directory in facts.data_dir.all if directory.has_data}
     has_named_data = state_file is not None and state_file.data_dir in paths_with_data
     return facts.data_dir.has_wal or (facts.data_dir.has_data and not has_named_data)
+
+
+def _plan_missed_version_switch(state: ClusterState, rule_step: rules.TimelineStep) -> list[Step]:
+    """A host that has missed the end of a restore gets the version of the restored data together with that data."""
+    facts = state.facts[rule_step.host.name]
+    if rule_step.what != "switch" or state.cluster.is_externally_managed:
+        return []
+    _, timeline = _find_data_dir(facts, rule_step.then.runs)
+    step = plan_switch_to_version_of(timeline, facts)
+    return [step] if step else []
 
 
 def _plan_state_file_write(state: ClusterState, rule_step: rules.TimelineStep) -> Step:

@@ -101,6 +101,9 @@ def test_hosts_from_old_images_get_the_version_of_the_others_only_with_their_dat
     assert killed.code < 0, killed.output
     assert {read_current_version(host) for host in reset_hosts} == {OLD}
 
+    if flow == "disaster-restore":  # once they are held, no error of etcd shows that they are too old
+        killed = trio.product.run(flow, *options, program=(*KILLED_CLI, "start/*/use"))
+        assert killed.code < 0, killed.output
     killed = trio.product.run(flow, *options, program=(*KILLED_CLI, "done/*/use"))
     assert killed.code < 0, killed.output
     command = trio.product.run("check-cluster").json["command"]
@@ -122,3 +125,16 @@ def test_a_restore_that_is_rolled_back_starts_the_previous_version(trio: Running
     assert_healthy(trio.hosts)
     for host in trio.hosts:
         assert OLD in etcdctl(host, "endpoint status")
+
+
+def test_a_host_that_misses_the_switch_gets_the_version_with_the_restored_data(trio: RunningCluster) -> None:
+    trio.product.run_ok("snapshot-backup")
+    trio.update_etcd_settings(version=NEXT)
+    restore = ("disaster-restore", "--snapshot", "latest", "--accept", "other-version", "--confirm", "prod-a")
+    assert trio.product.run(*restore, program=(*KILLED_CLI, "done/etcd-01/switch")).code < 0
+    for program in ("etcd", "etcdctl", "etcdutl"):  # as if it had not responded
+        trio.hosts[2].exec(f"ln -sf etcd-v{OLD}/{program} /opt/bin/{program}")
+    assert read_current_version(trio.hosts[2]) == OLD
+    trio.product.run_printed_command(trio.product.run("check-cluster").json["command"])
+    assert_healthy(trio.hosts)
+    assert NEXT in etcdctl(trio.hosts[2], "endpoint status")
