@@ -200,7 +200,7 @@ def is_too_old(facts: HostFacts) -> bool:
 
 
 def _needs_newer_version(facts: HostFacts) -> bool:
-    """Like :func:`is_too_old`. Once a restore has held the member, its error is gone, but the prepared data shows it."""
+    """Like :func:`is_too_old`. Once a restore has held the member, only its prepared data shows that."""
     state_file, timeline = get_state_file(facts), get_data_dir_timeline(find_prepared_data_dir(facts))
     if state_file and state_file.held and timeline and plan_switch_to_version_of(timeline, facts):
         return parse_version(facts.etcd_version or "0.0.0") < parse_version(timeline.version)

@@ -112,6 +112,7 @@ def test_the_deletions_of_a_leader_that_was_cut_off_are_named_and_not_applied(
     """The others have elected a new leader, and have not accepted any write since."""
     product, hosts, prefix = cluster.product, cluster.hosts, f"cut-off-{witness}"
     write_keys(hosts[0], prefix, 3)
+    directory = data_dir(hosts[0])
     old_leader, others = log_without_commit(hosts, f"del {prefix}/ --prefix")
     old_leader.exec(KILL_AND_HOLD)
     start(others, others)
@@ -119,11 +120,11 @@ def test_the_deletions_of_a_leader_that_was_cut_off_are_named_and_not_applied(
         product.run("snapshot-backup")
     others[0].exec(KILL)
     if witness == "log":
-        others[0].exec(f"rm {data_dir(others[0])}/member/snap/db")
+        others[0].exec(f"rm {directory}/member/snap/db")
     for host in others if witness == "backup" else others[1:]:
         lose_data(host)
 
-    source = f"{old_leader.name}:{data_dir(old_leader)}"
+    source = f"{old_leader.name}:{directory}"
     changes = {f"delete-range {prefix}/"}
     if witness == "backup":
         assert list_changes(product.run_ok("disaster-restore", "--plan").json["loss"]) == ("overtaken", changes)
@@ -137,12 +138,13 @@ def test_logs_whose_databases_are_lost_are_not_called_damaged(cluster: RunningCl
     product, hosts = cluster.product, cluster.hosts
     product.run_ok("snapshot-backup")
     write_keys(hosts[0], "logged", 20)
+    directory = data_dir(hosts[0])
     for host in hosts:
-        host.exec(f"{KILL}; rm {data_dir(host)}/member/snap/db")
+        host.exec(f"{KILL}; rm {directory}/member/snap/db")
     hosts[0].exec(KILL_AND_HOLD)
     for host in hosts[1:]:  # etcd creates an empty database, and fails
         host.exec("systemctl start --no-block etcd")
-        host.exec(f"until [ -s {data_dir(host)}/member/snap/db ]; do sleep 0.1; done; sleep 1")
+        host.exec(f"until [ -s {directory}/member/snap/db ]; do sleep 0.1; done; sleep 1")
     loss = product.run_ok("disaster-restore", *CONFIRM).json["loss"]
     assert [copy["reason"] for copy in loss["unknown"]] == ["no-database"] * 3
     assert list_changes(loss) == ("no-database", {f"put logged/{number}" for number in range(1, 21)})
