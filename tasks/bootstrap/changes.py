@@ -14,7 +14,13 @@ from tasks.errors import Refused, raise_if_errors
 from tasks.etcd.quota import quota_too_low_errors
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps, unmanaged
-from tasks.install.binaries import installed_etcd_version, keeps_own_version, plan_install_etcd, with_member_version
+from tasks.install.binaries import (
+    installed_etcd_version,
+    keeps_own_version,
+    plan_install_etcd,
+    plan_switch_to_version_of,
+    with_member_version,
+)
 from tasks.messages import Command, Message
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
@@ -23,6 +29,7 @@ from tasks.releases.etcd_versions import version_features
 from tasks.shared_steps.first_timeline import ClusterIdentity, plan_data_dir_assignment
 from tasks.shared_steps.rolling import restart_downtime_notes, unintended_upgrade_errors, unlisted_quorum_risk_errors
 from tasks.timelines import rules
+from tasks.timelines.host_timelines import find_prepared_data_dir, get_data_dir_timeline
 
 
 @dataclass(frozen=True)
@@ -101,7 +108,7 @@ def diff_against_cluster_file(
     """
     cluster, facts = state.cluster, state.facts
     raise_if_errors(host_steps.bootstrap_errors(cluster, facts))
-    installs = list(_plan_installs(cluster, facts))
+    installs = list(_plan_installs(state))
     install_errors = [install for install in installs if isinstance(install, Refused)]
     quota_errors = quota_too_low_errors(cluster, facts, state.statuses)
     raise_if_errors([*install_errors, *unmanaged.mixed_cluster_errors(state.statuses), *quota_errors])
@@ -132,12 +139,17 @@ def diff_against_cluster_file(
     return changes
 
 
-def _plan_installs(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterable[Step | Refused | None]:
+def _plan_installs(state: ClusterState) -> Iterable[Step | Refused | None]:
     """Install etcd where it is missing; a member that has data keeps its version."""
+    cluster, number = state.cluster, state.current_timeline_number
     if cluster.is_externally_managed:
         return
     for host in cluster.hosts:
-        yield plan_install_etcd(with_member_version(cluster, host, facts[host.name]), host, facts[host.name])
+        facts = state.facts[host.name]
+        missed_timeline = get_data_dir_timeline(find_prepared_data_dir(facts, number)) if number else None
+        if missed_timeline and plan_switch_to_version_of(missed_timeline, facts):
+            continue  # it gets the programs of that restore together with its data
+        yield plan_install_etcd(with_member_version(cluster, host, facts), host, facts)
 
 
 def _version_notes(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[str | Message]:

@@ -135,6 +135,7 @@ def test_a_host_that_misses_the_switch_gets_the_version_with_the_restored_data(t
     for program in ("etcd", "etcdctl", "etcdutl"):  # as if it had not responded
         trio.hosts[2].exec(f"ln -sf etcd-v{OLD}/{program} /opt/bin/{program}")
     assert read_current_version(trio.hosts[2]) == OLD
-    trio.product.run_printed_command(trio.product.run("check-cluster").json["command"])
+    repair = trio.product.run_printed_command(trio.product.run("check-cluster").json["command"])
+    assert repair.code == 0, repair.output
     assert_healthy(trio.hosts)
     assert NEXT in etcdctl(trio.hosts[2], "endpoint status")
