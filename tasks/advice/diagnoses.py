@@ -406,7 +406,7 @@ _DATA = (
     Diagnosis(
         "no-usable-data",
         "All hosts respond, and all data on them is seen to be damaged, or is from before the last restore.",
-        "`disaster-restore`; with `--accept no-checksum` if only the logs are gone or damaged. "
+        "`disaster-restore`; it accepts a database without a checksum if only the logs are gone or damaged. "
         "As the last resort, `salvage` a database that is newer than the newest backup.",
         restore.advise_on_unusable_data,
     ),

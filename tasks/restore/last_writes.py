@@ -40,7 +40,7 @@ class LogPosition(NamedTuple):
     term: int
 
 
-class Obstacle(NamedTuple):
+class TailObstacle(NamedTuple):
     """Why a log is not applied, and the name of the copy that stands against it, if there is one."""
 
     kind: LogObstacle
@@ -57,26 +57,26 @@ def find_later_copy(data: DataCopy, copies: Iterable[DataCopy]) -> DataCopy | No
     return max(later_copies, key=lambda copy: (copy.revision, copy.raft_index), default=None)
 
 
-def find_obstacle(tail: LogTail, position: LogPosition, all_tails: Iterable[LogTail]) -> Obstacle | None:
+def find_obstacle(tail: LogTail, position: LogPosition, all_tails: Iterable[LogTail]) -> TailObstacle | None:
     """Return why a log can't be applied to data at a position, according to the logs; None if it can. Pure."""
     if not tail.applied_index:
-        return Obstacle("no-database")
+        return TailObstacle("no-database")
     entries = tail.log.entries
     last_entry = entries.get(position.last_index)
     if tail.applied_index != position.last_index and (last_entry is None or last_entry.term != position.term):
-        return Obstacle("other-data")
+        return TailObstacle("other-data")
     if not tail.log.has_all_entries_after(position.last_index):
-        return Obstacle("gap")
+        return TailObstacle("gap")
     for other in all_tails:
         for index, entry in other.log.entries.items():
             # Terms never decrease along a log, so an entry of an earlier term was replaced before it was committed.
             may_be_committed = index > position.last_index and entry.term >= position.term
             if may_be_committed and index in entries and entries[index].term != entry.term:
-                return Obstacle("other-entries", other.where)
+                return TailObstacle("other-entries", other.where)
     return None
 
 
-def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: Obstacle | None) -> list[LoggedWrites]:
+def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: TailObstacle | None) -> list[LoggedWrites]:
     """Return the writes of clients in a log that data at a position may lack, as one item; none if there are none.
 
     Raises:
@@ -94,7 +94,7 @@ def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: Obstacle 
     if not changes_by_index:
         return []
     if max(changes_by_index) <= position.last_index:
-        obstacle = Obstacle("overtaken")
+        obstacle = TailObstacle("overtaken")
     writes = LoggedWrites(
         tail.where,
         entries=frozenset((index, entries[index].term) for index in changes_by_index),
@@ -113,7 +113,7 @@ def get_log_position(source: RestoreSource) -> LogPosition:
 
 
 def apply_last_writes(
-    cluster: Cluster, source: RestoreSource, tails: Sequence[LogTail], obstacle: Obstacle | None, scratch: Path
+    cluster: Cluster, source: RestoreSource, tails: Sequence[LogTail], obstacle: TailObstacle | None, scratch: Path
 ) -> tuple[RestoreSource, list[LoggedWrites]]:
     """Apply the end of a log to a copy of the source, by the rules in the module's docstring.
 
@@ -128,7 +128,7 @@ def apply_last_writes(
         SnapshotError: This machine lacks disk space or memory.
     """
     position = get_log_position(source)
-    obstacles = dict[str, Obstacle | None]()
+    obstacles = dict[str, TailObstacle | None]()
     for tail in tails:
         if obstacle and tail.applied_index:
             obstacles[tail.where] = obstacle
@@ -142,7 +142,7 @@ def apply_last_writes(
             source = _replay_tail(cluster, source, longest, scratch / "with-last-writes.db")
         except (TemporaryMemberFailed, SnapshotDamaged) as error:  # such an entry may be what has crashed the members
             emit("warning", Message(f"the end of the log in {longest.where} can't be applied: ", error.message))
-            obstacles[longest.where] = Obstacle("replay-failed")
+            obstacles[longest.where] = TailObstacle("replay-failed")
     logged = list[LoggedWrites]()
     for tail in tails:
         if obstacles[tail.where] or tail is longest:

@@ -39,10 +39,10 @@ from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.hosts.facts import DataDir
 from tasks.hosts.static_pods import sort_kubernetes_versions
 from tasks.kubernetes.api_server import find_api_servers
-from tasks.messages import Message
+from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.output.progress import emit
 from tasks.parallel import in_thread, run_on_hosts
-from tasks.restore.last_writes import LogPosition, Obstacle, list_logged_writes
+from tasks.restore.last_writes import LogPosition, TailObstacle, list_logged_writes
 from tasks.restore.verification import read_database_revision
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.ssh.shell import open_shell
@@ -254,7 +254,8 @@ class _PreviousDataRun:
         for directory in group:
             copy = self.earlier.find(directory.name)
             if copy and copy.is_running and not copy.snapshot and copy.name in damaged_names:
-                self.errors.append(SnapshotDamaged(f"{directory.path} can't be read", host=directory.host))
+                remedy = Message("if that data is needed, see ", Command("salvage", "--help", cluster=NO_CLUSTER))
+                self.errors.append(SnapshotDamaged(f"{directory.path} can't be read", host=copy.host, remedy=remedy))
 
     def _list_stored_followers(self, members: Sequence[_ReadMember]) -> list[ComparedCopy]:
         """The members that were stored before the stop, and were equal to one of these, which has got further."""
@@ -370,7 +371,7 @@ class _PreviousDataRun:
         for member in history:
             tail = member.read_dir.tail
             if tail and tail.applied_index:
-                logged = list_logged_writes(tail, position, Obstacle("other-data"))
+                logged = list_logged_writes(tail, position, TailObstacle("other-data"))
                 self.logged += [writes for writes in logged if writes.may_be_lost]
 
 

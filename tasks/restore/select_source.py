@@ -38,7 +38,13 @@ from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.restore.fetch_source import add_store_contents, fetch_source, find_fallback, read_source_file
-from tasks.restore.last_writes import Obstacle, apply_last_writes, find_later_copy, get_log_position, list_logged_writes
+from tasks.restore.last_writes import (
+    TailObstacle,
+    apply_last_writes,
+    find_later_copy,
+    get_log_position,
+    list_logged_writes,
+)
 from tasks.restore.model import SnapshotChoice
 from tasks.restore.pending_changes import open_repository_with_pending_changes
 from tasks.restore.source import RestoreSource
@@ -189,9 +195,9 @@ def _add_last_writes(
     tails, unread_logs = survey.read_log_tails(data.cluster_id, source.contents.consistent_index)
     position = replace(data, revision=max(data.revision, source.revision))
     later_copy = find_later_copy(position, copies)
-    obstacle = Obstacle("later-data", later_copy.name) if later_copy else None
+    obstacle = TailObstacle("later-data", later_copy.name) if later_copy else None
     if source.has_stored_changes:  # they do not show which entries they are from
-        obstacle, tails = Obstacle("later-data", source.name), [tail for tail in tails if tail.applied_index]
+        obstacle, tails = TailObstacle("later-data", source.name), [tail for tail in tails if tail.applied_index]
     source, logged = apply_last_writes(survey.state.cluster, source, tails, obstacle, survey.reader.scratch)
     read_dirs = tuple(filter(None, survey.copies.read_dirs.values()))
     others = replace(source.others, read_dirs=read_dirs, logged=tuple(logged), unread_logs=tuple(unread_logs))
@@ -228,7 +234,7 @@ def _complete_named_data(state: ClusterState, source: RestoreSource, data: DataC
     except EtcdFlowsError as error:  # data that is named must not depend on other hosts
         emit("warning", Message("the end of its write-ahead log is not applied: ", error.message))
     tails = [read_dir.tail for read_dir in source.others.read_dirs if read_dir.tail]
-    source, logged = apply_last_writes(state.cluster, source, tails, Obstacle("unread-copy"), scratch)
+    source, logged = apply_last_writes(state.cluster, source, tails, TailObstacle("unread-copy"), scratch)
     unread_logs = () if tails else (UnreadCopy(source.name, "log-not-read"),)
     return replace(source, others=replace(source.others, logged=tuple(logged), unread_logs=unread_logs))
 

@@ -158,7 +158,9 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
         "an unknown host is to excuse the loss of a snapshot's writes": partial(restore_the_survivor, source="backup"),
         "another write of a log is named": partial(restore_after_a_crash, loss=name_logged("etcd-01/000001")),
         "the last write before a crash is left out": partial(restore_after_a_crash, loss=NOTHING_LOST),
-        "nothing is lost, according to databases without logs": partial(restore_after_a_crash, has_logs=False),
+        "nothing is lost, according to databases without logs": partial(
+            restore_after_a_crash, has_logs=False, loss=NOTHING_LOST
+        ),
     },
     Rule.LOSS_STORED: {
         "nothing stores the last writes after a kill": partial(finish_killed_rollback, loss=None),

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
 RESTORE = ("disaster-restore", "--snapshot", "latest", "--confirm", "demo", "--again")
 PLANNING = [{"inspect cluster"}, {"check preconditions"}, {"fetch snapshot"}, {"prepare restore"}, {"recheck plan"}]
-PREPARATION = [{"safety snapshot"}, {"trial start", *(f"copy data {name}" for name in NAMES)}]
+PREPARATION = [{"check storage"}, {"trial start", *(f"copy data {name}" for name in NAMES)}]
 
 
 @pytest.fixture(scope="module")

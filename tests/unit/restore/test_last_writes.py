@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.restore.last_writes import LogPosition, Obstacle, find_obstacle
+from tasks.restore.last_writes import LogPosition, TailObstacle, find_obstacle
 from tasks.snapshots.replay.log_tail import LogTail
 from tasks.snapshots.replay.member_log import LogEntry, MemberLog
 
@@ -22,14 +22,14 @@ def make_tail(applied_index: int, terms: str, where: str = "a") -> LogTail:
 CASES = {
     "it continues the data": (make_tail(10, "2222"), [], None),
     "its member is behind, and has logged the last entry of the data": (make_tail(9, "2222"), [], None),
-    "its member is behind, and has logged another entry there": (make_tail(9, "1111"), [], Obstacle("other-data")),
-    "it has a gap": (make_tail(10, "22-2"), [], Obstacle("gap")),
-    "its database is lost": (make_tail(0, "2222"), [], Obstacle("no-database")),
+    "its member is behind, and has logged another entry there": (make_tail(9, "1111"), [], TailObstacle("other-data")),
+    "it has a gap": (make_tail(10, "22-2"), [], TailObstacle("gap")),
+    "its database is lost": (make_tail(0, "2222"), [], TailObstacle("no-database")),
     "another log has a part of it": (make_tail(10, "2222"), [make_tail(10, "222", "b")], None),
     "a later leader has replaced it": (
         make_tail(10, "2222"),
         [make_tail(10, "223", "b")],
-        Obstacle("other-entries", "b"),
+        TailObstacle("other-entries", "b"),
     ),
     "an earlier leader had other entries": (make_tail(10, "2222"), [make_tail(9, "1111", "b")], None),
 }
@@ -37,6 +37,6 @@ CASES = {
 
 @pytest.mark.parametrize(("tail", "others", "obstacle"), CASES.values(), ids=CASES)
 def test_a_log_is_applied_only_if_raft_could_commit_it(
-    tail: LogTail, others: list[LogTail], obstacle: Obstacle | None
+    tail: LogTail, others: list[LogTail], obstacle: TailObstacle | None
 ) -> None:
     assert find_obstacle(tail, POSITION, [tail, *others]) == obstacle

@@ -39,6 +39,7 @@ from tests.support.restore.restores import RESTORED_TIMELINE, make_restore, make
 ALL = "etcd-01 etcd-02 etcd-03"
 STOP = "-- on failure: the run stops; no member was stopped"
 ROLL_BACK = "-- on failure: the members are started on their previous data"
+ROLL_BACK_SOME = "-- on failure: the members that have previous data are started on it"
 FINISH = "-- on failure: the restore is finished without hosts that have stopped responding, if they are a minority"
 FAIL_LATER = "-- on failure: the run continues, and then fails; the previous data stays on the hosts"
 WARN = "-- on failure: the run continues with a warning"
@@ -70,7 +71,10 @@ def test_hosts_get_another_version_after_the_last_rollback_and_before_any_gets_t
     state = make_state("runs", "runs", "new")
     plan = plan_restore(make_restore(replace(state, cluster=state.cluster.with_version("3.7.4"))))
     outline = outline_plan(plan)
-    assert outline[outline.index(ROLL_BACK) + 1 :][:2] == ["switch-version etcd-01 etcd-02", "start-member etcd-01"]
+    assert outline[outline.index(f"{ROLL_BACK_SOME}: etcd-01, etcd-02") + 1 :][:2] == [
+        "switch-version etcd-01 etcd-02",
+        "start-member etcd-01",
+    ]
     assert [step.action.activate for step in plan.steps if isinstance(step.action, InstallRelease)] == [
         False,
         False,
@@ -91,7 +95,7 @@ def test_the_newest_data_is_compared_with_the_member_that_ran_until_it_was_stopp
         STOP,
         "stop-member etcd-01 etcd-02",
         "check-revision etcd-02",
-        "-- on failure: the members that have previous data are started on it: etcd-02",
+        f"{ROLL_BACK_SOME}: etcd-02",
         "start-member etcd-01",
         "start-member etcd-02",
         "start-member etcd-03",

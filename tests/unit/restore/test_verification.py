@@ -96,9 +96,9 @@ def test_a_copy_that_a_power_cut_has_damaged_is_sent_again(context: RunContext, 
     assert not copy.parent.exists()
 
 
-def test_a_named_file_is_restored_as_it_was_verified(context: RunContext, tmp_path: Path) -> None:
+def test_a_named_file_is_restored_as_it_was_verified(context: RunContext, cluster: Cluster, tmp_path: Path) -> None:
     snapshot, data = prepare_snapshot(context, "file:db")
-    source = fetch_choice(context.cluster, SnapshotChoice(file=str(snapshot)), tmp_path / "scratch")
+    source = fetch_choice(cluster, SnapshotChoice(file=str(snapshot)), tmp_path / "scratch")
     snapshot.write_bytes(b"another snapshot")
     assert (source.name, append_checksum(source.path).sha256) == (data.source.name, data.sha256)
 
