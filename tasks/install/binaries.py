@@ -74,9 +74,9 @@ class ActivateRelease(PlainAction):
         shell.run(script, what=f"switching to the programs of etcd {self.version}")
 
 
-def plan_activate_release(host: Host, version: str) -> Step:
+def plan_activate_release(host_name: str, version: str) -> Step:
     """The step that makes an installed version the one that the member starts next."""
-    return Step(host.name, "use", f"use the programs of etcd {version}", ActivateRelease(version))
+    return Step(host_name, "use", f"use the programs of etcd {version}", ActivateRelease(version))
 
 
 def version_dir(host: Host, version: str) -> str:
@@ -211,7 +211,7 @@ def plan_switch_to_version_of(timeline: Timeline, facts: HostFacts) -> Step | No
     """Plan to use the programs that a restore has installed for its data; None if they are current, or not there."""
     if timeline.version not in facts.etcd_kept or timeline.version == facts.etcd_version:
         return None
-    return Step(facts.host, "use", f"use the programs of etcd {timeline.version}", ActivateRelease(timeline.version))
+    return plan_activate_release(facts.host, timeline.version)
 
 
 def installed_etcd_version(host: Host, facts: HostFacts) -> str | None:
@@ -282,7 +282,7 @@ def plan_version_switch(cluster: Cluster, host: Host, facts: HostFacts) -> Step 
     runs_our_programs = get_host_kind(host).permits_setup_changes
     if not runs_our_programs or facts.data_dir.kind != "etcd" or installed_etcd_version(host, facts) in (None, version):
         return None
-    return plan_activate_release(host, version)
+    return plan_activate_release(host.name, version)
 
 
 def _version_mismatch_error(host: Host, installed: str, expected_version: str, *, restores: bool) -> Refused:

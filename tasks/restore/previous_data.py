@@ -219,7 +219,7 @@ def store_source(restore: Restore, context: RunContext) -> None:
         elif source.unstored:
             kind: SnapshotKind = "safety" if source.unstored.has_whole_log else "imported"
             with restore_scratch_dir(cluster) as scratch:
-                reader = DataDirReader(cluster, state.facts, scratch, reason)
+                reader = DataDirReader(cluster, state.facts, scratch, reason, kubernetes_versions=versions)
                 context.outcome.source_snapshot = reader.store_as_snapshot(source.unstored, kind, superseded_by=number)
     except (StoreError, InputError, PkiError) as error:
         emit("warning", Message("the data is restored without being stored as a snapshot first: ", error.message))

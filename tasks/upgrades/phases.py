@@ -99,7 +99,7 @@ def plan_prepared_restart_cleanup(
         if host_facts.etcd_version == version:
             continue
         if version in host_facts.etcd_kept:
-            steps.append(plan_activate_release(host, version))
+            steps.append(plan_activate_release(host.name, version))
         else:
             steps.append(_plan_install_release(host, version, host_facts, activate=True))
         steps.append(host_steps.plan_write_config(cluster.with_version(version), host, host_facts))
@@ -185,7 +185,7 @@ def plan_restarts_with_new_version(change: VersionChange) -> list[Phase]:
     steps, undo_steps = dict[str, list[Step]](), dict[str, list[Step]]()
     for host in change.hosts_to_restart:
         host_facts, running_version = facts[host.name], change.running_versions[host.name]
-        steps[host.name] = [plan_activate_release(host, change.version)]
+        steps[host.name] = [plan_activate_release(host.name, change.version)]
         if write_config := host_steps.plan_write_config(cluster, host, host_facts):
             steps[host.name].append(write_config)
         steps[host.name].append(
@@ -193,7 +193,7 @@ def plan_restarts_with_new_version(change: VersionChange) -> list[Phase]:
         )
         undo_reason = f"etcd {change.version} did not become healthy"
         undo_steps[host.name] = [
-            plan_activate_release(host, running_version),
+            plan_activate_release(host.name, running_version),
             host_steps.plan_config_rollback(cluster, host, host_facts),
             host_steps.plan_restart_member(cluster, host, host_facts, (undo_reason,), rolled_back=True),
             host_steps.plan_readiness_check(cluster, host, host_facts, after_restart=True),

@@ -186,7 +186,7 @@ def _plan_member_version(cluster: Cluster, host: Host, facts: HostFacts) -> Phas
     version = cluster.release.version
     write_config = WriteConfig((), host_steps.desired_config_files(cluster, host, facts))
     steps = [
-        plan_activate_release(host, version),
+        plan_activate_release(host.name, version),
         Step(host.name, "config", f"write the settings for etcd {version}", write_config),
         host_steps.plan_restart_member(cluster, host, facts, ("it is not healthy",)),
         host_steps.plan_readiness_check(cluster, host),
