@@ -80,6 +80,7 @@ class Loss:
         not_compared: The copies of which the restored data is only assumed to have writes.
         kept_hosts: The members of which the restored data was verified to have all writes.
         has_later_writes: Whether the members may have accepted writes after they were compared.
+        has_open_files: Whether any member that runs still has its files, in which such writes outlast its stop.
         logged: The writes at the ends of the members' logs, restored or not.
         previous_data: The copy that undoes the restore; None if there is none, or if it is unknown which.
         to_store: The copies that the restore has yet to read and store, as ``HOST:PATH``; None once it has ended.
@@ -91,6 +92,7 @@ class Loss:
     unknown: tuple[UnknownCopy, ...]
     kept_hosts: tuple[str, ...]
     has_later_writes: bool
+    has_open_files: bool
     logged: tuple[LoggedWrites, ...]
     previous_data: ComparedCopy | None
     to_store: frozenset[str] | None
@@ -106,7 +108,13 @@ class Loss:
         return sum(len(lease.keys) for lease in self.origin.dropped_leases)
 
 
-def compute_loss(origin: RestoredOrigin, comparison: DataComparison, to_store: Collection[str] | None = None) -> Loss:
+def compute_loss(
+    origin: RestoredOrigin,
+    comparison: DataComparison,
+    to_store: Collection[str] | None = None,
+    *,
+    has_open_files: bool = True,
+) -> Loss:
     """Conclude what a restore loses; see :class:`Loss` for the arguments."""
     undone = _group_by_history([copy for copy in comparison.compared if copy.has_lost_writes], comparison)
     # A snapshot with lost writes stays in its store, and is named for those already.
@@ -126,6 +134,7 @@ def compute_loss(origin: RestoredOrigin, comparison: DataComparison, to_store: C
         unknown=tuple(unknown),
         kept_hosts=tuple(sorted(_list_compared_hosts(comparison) - doubtful_hosts)),
         has_later_writes=comparison.has_later_writes,
+        has_open_files=has_open_files,
         logged=tuple(_drop_repeated_writes(comparison.logged)),
         previous_data=_select_previous_data(origin, comparison),
         to_store=None if to_store is None else frozenset(to_store),

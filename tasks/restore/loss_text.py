@@ -59,6 +59,8 @@ def describe_loss(loss: Loss, *, with_revisions: bool = False) -> list[LossLine]
     if loss.dropped_key_count:
         leased_keys = describe_leased_keys(loss.origin.dropped_leases)
         lines.append(("lost", f"keys with a lease, which clients have to create again: {leased_keys}"))
+    if loss.is_planned and loss.has_later_writes and not loss.has_open_files:
+        lines.append(("lost", "whatever clients write from now on; the members' files were deleted or replaced"))
     lines += [("lost", text) for text in _describe_kept_writes(loss)]
     lines += [("log", _describe_logged_writes(writes)) for writes in loss.logged]
     if not is_all_data_gone or loss.origin.time is None:
@@ -78,7 +80,7 @@ def _is_all_data_gone(loss: Loss) -> bool:
 
 
 def _describe_undone_writes(loss: Loss, with_revisions: bool) -> Iterator[str]:
-    will_have_later_writes = loss.is_planned and loss.has_later_writes
+    will_have_later_writes = loss.is_planned and loss.has_later_writes and loss.has_open_files
     for history in loss.undone:
         text = _describe_writes(history, loss, with_revisions)
         if will_have_later_writes and loss.undone == (history,) and history.is_on_all_members:

@@ -125,7 +125,9 @@ def compute_planned_loss(restore: Restore) -> Loss:
     names = {directory.name for directory in list_data_dirs_to_store(restore)}
     names |= {copy.name for copy in list_members_without_files(restore)}
     names |= {name for name, new_name in restore.moved_dirs.items() if new_name in names}
-    return compute_loss(_describe_origin(restore, restore.data.source.name, ""), restore.source_comparison, names)
+    origin, state = _describe_origin(restore, restore.data.source.name, ""), restore.state
+    has_open_files = any(state.facts[name].data_dir.is_open for name in state.views)
+    return compute_loss(origin, restore.source_comparison, names, has_open_files=has_open_files)
 
 
 def compute_final_loss(restore: Restore, outcome: Outcome) -> Loss:

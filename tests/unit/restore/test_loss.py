@@ -169,6 +169,13 @@ def test_a_plan_never_says_that_nothing_is_lost_while_clients_can_write() -> Non
     ]
 
 
+def test_a_plan_promises_no_snapshot_of_later_writes_if_no_member_has_its_files() -> None:
+    loss = compute_loss(ORIGIN, compare(member("a"), has_later_writes=True), {"a:/data"}, has_open_files=False)
+    assert describe_loss(loss) == [
+        ("lost", "whatever clients write from now on; the members' files were deleted or replaced")
+    ]
+
+
 def test_a_plan_promises_a_snapshot_only_for_the_directories_that_it_stores() -> None:
     copies = (member(host, 15, history=host, is_assumed=True) for host in "ab")
     comparison = compare(*copies, unread=(UnreadCopy("c:/data", "not-read"), UnreadCopy("c:/other", "not-read")))
