@@ -17,7 +17,7 @@ import time
 from flows.declarations.backups import ContinuousBackup
 from flows.reports.continuous_backup import ContinuousBackupReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.backup.continuous import ChangeRecorder, merge_changes, renew_base_snapshot, store_changes
+from tasks.backup.continuous import ChangeRecorder, pack_changes, renew_base_snapshot, store_changes
 from tasks.config.cluster import Cluster
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 
@@ -30,6 +30,6 @@ def continuous_backup(cluster: Cluster, options: ContinuousBackup) -> Continuous
     with hold_local_command_lock(cluster_state_dir(cluster), "continuous-backup", run_seconds):
         recorder = ChangeRecorder(cluster, deadline)
         store_changes(recorder)  # until the deadline; it takes a snapshot whenever there is none to continue from
-    damage = merge_changes(recorder.cluster)
+    damage = pack_changes(recorder.cluster)
     renew_base_snapshot(recorder, damage)
     return ContinuousBackupReport.from_status(recorder.status)

@@ -8,12 +8,13 @@ from datetime import UTC, datetime
 
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.config.cluster import Cluster
-from tasks.copies.latest import select_newest_backup, stale_backup_error
+from tasks.copies.latest import select_newest_backup
 from tasks.copies.stored_copies import list_stored_copies
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.install.identity import find_cluster_uuid
 from tasks.snapshots.catalog.find import check_nothing_newer_deleted, no_snapshot_error
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.newer_data import newer_data_errors
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 
 
@@ -77,7 +78,5 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
 
 def _find_unreadable_data(repository: SnapshotRepository, newest: CatalogEntry) -> tuple[EtcdFlowsError, ...]:
     """Return the errors about data that may be newer than this backup, and can't be used here."""
-    if store_error := repository.unavailable_store_error:
-        return store_error.causes
-    stale_error = stale_backup_error(repository.catalogs, newest)
-    return (stale_error,) if stale_error else ()
+    store_error = repository.unavailable_store_error
+    return (*(store_error.causes if store_error else ()), *newer_data_errors(repository.catalogs, newest))

@@ -14,6 +14,7 @@ from tasks.errors import EtcdFlowsError, join_remedies
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_size
+from tasks.snapshots.catalog.newer_data import UnusableNewerData
 
 CHOOSE_DATA_STEP = NextStep("choose", "Choose the data to keep")
 _JOIN_FLOWS = frozenset({"add-member", "replace-member"})
@@ -99,6 +100,8 @@ def require_store(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str
         purpose: Why the store is needed; it follows the word "since".
     """
     task = f"Bring the store back, since {purpose}" if purpose else "Bring the store back"
+    if all(isinstance(error, UnusableNewerData) for error in errors):
+        task = "Make the newer data in the store usable, if you can"
     remedies = join_remedies(errors)
     step = NextStep("store", Message(f"{task}: ", remedies) if remedies else task)
     return advice.with_details(*(error.message for error in errors)).with_steps(step)

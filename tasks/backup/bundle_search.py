@@ -8,8 +8,8 @@ from tasks.copies.latest import find_snapshot
 from tasks.copies.stored_copies import list_stored_copies
 from tasks.errors import InputError, Refused
 from tasks.messages import Message, Options
-from tasks.snapshots.catalog.find import find_newer_ignored_manifest
 from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.catalog.newer_data import list_newer_ignored_manifests
 from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, open_first_bundle
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import DecryptionKeys
@@ -38,7 +38,8 @@ def find_recovery_bundle(
     candidates = inventory.heads or inventory.outvoted
     is_ambiguous = selector == "latest" and bool(candidates) and len(inventory.heads) != 1
     selected = find_snapshot(repository.catalogs, candidates[0].name if is_ambiguous else selector)
-    if selector == "latest" and (newer := find_newer_ignored_manifest(repository.catalogs, selected)):
+    if selector == "latest" and (ignored := list_newer_ignored_manifests(repository.catalogs, selected)):
+        newer = ignored[0]
         raise Refused(
             Message(f"{newer.id} in {newer.store} is newer than {selected.id}, but can't be used: ", newer.reason),
             state="nothing was written. The cluster file and the CA may have changed between these snapshots",

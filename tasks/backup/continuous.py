@@ -1,6 +1,6 @@
 """One run of a continuous backup: follow a member, store its changes, and recover from errors and gaps.
 
-Watching, resuming and merging are in :mod:`tasks.backup.segment_writer`.
+Watching and resuming are in :mod:`tasks.backup.segment_writer`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ from typing import NamedTuple
 
 from tasks.backup.earlier_backups import warn_if_backup_lacks_data
 from tasks.backup.pruning import apply_retention
+from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
 from tasks.backup.segment_writer import (
     ChangeWatcher,
     HistoryReplaced,
     RestoredExternally,
     ResumePoint,
-    SegmentMergeResult,
     find_outdated_base_snapshot,
     find_resume_point,
-    merge_and_verify_segments,
 )
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.locking import capture_lock
@@ -68,7 +67,7 @@ from tasks.snapshots.catalog.segments import (
     short_signer_id,
     upload_segment_backlog,
 )
-from tasks.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
+from tasks.snapshots.format.age_keys import load_encryption_keys
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.snapshots.format.signing import (
     SigningKey,
@@ -94,6 +93,8 @@ CHANGES_LATE_SECONDS = 300.0
 #: The same while stores are still getting earlier changes, as the alert EtcdChangesNotStored.
 BACKLOG_LATE_SECONDS = 900.0
 _RETRY_PAUSE_SECONDS = 2.0
+#: Seconds for which a run packs the segments of one store, so that it has ended before the next run gets to them.
+_PACKING_SECONDS = 900.0
 
 
 @dataclass
@@ -463,24 +464,23 @@ def store_changes(recorder: ChangeRecorder) -> None:
     recorder.record_until_deadline()
 
 
-@task("merge-changes")
-def merge_changes(cluster: Cluster) -> str:
-    """Merge the segments of past hours in each store; the next run repeats what fails.
+@task("pack-changes")
+def pack_changes(cluster: Cluster) -> str:
+    """Pack the segments of past hours in each store; the next run repeats what fails.
 
     Returns:
         Which stored changes can't be restored; empty if all can.
     """
-    writer_keys = (load_encryption_keys(cluster.snapshots), ensure_signing_key(cluster))
-    damage = ""
+    signing_key, damage = ensure_signing_key(cluster), ""
     with open_repository(cluster) as repository:
         for catalog in repository.catalogs:
+            store, deadline = repository.stores[catalog.store], time.monotonic() + _PACKING_SECONDS
             try:
-                store, decryption_keys = repository.stores[catalog.store], load_decryption_keys(cluster.snapshots)
-                result = merge_and_verify_segments(store, catalog, datetime.now(UTC), writer_keys, decryption_keys)
+                result = pack_and_verify_segments(store, catalog, datetime.now(UTC), signing_key, deadline)
             except EtcdFlowsError as error:
-                result = SegmentMergeResult(problems=(error.message,))
-            if result.merged:
-                emit("info", f"{catalog.store}: {plural(result.merged, 'change file')} merged")
+                result = PackingResult(problems=(error.message,))
+            if result.packed:
+                emit("info", f"{catalog.store}: {plural(result.packed, 'change file')} packed")
             if result.problems:
                 emit("warning", Message(f"{catalog.store}: some stored changes can't be used: ", result.problems[0]))
             if result.damaged:
@@ -493,7 +493,7 @@ def renew_base_snapshot(recorder: ChangeRecorder, damage: str) -> None:
     """Take a snapshot if restores need one, and remove old ones. An error is a warning: the next run tries again.
 
     Args:
-        damage: The result of :func:`merge_changes`.
+        damage: The result of :func:`pack_changes`.
     """
     try:
         with open_repository(recorder.cluster) as repository:

@@ -1,7 +1,8 @@
 """Continuous backup: store the changes of a running cluster in all stores, in segments.
 
-Segments are merged by the hour, and removed with old snapshots (:mod:`tasks.backup.snapshot_removal`). If restores
-would have to add too many changes to a snapshot, a new one is taken.
+Segments are packed by the hour (:mod:`tasks.backup.segment_packing`), and removed with old snapshots
+(:mod:`tasks.backup.snapshot_removal`). If restores would have to add too many changes to a snapshot, a new one is
+taken.
 """
 
 from __future__ import annotations
@@ -11,9 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from itertools import groupby
 
-from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
+from tasks.errors import EtcdFlowsError, HostError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.watch import KeyChange
 from tasks.messages import Command, Message
@@ -25,18 +25,12 @@ from tasks.snapshots.catalog.segments import (
     ChangeSegment,
     SegmentContents,
     describe_revision_gap,
-    encode_segment,
-    merge_segments,
-    read_segment,
 )
 from tasks.snapshots.database.bolt_file import BoltItem
 from tasks.snapshots.database.contents import REVISION_KEY_STRUCT
 from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
-from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.snapshots.format.age_keys import EncryptionKeys
 from tasks.snapshots.format.codec import SnapshotCodec
-from tasks.snapshots.format.signing import SigningKey
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.verify.integrity import can_decrypt_snapshot
 
 
 def _new_snapshot_remedy() -> Message:
@@ -200,13 +194,7 @@ def _to_database_records(changes: list[KeyChange]) -> Iterator[BoltItem]:
         yield key + b"t" if change.deleted else key, change.record
 
 
-# --- resuming and merging ---------------------------------------------------------------------------------------------
-
-
-#: Maximum stored bytes of a merged segment: it has to fit into memory several times.
-MAX_MERGED_SEGMENT_BYTES = 8 << 20
-#: Maximum revisions of a merged segment, for the same reason.
-MAX_MERGED_REVISIONS = 10_000
+# --- resuming ---------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -281,105 +269,6 @@ def _resume_point_after(last: ChangeSegment, segments: Iterable[ChangeSegment]) 
 
 def _resume_point_sort_key(point: ResumePoint) -> tuple[str, int, float]:
     return point.lineage, point.after, point.since  # lineages, like ids of snapshots, sort by time
-
-
-@dataclass(frozen=True)
-class SegmentMergeResult:
-    """How many segments of a store were merged, and why others can't be used."""
-
-    merged: int = 0
-    problems: tuple[str | Message, ...] = ()
-    damaged: bool = False  # whether changes after the newest snapshot can't be restored
-
-
-def merge_and_verify_segments(
-    store: SnapshotStore,
-    catalog: Catalog,
-    now: datetime,
-    writer_keys: tuple[EncryptionKeys | None, SigningKey],
-    keys: DecryptionKeys | None,
-) -> SegmentMergeResult:
-    """Merge the segments of past hours, and read all segments that are needed to restore the newest state.
-
-    Segments are removed after the merged one was read back.
-
-    Args:
-        writer_keys: The keys that encrypt and sign.
-        keys: The keys that decrypt; without them, encrypted segments are not read.
-
-    Raises:
-        StoreError: The store failed. Nothing is lost: segments may overlap.
-    """
-    if writer_keys[0] is not None and keys is None:
-        return SegmentMergeResult()
-    needed = _segments_after_newest_snapshot(catalog, keys)
-    merged_count, problems, damaged = 0, list[str | Message](), False
-    for parts in _group_by_hour(catalog.segments, now.timestamp() // 3600):
-        if len(parts) > 1 or parts[0] in needed:
-            try:
-                merged_count += _merge_in_store(store, parts, writer_keys, keys)
-            except SnapshotError as error:  # those of other hours may be readable
-                problems.append(error.message)
-                damaged |= not needed.isdisjoint(parts)
-    return SegmentMergeResult(merged_count, tuple(problems), damaged)
-
-
-def _segments_after_newest_snapshot(catalog: Catalog, keys: DecryptionKeys | None) -> set[ChangeSegment]:
-    """The segments after the newest snapshot; none if these keys can't decrypt it."""
-    newest = catalog.newest_backup
-    if newest is None or not can_decrypt_snapshot(newest.manifest, keys):
-        return set()
-    later = extend_entry_to_last_change(newest, catalog.segments).segments
-    return {segment for segment in later if segment.until > newest.manifest.revision_min}
-
-
-def _group_by_hour(segments: Iterable[ChangeSegment], current_hour: float) -> Iterator[list[ChangeSegment]]:
-    """Group consecutive segments of the same past hour, up to the limits of a merged segment."""
-    ordered = sorted(segments, key=lambda segment: (segment.lineage, segment.after, -segment.until, segment.began))
-    for (_, segment_hour), hour_segments in groupby(
-        ordered, key=lambda segment: (segment.lineage, segment.began // 3600)
-    ):
-        group = list[ChangeSegment]()
-        for segment in hour_segments if segment_hour < current_hour else ():
-            if group and not _fits_into_group(group, segment):
-                yield group
-                group = []
-            group.append(segment)
-        if group:
-            yield group
-
-
-def _fits_into_group(group: Sequence[ChangeSegment], segment: ChangeSegment) -> bool:
-    if group[-1].behind_since:  # only its name shows that it follows the snapshots from the time of the outage
-        return False
-    return (
-        segment.after <= max(part.until for part in group)
-        and sum(part.bytes for part in group) + segment.bytes <= MAX_MERGED_SEGMENT_BYTES
-        and segment.until - group[0].after <= MAX_MERGED_REVISIONS
-    )
-
-
-def _merge_in_store(
-    store: SnapshotStore,
-    parts: Sequence[ChangeSegment],
-    writer_keys: tuple[EncryptionKeys | None, SigningKey],
-    keys: DecryptionKeys | None,
-) -> int:
-    changes = [read_segment(part, store, keys) for part in parts]
-    if len(changes) == 1:
-        return 0
-    name, data = encode_segment(merge_segments(changes), *writer_keys)
-    store.put(name, data)
-    if b"".join(store.read(name)) != data:
-        raise SnapshotDamaged(
-            f"{name} in {store.name} differs from what was written",
-            state="the segments that it was made of are kept",
-            remedy="check the store",
-        )
-    for part in parts:
-        if part.key != name:
-            store.delete(part.key)
-    return len(parts)
 
 
 # --- new snapshots ----------------------------------------------------------------------------------------------------

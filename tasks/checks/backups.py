@@ -19,6 +19,7 @@ from tasks.messages import Command, Message
 from tasks.run import task
 from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
+from tasks.snapshots.catalog.newer_data import UnusableNewerData
 
 
 class BackupCheck(NamedTuple):
@@ -82,6 +83,9 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
     if schedule and time.time() - backup.as_of > max_backup_age_for_cron(schedule).total_seconds():
         text += f"; the scheduled backup ({schedule}) is overdue"
         return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, backup_command))
+    if backup.unreadable and all(isinstance(error, UnusableNewerData) for error in backup.unreadable):
+        remedy = Message(join_remedies(backup.unreadable), "; a new backup ends this warning: ", backup_command)
+        return Finding("warning", "backups", text, None, remedy)
     if backup.unreadable:
         return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, list_command))
     return Finding("ok", "backups", text)

@@ -27,6 +27,7 @@ from tasks.output.units import format_age, format_duration, format_size
 from tasks.run import current_run
 from tasks.snapshots.catalog.choices import build_snapshot_list
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
+from tasks.snapshots.catalog.newer_data import newer_data_errors
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 from tasks.snapshots.verify.findings import stored_backup_findings
@@ -123,6 +124,8 @@ class ClusterOverview:
                 elif finding.level != "ok":
                     self._add_backup_problem(_describe_with_remedy(finding.text, finding.remedy))
             latest = find_latest_stored_state(repository.catalogs)
+            for newer_data in newer_data_errors(repository.catalogs, latest):
+                self._add_backup_problem(_describe_with_remedy(newer_data.message, newer_data.remedy))
             drill = last_drill_metrics(repository.catalogs)
         self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
         self.lost_seconds = now - latest.as_of

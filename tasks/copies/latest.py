@@ -1,4 +1,4 @@
-"""What ``latest`` means, and signs that there was a newer state which can't be used here. Pure.
+"""What ``latest`` means. Pure.
 
 ``latest`` is the newest backup in the only head of the stores' inventory, without the copies on hosts. With several
 heads, the operator has to choose. An outvoted copy is never ``latest``; for other selectors, see
@@ -18,19 +18,9 @@ from tasks.copies.inventory import Inventory, explain_candidate
 from tasks.copies.stored_copies import list_stored_copies
 from tasks.errors import Refused
 from tasks.messages import Message, Options, join_messages
-from tasks.snapshots.catalog.find import (
-    check_nothing_newer_deleted,
-    find_named_snapshot,
-    find_newer_ignored_manifest,
-    lost_snapshots_remedy,
-    no_snapshot_error,
-)
+from tasks.snapshots.catalog.find import check_nothing_newer_deleted, find_named_snapshot, no_snapshot_error
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.format.manifest import parse_snapshot_id_time
-
-#: Untrusted changes count as newer than the latest backup only if they end more than this many seconds after it.
-UNTRUSTED_CHANGE_SLACK_SECONDS = 120.0
+from tasks.snapshots.catalog.newer_data import UnusableNewerData, newer_data_errors
 
 
 def find_snapshot(
@@ -103,27 +93,10 @@ def _build_choice_error(inventory: Inventory, option: str) -> Refused:
     )
 
 
-def stale_backup_error(catalogs: Sequence[Catalog], latest: CatalogEntry) -> Refused | None:
-    """Return an error if there is, or was, data newer than ``latest`` that can't be used here; else None."""
-    if newer := find_newer_ignored_manifest(catalogs, latest):
-        return Refused(
-            Message(f"{newer.id} in {newer.store} is newer than {latest.name}, but can't be used: ", newer.reason),
-            remedy=newer.remedy,
-        )
-    readable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}
-    for catalog in catalogs:
-        lost = catalog.missing
-        if lost and lost.id not in readable_ids and parse_snapshot_id_time(lost.id).timestamp() > latest.as_of:
-            return Refused(
-                f"{lost.id} is newer than {latest.name}, but is missing; it was in {lost.where}",
-                remedy=lost_snapshots_remedy(catalog),
-            )
-        if catalog.untrusted_changes_until > latest.as_of + UNTRUSTED_CHANGE_SLACK_SECONDS:
-            return Refused(
-                f"changes after {latest.name} in {catalog.store}, until "
-                f"{RecoveryTarget(time=catalog.untrusted_changes_until)}, are "
-                "signed by a key that is not trusted here",
-                remedy="add the key of the machine that stored them (`snapshots key` prints it there) to "
-                "snapshots.signing.trusted_keys in the cluster file",
-            )
-    return None
+def list_unusable_newer_data(catalogs: Sequence[Catalog]) -> list[UnusableNewerData]:
+    """Return the signs of data that is newer than the most recent backup which can be used, even if there is none."""
+    stored = list_stored_copies(catalogs)
+    inventory = stored.take_inventory(datetime.now(UTC))
+    heads = inventory.heads or inventory.outvoted
+    newest = stored.entries[select_newest_backup(inventory, heads[0]).name] if heads else None
+    return newer_data_errors(catalogs, newest)

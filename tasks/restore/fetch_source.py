@@ -14,7 +14,7 @@ from itertools import chain
 from pathlib import Path
 
 from tasks.config.cluster import Cluster
-from tasks.copies.latest import find_latest_stored_state, find_stored_state, stale_backup_error
+from tasks.copies.latest import find_latest_stored_state, find_stored_state, list_unusable_newer_data
 from tasks.copies.stored_copies import list_stored_copies
 from tasks.errors import (
     ChangesUnreadable,
@@ -24,6 +24,7 @@ from tasks.errors import (
     SnapshotDamaged,
     SnapshotError,
     StoreCorrupt,
+    join_remedies,
 )
 from tasks.install.download import fetch_worker_tools
 from tasks.messages import Command, Message, Options
@@ -38,6 +39,7 @@ from tasks.run import current_run
 from tasks.snapshots.capture.importing import check_database_file, read_file_pieces
 from tasks.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.newer_data import newer_data_errors
 from tasks.snapshots.catalog.repository import (
     SnapshotRepository,
     open_cluster_stores,
@@ -237,10 +239,10 @@ def _select_snapshot(
     selector = choice.snapshot or "latest"
     is_by_time = selector == "latest" or choice.is_point_in_time
     if (store_error := repository.unavailable_store_error) and is_by_time and Override.OLDER_DATA not in accept:
-        store_error.remedy = Message(
-            store_error.remedy or "", "; or accept that: ", Options("--accept", Override.OLDER_DATA)
-        )
-        raise store_error
+        newer_data = list_unusable_newer_data(repository.filter_by_cluster_uuid(uuid).catalogs)
+        remedy = join_remedies([store_error, *newer_data])
+        store_error.remedy = Message(remedy, "; or accept that: ", Options("--accept", Override.OLDER_DATA))
+        raise store_error.caused_by(*store_error.causes, *newer_data)
     for name, error in repository.failed.items():
         emit("warning", Message(f"store {name} is unavailable: ", error.message))
     if is_by_time:  # an id may be from before the cluster was re-created
@@ -248,11 +250,11 @@ def _select_snapshot(
     if selector != "latest":
         return repository, find_stored_state(repository.catalogs, selector)
     entry = find_latest_stored_state(repository.catalogs, is_data_lost=choice.is_data_lost, option=choice.option)
-    stale_error = stale_backup_error(repository.catalogs, entry)
-    if stale_error and Override.OLDER_DATA not in accept:
-        use_older = Message("to restore the older state: ", Options(choice.option, entry.name))
-        stale_error.remedy = Message(stale_error.remedy, "; ", use_older) if stale_error.remedy else use_older
-        raise stale_error
+    newer_data = newer_data_errors(repository.catalogs, entry)
+    if newer_data and Override.OLDER_DATA not in accept:
+        use_older = Options(choice.option, entry.name)
+        remedy = Message(join_remedies(newer_data), "; to restore the older state: ", use_older)
+        raise Refused("", remedy=remedy).caused_by(*newer_data)
     for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
         emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
     return repository, entry
@@ -292,7 +294,8 @@ def _describe_stores(repository: SnapshotRepository) -> OtherCopies:
     members = tuple[ManifestMember, ...]()
     with suppress(InputError, Refused):  # there may be no regular backup, or it is unclear which is the latest
         members = find_latest_stored_state(repository.catalogs).manifest.members
-    return OtherCopies(tuple(repository.catalogs), tuple(repository.failed), members)
+    catalogs = tuple(repository.catalogs)
+    return OtherCopies(catalogs, tuple(repository.failed), members, tuple(list_unusable_newer_data(catalogs)))
 
 
 def read_source_file(cluster: Cluster, path: Path) -> RestoreSource:

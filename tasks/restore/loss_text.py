@@ -31,6 +31,7 @@ _UNREAD_REASONS: dict[UnreadReason, str] = {
     "not-read": "the data was not read",
     "log-not-read": "the end of the write-ahead log was not read",
     "store": "the store can't be read",
+    "unusable": "the store has newer backups or changes, which can't be used here",
 }
 #: ``{name}`` is the copy that stands against the writes.
 _LOG_OBSTACLES: dict[LogObstacle, str] = {

@@ -12,6 +12,7 @@ from tasks.output.units import format_size, format_time
 from tasks.restore.loss_text import list_loss_statements
 from tasks.restore.model import Restore
 from tasks.restore.previous_data import compute_planned_loss
+from tasks.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.snapshots.database.contents import describe_salvage
 
 
@@ -20,6 +21,9 @@ def restore_notes(restore: Restore) -> Iterator[str | Message]:
     cluster, facts = restore.cluster, restore.state.facts
     if salvage_verdict := restore.data.source.contents.salvage_verdict:
         yield describe_salvage(salvage_verdict)
+    others = restore.data.source.others
+    yield from (error.message for error in others.unusable_data)
+    yield from (record.text for record in list_unverified_records(others.catalogs))
     if restore.data.timeline.clone:
         yield "it becomes a separate cluster; its revisions are not raised, so clients of the original must not use it"
     elif not restore.data.revision_bump:

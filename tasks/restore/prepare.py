@@ -171,6 +171,7 @@ def _compare_source(
             comparison, required_hosts=(), unread=tuple(UnreadCopy(name, "not-read") for name in names)
         )
     unread_stores = [UnreadCopy(name, "store") for name in others.unread_stores]
+    unread_stores += dict.fromkeys(UnreadCopy(error.store, "unusable") for error in others.unusable_data)
     unread_logs = list(others.unread_logs)
     if others.logged is None:  # only a leader tells a member that its last entries are committed
         copies = [copy for copy in comparison.compared if copy.host and copy.host not in state.views]

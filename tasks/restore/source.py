@@ -11,6 +11,7 @@ from pathlib import Path
 from tasks.cluster.data_dir_reader import DataDirCopy
 from tasks.snapshots.capture.tasks import SavedSnapshot
 from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.newer_data import UnusableNewerData
 from tasks.snapshots.database.contents import DatabaseContents
 from tasks.snapshots.format.manifest import ManifestMember, is_snapshot_id
 from tasks.timelines.previous_copies import DataComparison, LoggedWrites, UnreadCopy
@@ -24,6 +25,7 @@ class OtherCopies:
         catalogs: Of the stores that could be read.
         unread_stores: Names of the others.
         members: Of the cluster when the newest backup was taken.
+        unusable_data: What the stores have beyond that backup, and can't be used here.
         read_dirs: The data directories that were copied to this machine.
         comparison: With the source, if that was needed to choose it; otherwise None.
         logged: The writes at the ends of the members' logs; None if these were not read.
@@ -33,6 +35,7 @@ class OtherCopies:
     catalogs: tuple[Catalog, ...] = field(default=(), repr=False)
     unread_stores: tuple[str, ...] = ()
     members: tuple[ManifestMember, ...] = ()
+    unusable_data: tuple[UnusableNewerData, ...] = ()
     read_dirs: tuple[DataDirCopy, ...] = field(default=(), repr=False)
     comparison: DataComparison | None = None
     logged: tuple[LoggedWrites, ...] | None = None

@@ -13,7 +13,9 @@ from tasks.timelines.record import EMPTY_REVISION
 
 #: Why a data directory gave only a part of its writes. ``no-database``: the log is not that of the database.
 DataDirProblem = Literal["damaged", "no-database", "damaged-log", "no-log"]
-UnreadReason = Literal["unreachable", "no-data", "outdated", DataDirProblem, "not-read", "log-not-read", "store"]
+UnreadReason = Literal[
+    "unreachable", "no-data", "outdated", DataDirProblem, "not-read", "log-not-read", "store", "unusable"
+]
 #: Why the end of a member's log is not applied; :mod:`tasks.restore.last_writes` has the rules.
 LogObstacle = Literal[
     "overtaken", "other-data", "later-data", "unread-copy", "other-entries", "gap", "no-database", "replay-failed"

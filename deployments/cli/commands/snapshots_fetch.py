@@ -15,14 +15,13 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
-from tasks.copies.latest import find_snapshot
+from tasks.copies.latest import find_snapshot, list_unusable_newer_data
 from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import format_size
 from tasks.snapshots.catalog.find import (
     describe_rebuilt_state,
-    find_newer_ignored_manifest,
     find_skipped_newer_snapshots,
 )
 from tasks.snapshots.catalog.model import CatalogEntry
@@ -89,7 +88,6 @@ def resolve_snapshot_argument(repository: SnapshotRepository, snapshot: str) -> 
     if snapshot == "latest":
         newer_snapshots = find_skipped_newer_snapshots(repository.catalogs, entry)
         skipped: list[str | Message] = [f"{newer.id} in {newer.store}: {reason}" for newer, reason in newer_snapshots]
-        if ignored := find_newer_ignored_manifest(repository.catalogs, entry):
-            skipped.append(Message(f"{ignored.id} in {ignored.store}: ", ignored.reason))
+        skipped += [error.message for error in list_unusable_newer_data(repository.catalogs)]
         print_blocks([Notes(skipped, label="skipped", tone="warning")], stderr=True)
     return entry

@@ -12,7 +12,7 @@ from tasks.errors import InputError, Refused
 from tasks.messages import NO_COMMAND, Command, Message, join_messages
 from tasks.output.blocks import Table
 from tasks.output.units import format_age, format_size, format_time, plural, replace_unprintable
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import (
     RECOVERY_TARGET_PREFIXES,
     RebuiltState,
@@ -31,7 +31,6 @@ from tasks.snapshots.format.manifest import (
     Manifest,
     check_name_unambiguous,
     is_name_of_snapshot,
-    parse_snapshot_id_time,
     shorten_snapshot_id,
 )
 
@@ -304,19 +303,6 @@ def _skip_reason(entry: CatalogEntry, chosen: CatalogEntry) -> str:
             f"has a newer time, but an older revision than {chosen.id}: its member had no quorum, or a clock was wrong"
         )
     return ""
-
-
-def find_newer_ignored_manifest(catalogs: Iterable[Catalog], latest: CatalogEntry) -> IgnoredManifest | None:
-    """Return the newest unusable manifest whose id is later than ``latest``, or None. It may be a valid backup."""
-    usable_ids = {entry.id for catalog in catalogs for entry in catalog.entries}
-    ignored = (
-        manifest
-        for catalog in catalogs
-        for manifest in catalog.ignored
-        if manifest.id and manifest.id not in usable_ids
-    )
-    newer = (manifest for manifest in ignored if parse_snapshot_id_time(manifest.id).timestamp() > latest.as_of)
-    return max(newer, key=lambda manifest: manifest.id, default=None)
 
 
 def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: RecoveryTarget) -> CatalogEntry:

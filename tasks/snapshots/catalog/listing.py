@@ -2,8 +2,8 @@
 
 It needs only the store and the trusted public key; no host, no database, no local file. Only manifests that a trusted
 key signed for this cluster are snapshots. All others are listed as :class:`IgnoredManifest`, and nothing in them is
-used. Reading a catalog takes four listings (manifests, data, sidecars, bundles) and one small read for each manifest
-and sidecar.
+used. Reading a catalog takes five listings (manifests, data, sidecars, bundles, changes), one small read for each
+manifest and sidecar, and a few reads of changes (:mod:`.segment_listing`).
 """
 
 from __future__ import annotations
@@ -21,20 +21,14 @@ from tasks.output.units import plural
 from tasks.parallel import ContextThreadPool
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.snapshots.catalog.segment_chains import SegmentIndex
-from tasks.snapshots.catalog.segments import (
-    SEGMENT_KEY_PREFIX,
-    ChangeSegment,
-    list_segments,
-    parse_segment_listing,
-    read_signed_segment_bytes,
-)
+from tasks.snapshots.catalog.segment_listing import read_segment_listing, verify_segment_names
+from tasks.snapshots.catalog.segments import SEGMENT_KEY_PREFIX, ChangeSegment, parse_segment_listing
 from tasks.snapshots.catalog.sidecars import (
-    Sidecar,
     StoredSidecar,
     derive_verification_status,
+    describe_unreadable_sidecar,
     match_sidecar_to_manifest,
-    parse_sidecar,
+    read_sidecar,
 )
 from tasks.snapshots.format.manifest import Manifest, is_snapshot_id, manifest_from_json, manifest_key
 from tasks.snapshots.format.signing import verify_signed_json, verify_signed_object
@@ -68,18 +62,17 @@ def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None) -
     """
     originals = store.originals()
     with ContextThreadPool(2, thread_name_prefix="listing") as reader:
-        segments = reader.submit(list_segments, store, trusted)
+        segments = reader.submit(read_segment_listing, store, trusted)
         versions = reader.submit(lambda: collect_listing(originals.list("manifests/")) if originals else [])
         catalog = _read_snapshots(store, cluster_name, trusted)
         missing = store.record.find_missing_snapshot(entry.id for entry in catalog.entries)
-        listed_segments = _drop_forged_last_segments(store, segments.result())
+        changes_listing = segments.result()
         catalog = replace(
             catalog,
             missing=missing,
-            segments=SegmentIndex(segment for segment in listed_segments if not segment.is_untrusted),
-            untrusted_changes_until=max(
-                (segment.ended for segment in listed_segments if segment.is_untrusted), default=0.0
-            ),
+            segments=changes_listing.segments,
+            ignored_segments=changes_listing.ignored,
+            has_all_segments=changes_listing.is_complete,
         )
     store.record.remember(_newest_backup_sort_key(catalog))
     if originals is None:
@@ -90,33 +83,13 @@ def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None) -
                 catalog, deleted=find_recoverable_snapshots(catalog, _read_snapshots(originals, cluster_name, trusted))
             )
         changes = find_deleted_changes(catalog, originals)
-        if changes and store.head(changes[-1].key) is None:  # otherwise it was stored after the listing
+        damaged_keys = {ignored.segment.key for ignored in catalog.ignored_segments}
+        # One that exists, and was not seen to be damaged, was stored after the listing.
+        if changes and (changes[-1].key in damaged_keys or store.head(changes[-1].key) is None):
             catalog = replace(catalog, deleted_changes=changes)
         return catalog
     except StoreError as error:
         return replace(catalog, version_listing_error=error.message)
-
-
-def _drop_forged_last_segments(store: SnapshotStore, segments: Sequence[ChangeSegment]) -> Sequence[ChangeSegment]:
-    """Leave out forged segments that end last: their names would hide that no changes are stored any more.
-
-    Others are verified when they are read.
-    """
-    forged_keys = set[str]()
-    for segment in sorted(
-        (candidate for candidate in segments if not candidate.is_untrusted),
-        key=lambda candidate: candidate.ended,
-        reverse=True,
-    ):
-        try:
-            read_signed_segment_bytes(segment, store)
-        except ManifestError:
-            forged_keys.add(segment.key)
-            continue
-        except StoreError:  # merged since the listing, or unreadable: whatever needs it reports that
-            pass
-        break
-    return [candidate for candidate in segments if candidate.key not in forged_keys] if forged_keys else segments
 
 
 def find_vanished_snapshot(store: SnapshotStore, trusted: str | None) -> LastSeenSnapshot | None:
@@ -171,7 +144,7 @@ def _upload_sort_key(snapshot_id: str, objects: Iterable[ObjectInfo]) -> str:
 def find_deleted_changes(catalog: Catalog, originals: VersionHistory) -> tuple[ChangeSegment, ...]:
     """Return the deleted segments that would extend the newest snapshot further than the listed ones do.
 
-    This excludes changes that were merged, or removed because they were old.
+    This excludes changes that were packed, or removed because they were old.
     """
     newest, listed = catalog.newest_backup, {segment.key: segment for segment in catalog.segments}
     if newest is None:
@@ -184,12 +157,15 @@ def find_deleted_changes(catalog: Catalog, originals: VersionHistory) -> tuple[C
         if segment.cluster_id == cluster_id and segment.after <= state.revision
     )
     versions = originals.list(f"{SEGMENT_KEY_PREFIX}{cluster_id}", max(restorable_keys, default=""))
-    first_versions = {
-        segment.key: segment
+    unlisted = [
+        segment
         for segment in parse_segment_listing(catalog.store, versions, catalog.trusted_keys)
-        if not segment.is_untrusted
-    }
-    recovered = extend_entry_to_last_change(newest, (first_versions | listed).values())
+        if segment.key not in listed and segment.until >= state.revision
+    ]
+    if all(segment.until == state.revision for segment in unlisted):
+        return ()
+    first_versions = verify_segment_names(originals, unlisted).segments
+    recovered = extend_entry_to_last_change(newest, (*catalog.segments, *first_versions))
     if recovered.revision <= state.revision:
         return ()
     return tuple(segment for segment in recovered.segments if segment.key not in listed)
@@ -233,9 +209,7 @@ def _read_snapshots(store: SnapshotStore | VersionHistory, cluster_name: str, tr
         for info in objects_by_id.get(snapshot_id, ())
         if info.key.startswith("marks/")
     ]
-    sidecars = _read_small_objects(
-        store, sidecar_objects, lambda key, data: parse_sidecar(verify_signed_json(key, data, trusted))
-    )
+    sidecars = _read_small_objects(store, sidecar_objects, lambda key, data: read_sidecar(key, data, trusted))
     entries, ignored = list[CatalogEntry](), list[IgnoredManifest]()
     for manifest_object in listed:
         snapshot_id, parsed = _snapshot_id_of(manifest_object.key), manifests.get(manifest_object.key)
@@ -343,12 +317,15 @@ def _group_by_snapshot(listings: Iterable[tuple[str, Iterable[ObjectInfo]]]) -> 
 
 
 def _make_entry(
-    store: str, manifest: Manifest, objects: tuple[ObjectInfo, ...], sidecars: Mapping[str, Sidecar | _UnusableObject]
+    store: str,
+    manifest: Manifest,
+    objects: tuple[ObjectInfo, ...],
+    sidecars: Mapping[str, StoredSidecar | _UnusableObject],
 ) -> CatalogEntry:
     matched = tuple(
-        match_sidecar_to_manifest(key, sidecar, manifest)
-        if isinstance(sidecar, Sidecar)
-        else StoredSidecar(key, None, sidecar.reason)
+        match_sidecar_to_manifest(sidecar, manifest)
+        if isinstance(sidecar, StoredSidecar)
+        else describe_unreadable_sidecar(key, sidecar.reason)
         for key, sidecar in sidecars.items()
     )
     return CatalogEntry(

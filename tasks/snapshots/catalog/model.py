@@ -10,6 +10,7 @@ from typing import Literal
 
 from tasks.messages import Message
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget, SegmentChain
+from tasks.snapshots.catalog.segment_listing import IgnoredSegment
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.catalog.sidecars import (
     VERIFICATION_LEVELS,
@@ -184,9 +185,10 @@ class Catalog:
     missing: LastSeenSnapshot | None = field(default=None, compare=False)
     # Changes after the newest snapshot that were deleted, and can be recovered
     deleted_changes: tuple[ChangeSegment, ...] = field(default=(), repr=False)
+    # Those whose names are believed, see tasks.snapshots.catalog.segment_listing
     segments: tuple[ChangeSegment, ...] = field(default=(), repr=False)
-    # Unix time until which there are changes that no trusted key signed; 0 if there are none
-    untrusted_changes_until: float = 0.0
+    ignored_segments: tuple[IgnoredSegment, ...] = field(default=(), repr=False)
+    has_all_segments: bool = True  # False if the store has too many to list them
 
     @property
     def newest_backup(self) -> CatalogEntry | None:

@@ -217,9 +217,13 @@ def find_base_snapshot_ids(catalog: Catalog) -> set[str]:
 
     One would be enough, but then old changes could only be removed together with all newer ones.
     """
+    followed_entries = [entries for _, entries in find_restorable_chains(catalog)]
+    if not catalog.has_all_segments or any(ignored.is_unread for ignored in catalog.ignored_segments):
+        # The unknown changes may follow any snapshot.
+        followed_entries.append([entry for entry in reversed(catalog.entries) if entry.is_selectable])
     return {
         min(same_day, key=_may_be_damaged).id
-        for _, entries in find_restorable_chains(catalog)
+        for entries in followed_entries
         for _, same_day in groupby(entries, lambda entry: entry.taken_at.date())
     }
 
@@ -279,6 +283,11 @@ def _start_of_stored_duration(segments: Iterable[ChangeSegment], seconds: float)
 def find_restorable_chains(catalog: Catalog) -> list[tuple[ChangeSegment, list[CatalogEntry]]]:
     """Return the last segment of each chain, with the snapshots that can be extended to it, sorted by revision."""
     return [(chain.last, entries) for chain, entries in _chains_with_snapshots(catalog) if entries]
+
+
+def find_unrestorable_chains(catalog: Catalog) -> list[SegmentChain]:
+    """Return the chains that follow no valid snapshot of their store."""
+    return [chain for chain, entries in _chains_with_snapshots(catalog) if not entries]
 
 
 def _chains_with_snapshots(catalog: Catalog) -> Iterator[tuple[SegmentChain, list[CatalogEntry]]]:

@@ -11,6 +11,9 @@ restored without etcd-flows (design rule 46).
 
 Contents: a line of JSON, then for each change the lengths of key and value (u8, u32, big-endian) and both, exactly as
 etcd has them in its bucket ``key`` (:mod:`tasks.snapshots.database.contents`).
+
+A *pack* is a segment that replaces consecutive ones, and is made without decrypting them. It has a line that says so,
+then for each part the lengths of its name and its content (u16, u32) and both. Only the pack as a whole is signed.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ from tasks.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
-from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore, collect_listing, unresponsive_store_error
+from tasks.snapshots.stores.base import ObjectInfo, SnapshotStore, VersionHistory, unresponsive_store_error
 
 SEGMENT_KEY_PREFIX = "changes/"
 #: Maximum stored bytes of a segment. A watch is interrupted after 16 MiB, but one response may be larger.
@@ -57,6 +60,8 @@ _SEGMENT_KEY_PATTERN = re.compile(
     r"(?:-behind(\d{1,14}))?(?:-([0-9a-f]{16}))?\.([0-9a-f]{8})\.zst(?:\.age)?"
 )
 _RECORD_LENGTHS = struct.Struct(">BI")
+_PACK_HEADER = b"etcd-flows-pack/1\n"
+_PACK_PART_LENGTHS = struct.Struct(">HI")
 
 
 @dataclass(frozen=True)
@@ -77,6 +82,7 @@ class ChangeSegment:
     signer: str = ""  # short name of the key that signed it, see short_signer_id
     # If it is a part of a catch-up, but not the last: Unix time since which changes may still be missing; otherwise 0
     behind_since: float = 0.0
+    stored_at: float = 0.0  # Unix time of its upload, according to the store
     backlog_file: Path | None = None  # on this machine, if it still waits there for its store
 
     @property
@@ -140,18 +146,15 @@ def parse_record_revision(key: bytes) -> int:
     return int.from_bytes(key[:8], "big")
 
 
-def list_segments(store: SnapshotStore, trusted: str | None) -> tuple[ChangeSegment, ...]:
-    """List all segments of a store, sorted by key, without reading them."""
-    return parse_segment_listing(store.name, collect_listing(store.list(SEGMENT_KEY_PREFIX)), trusted)
-
-
 def parse_segment_listing(store: str, listed: Iterable[ObjectInfo], trusted: str | None) -> tuple[ChangeSegment, ...]:
-    """Return the segments in a listing; other objects are skipped."""
-    parsed = (parse_segment_key(store, entry.key, entry.bytes, trusted) for entry in listed)
+    """Return the segments in a listing, by their names alone; other objects are skipped."""
+    parsed = (parse_segment_key(store, entry.key, entry.bytes, trusted, entry.modified.timestamp()) for entry in listed)
     return tuple(segment for segment in parsed if segment)
 
 
-def parse_segment_key(store: str, key: str, size: int = 0, trusted: str | None = None) -> ChangeSegment | None:
+def parse_segment_key(
+    store: str, key: str, size: int = 0, trusted: str | None = None, stored_at: float = 0.0
+) -> ChangeSegment | None:
     """Parse the name of an object; None if it is not a segment."""
     match = _SEGMENT_KEY_PATTERN.fullmatch(key)
     if match is None:
@@ -160,7 +163,7 @@ def parse_segment_key(store: str, key: str, size: int = 0, trusted: str | None =
     began, ended, behind_since = (int(milliseconds or 0) / 1000 for milliseconds in match.group(4, 5, 6))
     fingerprint, signer = match[7] or "", match[8]
     return ChangeSegment(
-        store, key, match[1], after, until, began, ended, size, trusted, fingerprint, signer, behind_since
+        store, key, match[1], after, until, began, ended, size, trusted, fingerprint, signer, behind_since, stored_at
     )
 
 
@@ -385,17 +388,52 @@ def encode_segment(
     changes: SegmentContents, encryption_keys: EncryptionKeys | None, key: SigningKey
 ) -> tuple[str, bytes]:
     """Compress, encrypt and sign changes; return the object's key and content."""
-    times = f"{round(changes.began * 1000)}-{round(changes.ended * 1000)}"
-    if changes.behind_since:
-        times += f"-behind{round(changes.behind_since * 1000)}"
-    fingerprint = f"-{fingerprint_record(changes.records[-1][1], key)}" if changes.records else ""
-    signer = short_signer_id(format_public_key(key))
-    revisions = f"{changes.after:016d}-{changes.until:016d}"
-    name = f"{SEGMENT_KEY_PREFIX}{changes.lineage}/{revisions}-{times}{fingerprint}.{signer}.zst"
-    name += ".age" if encryption_keys else ""
+    fingerprint = fingerprint_record(changes.records[-1][1], key) if changes.records else ""
+    name = _format_segment_key(changes, fingerprint, key, is_encrypted=encryption_keys is not None)
     return name, sign_object(
         name, compress_and_encrypt(b"".join(_serialize_contents(changes)), SnapshotCodec("zstd", encryption_keys)), key
     )
+
+
+def _format_segment_key(
+    span: ChangeSegment | SegmentContents, fingerprint: str, key: SigningKey, *, is_encrypted: bool
+) -> str:
+    parts = [f"{span.after:016d}", f"{span.until:016d}", f"{round(span.began * 1000)}", f"{round(span.ended * 1000)}"]
+    if span.behind_since:
+        parts.append(f"behind{round(span.behind_since * 1000)}")
+    if fingerprint:
+        parts.append(fingerprint)
+    suffix = ".zst.age" if is_encrypted else ".zst"
+    return f"{SEGMENT_KEY_PREFIX}{span.lineage}/{'-'.join(parts)}.{short_signer_id(format_public_key(key))}{suffix}"
+
+
+def encode_pack(contents: Mapping[ChangeSegment, bytes], key: SigningKey) -> tuple[str, bytes]:
+    """Pack consecutive segments, which may overlap, and sign them; return the object's key and content.
+
+    Args:
+        contents: The result of :func:`read_signed_segment_bytes` for each, in order of their first revisions.
+    """
+    first, last = next(iter(contents)), max(contents, key=segment_sort_key)
+    span = replace(last, after=first.after, began=min(segment.began for segment in contents))
+    own_signer = short_signer_id(format_public_key(key))  # the fingerprint of another key could not be compared
+    ending = [segment for segment in contents if (segment.until, segment.signer) == (last.until, own_signer)]
+    fingerprint = max((segment.fingerprint for segment in ending), default="")
+    name = _format_segment_key(span, fingerprint, key, is_encrypted=last.key.endswith(".age"))
+    parts = dict[str, bytes]()  # after an interruption, a pack and its own parts are packed again
+    for segment, content in contents.items():
+        parts.update(_list_parts(segment.key, content))
+    pieces = [_PACK_HEADER]
+    for part_key, part in sorted(parts.items()):
+        pieces += [_PACK_PART_LENGTHS.pack(len(part_key), len(part)), part_key.encode(), part]
+    return name, sign_object(name, b"".join(pieces), key)
+
+
+def _list_parts(key: str, content: bytes) -> list[tuple[str, bytes]]:
+    """The names and contents of the segments in a pack; of any other segment, its own."""
+    if not content.startswith(_PACK_HEADER):
+        return [(key, content)]
+    pairs = _parse_pairs(content.removeprefix(_PACK_HEADER), _PACK_PART_LENGTHS)
+    return [(part_key.decode(), part) for part_key, part in pairs]
 
 
 def _serialize_contents(changes: SegmentContents) -> Iterator[bytes]:
@@ -409,7 +447,7 @@ def _serialize_contents(changes: SegmentContents) -> Iterator[bytes]:
         yield _RECORD_LENGTHS.pack(len(key), len(value)) + key + value
 
 
-def read_signed_segment_bytes(segment: ChangeSegment, store: SnapshotStore) -> bytes:
+def read_signed_segment_bytes(segment: ChangeSegment, store: SnapshotStore | VersionHistory) -> bytes:
     """Read a segment and verify its signature; return its content, still compressed and encrypted.
 
     Raises:
@@ -431,34 +469,43 @@ def read_segment(segment: ChangeSegment, store: SnapshotStore, keys: DecryptionK
         StoreError, SnapshotError: The segment can't be read or decrypted.
     """
     stored = read_signed_segment_bytes(segment, store)
-    encryption: Encryption = "age" if segment.key.endswith(".age") else "none"
-    header_line, _, body = decrypt_and_decompress(stored, "zstd", encryption, keys).partition(b"\n")
     try:
-        header = json.loads(header_line)
-        changes = SegmentContents(
-            lineage=segment.lineage,
-            after=segment.after,
-            until=segment.until,
-            began=segment.began,
-            ended=segment.ended,
-            marks=tuple((timestamp, revision) for timestamp, revision in header["marks"]),
-            leases={int(lease, 16): ttl for lease, ttl in header["leases"].items()},
-            records=tuple(_parse_records(body)),
-            unwatched=tuple((begin, end) for begin, end in header["unwatched"]),
-            behind_since=segment.behind_since,
-        )
+        parts = [_decode_part(key, content, keys) for key, content in _list_parts(segment.key, stored)]
+        changes = parts[0] if len(parts) == 1 else merge_segments(parts)
     except (ValueError, KeyError, TypeError, struct.error) as error:
         raise _segment_damaged_error(segment, f"can't be read: {error}") from None
-    if problem := describe_revision_gap(changes.after, changes.until, changes.records):
+    if problem := describe_revision_gap(segment.after, segment.until, changes.records):
         raise _segment_damaged_error(segment, problem)
     return changes
 
 
-def _parse_records(body: bytes) -> Iterator[BoltItem]:
+def _decode_part(key: str, content: bytes, keys: DecryptionKeys | None) -> SegmentContents:
+    part = parse_segment_key("", key)
+    if part is None:
+        raise ValueError(f"{key[:60]!r} is not the name of a segment")
+    encryption: Encryption = "age" if key.endswith(".age") else "none"
+    header_line, _, body = decrypt_and_decompress(content, "zstd", encryption, keys).partition(b"\n")
+    header = json.loads(header_line)
+    return SegmentContents(
+        lineage=part.lineage,
+        after=part.after,
+        until=part.until,
+        began=part.began,
+        ended=part.ended,
+        marks=tuple((timestamp, revision) for timestamp, revision in header["marks"]),
+        leases={int(lease, 16): ttl for lease, ttl in header["leases"].items()},
+        records=tuple(_parse_pairs(body, _RECORD_LENGTHS)),
+        unwatched=tuple((begin, end) for begin, end in header["unwatched"]),
+        behind_since=part.behind_since,
+    )
+
+
+def _parse_pairs(body: bytes, lengths: struct.Struct) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the keys and values of a sequence in which each pair follows its two lengths."""
     offset = 0
     while offset < len(body):
-        key_size, value_size = _RECORD_LENGTHS.unpack_from(body, offset)
-        offset += _RECORD_LENGTHS.size
+        key_size, value_size = lengths.unpack_from(body, offset)
+        offset += lengths.size
         if offset + key_size + value_size > len(body):
             raise ValueError("it is truncated")
         yield body[offset : offset + key_size], body[offset + key_size : offset + key_size + value_size]

@@ -9,6 +9,8 @@ Whether a sidecar counts depends on who signed it:
 * A verification, passed or failed, and an unpin count only if signed by a trusted key: a forged "verified" could make
   retention remove valid snapshots.
 * A pin always counts, by its name: whoever can overwrite it must not be able to make retention remove the snapshot.
+* Any other sidecar that can't be verified, and may be bad news, counts as a pin, too, and is reported until an unpin
+  ends it.
 
 A `split` says that the cluster was seen to lack data of the snapshot, and an `equal` that a cluster was seen to have
 all of it (:mod:`tasks.copies.marks`); release 0.1.0 called the latter `continued`. A `failed-drill` records a drill
@@ -34,7 +36,7 @@ from tasks.errors import ManifestError
 from tasks.hosts.json_records import JsonRecordFormat
 from tasks.messages import Message
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
-from tasks.snapshots.format.signing import SigningKey, sign_json
+from tasks.snapshots.format.signing import SigningKey, read_claimed_signer, sign_json, verify_signed_json
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.untrusted_input import to_printable_text
 
@@ -99,6 +101,12 @@ class StoredSidecar:
     key: str
     record: Sidecar | None  # None if no trusted key signed it, or it is damaged
     ignored: str | Message = ""  # why it does not count; empty if it does
+    may_be_bad_news: bool = False  # without a record: whether it may say that something has failed, or differs
+
+    @property
+    def id(self) -> str:
+        """The sidecar's id, from its name."""
+        return _sidecar_id_of(self.key)
 
 
 @dataclass(frozen=True)
@@ -227,10 +235,33 @@ def parse_sidecar(payload: Any) -> Sidecar:
         raise ManifestError(f"damaged: {error}") from None
 
 
-def match_sidecar_to_manifest(key: str, sidecar: Sidecar, manifest: Manifest) -> StoredSidecar:
-    """Return a sidecar as stored; it is marked as ignored if it belongs to other data than the manifest's."""
-    is_same_data = (sidecar.snapshot, sidecar.object_sha256) == (manifest.id, manifest.object_sha256)
-    return StoredSidecar(key, sidecar, "" if is_same_data else "it belongs to different data")
+def read_sidecar(key: str, data: bytes, trusted: str | None) -> StoredSidecar:
+    """Verify and parse the object of a sidecar; the result has no record if no trusted key has signed it."""
+    try:
+        return StoredSidecar(key, parse_sidecar(verify_signed_json(key, data, trusted)))
+    except ManifestError as error:
+        reason = error.message
+    try:
+        # A colleague's machine may not be listed. What it says is not believed, but needs attention only if it is bad.
+        unverified = parse_sidecar(verify_signed_json(key, data, read_claimed_signer(data)))
+    except (ManifestError, ValueError, RecursionError):
+        return describe_unreadable_sidecar(key, reason)
+    is_warning = unverified.is_for_lost_keys or unverified.is_for_uncompared_data
+    return StoredSidecar(key, None, reason, is_warning or unverified.kind == "split" or not unverified.ok)
+
+
+def describe_unreadable_sidecar(key: str, reason: str | Message) -> StoredSidecar:
+    """Describe a sidecar of which only the name is known. To lose one that ends a pin or a difference is safe."""
+    is_good_news = _sidecar_id_of(key).startswith(("unpin-", "equal-", "continued-"))
+    return StoredSidecar(key, None, reason, may_be_bad_news=not is_good_news)
+
+
+def match_sidecar_to_manifest(stored: StoredSidecar, manifest: Manifest) -> StoredSidecar:
+    """Return the sidecar, marked as ignored if it belongs to other data than the manifest's."""
+    record = stored.record
+    if record is None or (record.snapshot, record.object_sha256) == (manifest.id, manifest.object_sha256):
+        return stored
+    return replace(stored, ignored="it belongs to different data")
 
 
 def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSidecar]) -> VerificationStatus:
@@ -251,9 +282,7 @@ def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSide
         if sidecar.level in (failed_level, "opened", "restored"):  # `opened` starts a member as well, as a drill does
             failure = ""
     ended_pins = {pin_id for sidecar in valid_sidecars if sidecar.kind == "unpin" for pin_id in sidecar.ends}
-    pins = {
-        _sidecar_id_of(stored.key) for stored in sidecars if _sidecar_id_of(stored.key).startswith("pin-")
-    } - ended_pins
+    pins = {stored.id for stored in sidecars if stored.id.startswith("pin-") or stored.may_be_bad_news} - ended_pins
     return VerificationStatus(
         "stream" if failure else level, None if failure else verified_at, failure, tuple(sorted(pins))
     )

@@ -39,10 +39,10 @@ from tasks.snapshots.catalog.listing import PARALLEL_STORE_READS
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_target import RebuiltState
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.snapshots.catalog.segment_listing import read_segment_listing
 from tasks.snapshots.catalog.segments import (
     ChangeSegment,
     SegmentContents,
-    list_segments,
     read_segment,
 )
 from tasks.snapshots.database.contents import (
@@ -165,7 +165,7 @@ def _read_segments(
         if segment.until <= reached_revision:  # a larger one had these changes
             continue
         try:
-            changes = _prefetched_or_merged_segment(segment, get_result, store, keys)
+            changes = _prefetched_or_packed_segment(segment, get_result, store, keys)
         except StoreUnavailable:
             raise
         except (SnapshotError, StoreError) as error:
@@ -187,7 +187,7 @@ def _read_segments(
 def prefetch_segments(
     segments: Iterable[ChangeSegment], read: Callable[[ChangeSegment], SegmentContents]
 ) -> Iterator[tuple[ChangeSegment, Callable[[], SegmentContents]]]:
-    """Read small segments in parallel: on a worker without the secret key they are never merged, so there are many.
+    """Read small segments in parallel: those of the last hour are not packed yet, so there are many.
 
     Yields each segment with a function that returns its changes, or raises what ``read`` has raised.
     """
@@ -204,17 +204,16 @@ def prefetch_segments(
         yield from ((queued, future.result) for queued, future in queue)
 
 
-def _prefetched_or_merged_segment(
+def _prefetched_or_packed_segment(
     segment: ChangeSegment, get_result: Callable[[], SegmentContents], store: SnapshotStore, keys: DecryptionKeys | None
 ) -> SegmentContents:
-    """The result of reading a segment; if it was merged into a larger one since the listing, read that one."""
+    """The result of reading a segment; if it was packed since the listing, read the pack."""
     try:
         return get_result()
     except StoreMissing:
-        for candidate in list_segments(store, segment.trusted):
+        for candidate in read_segment_listing(store, segment.trusted).segments:
             if (
-                not candidate.is_untrusted
-                and candidate.lineage == segment.lineage
+                candidate.lineage == segment.lineage
                 and candidate.after <= segment.after
                 and segment.until <= candidate.until
             ):

@@ -127,7 +127,7 @@ def copy_signed_objects(source: SnapshotStore, target: SnapshotStore, folder: st
     Names are unique (design rule 49), so an object with the same name has the same content.
     """
     copied = 0
-    for _ in range(2):  # continuous-backup may merge some at the same time
+    for _ in range(2):  # continuous-backup may pack some at the same time
         target_keys = {listed.key for listed in target.list(folder)}
         for listed in source.list(folder):
             if listed.key not in target_keys:

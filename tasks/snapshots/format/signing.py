@@ -38,7 +38,7 @@ SIGNING_KEY_FILE = "snapshot-signing.key"
 _SIGNATURE_LINE_PATTERN = re.compile(
     rb'\{"signer": "(ed25519:[A-Za-z0-9+/]{43}=)", "signature": "([A-Za-z0-9+/]{86}==)"\}\n'
 )
-_SIGNATURE_LINE_BYTES = 172
+SIGNATURE_LINE_BYTES = 172
 
 
 @dataclass(frozen=True)
@@ -91,8 +91,8 @@ def verify_signed_object(name: str, data: bytes, trusted: str | None) -> bytes:
         ManifestError: No trusted key signed this content under this name.
     """
     content, signature_line = (
-        data[:-_SIGNATURE_LINE_BYTES],
-        _SIGNATURE_LINE_PATTERN.fullmatch(data[-_SIGNATURE_LINE_BYTES:]),
+        data[:-SIGNATURE_LINE_BYTES],
+        _SIGNATURE_LINE_PATTERN.fullmatch(data[-SIGNATURE_LINE_BYTES:]),
     )
     if signature_line is None:
         raise ManifestError("not signed, or damaged", remedy=_TAMPERING_REMEDY)
@@ -106,6 +106,12 @@ def verify_signed_object(name: str, data: bytes, trusted: str | None) -> bytes:
     if not find_trusted_signer(name, content, base64.b64decode(signature_line[2]), signer):
         raise ManifestError("modified after the trusted key signed it", remedy=_TAMPERING_REMEDY)
     return content
+
+
+def read_claimed_signer(data: bytes) -> str | None:
+    """Return the public key that an object names as its signer, which nothing has verified; None if it names none."""
+    signature_line = _SIGNATURE_LINE_PATTERN.fullmatch(data[-SIGNATURE_LINE_BYTES:])
+    return signature_line[1].decode() if signature_line else None
 
 
 def sign_json(name: str, payload: dict[str, Any], key: SigningKey) -> bytes:

@@ -65,7 +65,7 @@ def is_valid_object_key(key: str) -> bool:
     return False
 
 
-#: Maximum number of objects in one listing: a hundred thousand snapshots, or changes of two months.
+#: Maximum number of objects in one listing: a hundred thousand snapshots.
 MAX_LISTED_OBJECTS = 500_000
 
 
@@ -336,8 +336,8 @@ class VersionHistory(Protocol):
     def list(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         """Yield the first version of each object whose key starts with the prefix and sorts behind ``after``."""
 
-    def get(self, key: str) -> bytes:
-        """Read the first version of a small object."""
+    def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
+        """Read the first version of an object of at most ``limit`` bytes."""
 
     def recover(self, key: str) -> None:
         """Make the first version of an object the current one again. May be repeated."""

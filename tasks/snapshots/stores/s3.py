@@ -80,15 +80,13 @@ class OriginalObjectVersions:
                 self._first_version_ids[entry.key] = version["VersionId"]
                 yield entry
 
-    def get(self, key: str) -> bytes:
-        """Read the first version of a small object.
+    def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
+        """Read the first version of an object of at most ``limit`` bytes.
 
         Raises:
             StoreMissing: No version of the object is left.
         """
-        return join_object_chunks(
-            key, read_s3_object(self._bucket, key, version=self._first_version_id(key)), MAX_SMALL_OBJECT_BYTES
-        )
+        return join_object_chunks(key, read_s3_object(self._bucket, key, version=self._first_version_id(key)), limit)
 
     def in_time(self, work: Callable[[], T]) -> T:
         """Call the function directly: each request has its own timeout."""

@@ -11,6 +11,7 @@ from tasks.messages import Command, Message
 from tasks.output.units import format_time
 from tasks.snapshots.catalog.drills import list_recorded_drills
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
 
@@ -24,6 +25,8 @@ def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Ite
     if store_names := _find_stores_without_newest_backup(catalogs):
         text = f"the newest backup is not in {', '.join(store_names)}"
         yield Finding("warning", RESTORE_CHECK, text, None, backup_command)
+    for record in list_unverified_records(catalogs):
+        yield Finding("warning", RESTORE_CHECK, record.text, None, record.remedy(cluster))
     drills = list_recorded_drills(catalogs)
     if drills and drills[0].problem:
         drill = drills[0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -13,9 +14,9 @@ from unittest.mock import Mock, patch
 import pyrage
 import pytest
 
-from tasks.backup.segment_writer import merge_and_verify_segments
+from tasks.backup.segment_packing import pack_and_verify_segments
 from tasks.config.cluster import Cluster
-from tasks.errors import ChangesUnreadable, InputError, StoreError, StoreUnavailable
+from tasks.errors import ChangesUnreadable, InputError, Refused, StoreError, StoreUnavailable
 from tasks.restore.model import SnapshotChoice
 from tasks.restore.pending_changes import upload_pending_changes
 from tasks.snapshots.catalog.segments import (
@@ -71,13 +72,9 @@ def test_unreadable_changes_are_refused_with_the_command_for_the_state_before_th
     assert fetch_choice(cluster, SnapshotChoice(f"{base}@20"), tmp_path / "two").revision == 20
 
     stores[0].delete(damaged)
-    corrupt_segment(stores[0], make_changes(10, 30, NOW))
-    # Each error would name the one before, after a download.
-    corrupt_segment(stores[0], make_changes(30, 40, NOW + 2 * MINUTE))
-    with pytest.raises(ChangesUnreadable) as excinfo:
+    with pytest.raises(Refused, match="changes before them, are missing or damaged") as refusal:
         fetch_choice(cluster, SnapshotChoice(), tmp_path / "three")
-    assert f"--snapshot {base}" in (excinfo.value.remedy or "")
-    assert fetch_choice(cluster, SnapshotChoice(base), tmp_path / "four").revision == 10
+    assert f"--snapshot {base}@20" in (refusal.value.remedy or "")
 
 
 def test_changes_that_wait_on_this_machine_are_restored_without_being_uploaded(
@@ -109,13 +106,12 @@ def test_a_time_without_stored_changes_is_refused_with_the_last_state_before_it(
 
 
 def test_small_files_of_changes_are_read_in_parallel(cluster: Cluster, stores: Stores, tmp_path: Path) -> None:
-    """A worker without the secret key never merges them. Several large ones would need too much memory."""
+    """Those of the last hour are not packed yet. Several large ones would need too much memory."""
     add_openable_snapshot(tmp_path, NOW, 10, stores[0])
     add_segments(stores[0], *(make_changes(10 * n, 10 * n + 10, NOW + n * MINUTE) for n in range(1, 6)))
     two_readers = Barrier(2, timeout=20)
-    # It is read first.
-    (last_key,) = (segment.key for segment in read_store_catalog(stores[0]).segments if segment.until == 60)
-    with before_reading(SEGMENT_KEY_PREFIX, lambda key: key == last_key or two_readers.wait()):
+    _, second, third, _, _ = (segment.key for segment in read_store_catalog(stores[0]).segments)
+    with before_reading(SEGMENT_KEY_PREFIX, lambda key: key in (second, third) and two_readers.wait()):
         assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").revision == 60
     large, calls = [replace(segment, bytes=8 << 20) for segment in read_store_catalog(stores[0]).segments], Mock()
     _, result = next(prefetch_segments(large, calls))
@@ -135,7 +131,7 @@ def test_valid_changes_that_cannot_be_read_now_are_not_discarded(
     with ExitStack() as stack:
         if reason == "no permission":
             stack.enter_context(before_reading(SEGMENT_KEY_PREFIX, Mock(side_effect=error)))
-        with pytest.raises(ChangesUnreadable) as excinfo:
+        with pytest.raises((ChangesUnreadable, Refused)) as excinfo:
             fetch_choice(cluster, SnapshotChoice(), tmp_path / "one")
     remedy = excinfo.value.remedy or ""
     assert str(remedy).startswith(
@@ -152,22 +148,22 @@ def test_a_store_that_fails_for_a_moment_costs_no_changes(cluster: Cluster, stor
         fetch_choice(cluster, SnapshotChoice(), tmp_path / "one")
 
 
-def test_changes_that_are_merged_while_the_snapshot_is_fetched_are_restored(
+def test_changes_that_are_packed_while_the_snapshot_is_fetched_are_restored(
     cluster: Cluster, stores: Stores, tmp_path: Path
 ) -> None:
     """Continuous-backup does that at every full hour."""
     add_openable_snapshot(tmp_path, NOW, 10, stores[0])
     add_segments(stores[0], *(make_changes(10 * n, 10 * n + 10, NOW + n * MINUTE) for n in range(1, 4)))
 
-    merged_counts = []
+    packed_counts = []
 
-    def merge(key: str) -> None:
-        result = merge_and_verify_segments(stores[0], read_store_catalog(stores[0]), NOW + 3 * HOUR, (None, KEY), None)
-        merged_counts.append(result.merged)
+    def pack(key: str) -> None:
+        result = pack_and_verify_segments(stores[0], read_store_catalog(stores[0]), NOW + 3 * HOUR, KEY)
+        packed_counts.append(result.packed)
 
-    with before_reading("data/", merge):
+    with before_reading("data/", pack):
         assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").revision == 40
-    assert merged_counts == [3]
+    assert packed_counts == [3]
 
 
 def test_users_and_roles_are_those_of_the_snapshot(cluster: Cluster, stores: Stores, tmp_path: Path) -> None:
@@ -196,3 +192,18 @@ def test_changes_that_another_machine_signs_with_its_own_key_are_ignored(
     assert fetch_choice(cluster, SnapshotChoice(), tmp_path / "one").name == f"{own_snapshot}@40"
     catalog = read_store_catalog(stores[0], f"{TRUSTED} {format_public_key(UNTRUSTED_KEY)}")
     assert len(catalog.segments) == 2, "the other key is an earlier one of this cluster"
+
+
+@pytest.mark.parametrize("is_first_store_lost", [False, True])
+def test_backups_of_a_machine_that_is_not_listed_are_counted_in_refusal_and_plan(
+    cluster: Cluster, stores: Stores, tmp_path: Path, *, is_first_store_lost: bool
+) -> None:
+    own_snapshot = add_openable_snapshot(tmp_path, NOW, 10, *stores)
+    for number in range(1, 14):
+        add_base_snapshot(stores[1], NOW + number * HOUR, 10 + number, key=UNTRUSTED_KEY)
+    if is_first_store_lost:
+        shutil.rmtree(stores[0].where)
+    with pytest.raises(Refused, match=f"13 backups in {stores[1].name}, up to .* are newer than {own_snapshot}"):
+        fetch_choice(cluster, SnapshotChoice("latest"), tmp_path / "latest")
+    (unusable,) = fetch_choice(cluster, SnapshotChoice(own_snapshot), tmp_path / "named").others.unusable_data
+    assert str(unusable.message).startswith("13 backups")

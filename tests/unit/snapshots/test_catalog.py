@@ -172,15 +172,13 @@ def test_a_sidecar_moved_to_another_snapshot_is_ignored(store: DirectoryStore) -
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b'{"mark": {"format": "etcd-flows-mark/1"}}'])
-def test_an_unreadable_sidecar_is_listed_and_an_unreadable_pin_still_counts(
-    store: DirectoryStore, content: bytes
-) -> None:
+def test_an_unreadable_sidecar_is_listed_and_counts_as_a_pin(store: DirectoryStore, content: bytes) -> None:
     manifest = add_stored_snapshot(store, NOW)
     store.put(f"marks/{manifest.id}/verification-x.json", content)
-    assert not only_snapshot(store).pinned
+    assert only_snapshot(store).verification.pins == ("verification-x",), "it may have said that a drill has failed"
     assert [bool(sidecar.ignored) for sidecar in only_snapshot(store).sidecars] == [True]
     store.put(f"marks/{manifest.id}/pin-x.json", content)
-    assert only_snapshot(store).pinned
+    assert "pin-x" in only_snapshot(store).verification.pins
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Which snapshot and which segments lead to a recovery target; damaged, missing and merged segments."""
+"""Which snapshot and which segments lead to a recovery target; damaged, missing and packed segments."""
 
 from __future__ import annotations
 
@@ -11,12 +11,11 @@ from typing import Any
 import pytest
 
 from tasks.backup import segment_writer
+from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
 from tasks.backup.segment_writer import (
     ResumePoint,
-    SegmentMergeResult,
     find_outdated_base_snapshot,
     find_resume_point,
-    merge_and_verify_segments,
 )
 from tasks.backup.snapshot_removal import review_retention
 from tasks.config.snapshots import RetentionSettings
@@ -164,7 +163,7 @@ def test_changes_are_found_by_time_after_a_clock_was_ahead(store: DirectoryStore
     """Later changes are found by their time, and those before them are complete."""
     first = add_base_snapshot(store, NOW - 25 * MINUTE, 100)
     corrected = add_changes_from_a_fast_clock(store)
-    for until in (140, 160):  # as stored, then merged
+    for until in (140, 160):  # as stored, then packed
         entry = select(store, at_time(corrected + 2.5 * MINUTE))
         assert (entry.id, entry.segments[-1].until) == (first, until)
         assert entry.recovery_target
@@ -177,7 +176,7 @@ def test_changes_are_found_by_time_after_a_clock_was_ahead(store: DirectoryStore
         with BoltFile(path) as file:
             assert [parse_record_revision(key) for key, _ in file.items(b"key")] == list(range(91, 137))
         path.unlink()
-        merge_and_verify_segments(store, read_store_catalog(store), NOW + timedelta(hours=3), (None, KEY), None)
+        pack_and_verify_segments(store, read_store_catalog(store), NOW + timedelta(hours=3), KEY)
     with pytest.raises(InputError, match="after the newest"):
         select(store, at_time(corrected + 6 * MINUTE))
     catalog = read_store_catalog(store)
@@ -244,8 +243,8 @@ def test_a_restore_without_etcd_flows_starts_a_new_lineage(store: DirectoryStore
             with pytest.raises(Refused, match="more than once"):
                 select(store, f"at revision {revision}")
         assert replayed_state("at revision 990")[0] == before
-        merge_result = merge_and_verify_segments(store, read_store_catalog(store), NOW + 60 * MINUTE, (None, KEY), None)
-    assert merge_result.merged == 0, "all was merged the first time"
+        packing = pack_and_verify_segments(store, read_store_catalog(store), NOW + 60 * MINUTE, KEY)
+    assert packing.packed == 0, "all was packed the first time"
     history = [(segment.until, end) for segment, end in iter_current_segments(read_store_catalog(store).segments)]
     assert history == [(950, sys.maxsize), (1000, 906)]
 
@@ -336,14 +335,14 @@ def test_a_store_that_lags_does_not_hold_the_others_back(store: DirectoryStore, 
     assert point.after == 20
 
 
-def test_past_hours_are_merged(store: DirectoryStore) -> None:
+def test_past_hours_are_packed(store: DirectoryStore) -> None:
     hour = NOW.replace(minute=0)
     parts = [make_changes(5 + 5 * n, 10 + 5 * n, hour - (50 - n) * MINUTE) for n in range(4)]
     add_segments(store, *parts, make_changes(8, 22, hour - 45 * MINUTE), make_changes(40, 50, hour - 10 * MINUTE))
     add_segments(store, make_changes(50, 60, hour), make_changes(60, 70, hour + MINUTE))
 
     def run() -> int:
-        return merge_and_verify_segments(store, read_store_catalog(store), NOW, (None, KEY), None).merged
+        return pack_and_verify_segments(store, read_store_catalog(store), NOW, KEY).packed
 
     assert run() == 5
     ranges = [(segment.after, segment.until) for segment in read_store_catalog(store).segments]
@@ -353,7 +352,7 @@ def test_past_hours_are_merged(store: DirectoryStore) -> None:
     assert run() == 0
 
 
-def test_the_parts_of_a_catch_up_follow_a_snapshot_from_the_outage_also_after_a_merge(store: DirectoryStore) -> None:
+def test_the_parts_of_a_catch_up_follow_a_snapshot_from_the_outage_also_after_packing(store: DirectoryStore) -> None:
     outage, resumed = NOW - 600 * MINUTE, NOW.replace(minute=0) - 50 * MINUTE
     add_base_snapshot(store, outage, 10)
     snapshot_in_outage = add_base_snapshot(store, outage + 60 * MINUTE, 25)
@@ -363,45 +362,44 @@ def test_the_parts_of_a_catch_up_follow_a_snapshot_from_the_outage_also_after_a_
         make_changes(20, 30, resumed, behind_since=outage.timestamp()),
         make_changes(30, 40, resumed + MINUTE),
     )
-    merge_and_verify_segments(store, read_store_catalog(store), NOW, (None, KEY), None)
+    pack_and_verify_segments(store, read_store_catalog(store), NOW, KEY)
     assert select(store, "at revision 35").id == snapshot_in_outage
 
 
-def test_an_unreadable_segment_stops_only_its_own_hour(store: DirectoryStore) -> None:
-    """Thousands of small ones would be left otherwise."""
-    add_base_snapshot(store, NOW - 180 * MINUTE, 1)
-    corrupt_segment(store, make_changes(1, 5, NOW - 180 * MINUTE))
-    add_segments(
-        store,
-        make_changes(5, 9, NOW - 179 * MINUTE),
-        *(make_changes(9 + n, 10 + n, NOW - (100 - n) * MINUTE) for n in range(3)),
-    )
-    merge_result = merge_and_verify_segments(store, read_store_catalog(store), NOW, (None, KEY), None)
-    assert (merge_result.merged, len(merge_result.problems)) == (3, 1)
-    point = find_resume_point([read_store_catalog(store)], LINEAGE, NOW)
-    assert point
-    assert point.after == 12, "nothing has to be read to go on"
+def test_a_damaged_segment_is_left_between_packs_until_a_snapshot_replaces_it(store: DirectoryStore) -> None:
+    """Hundreds of small ones would be left otherwise."""
+    add_base_snapshot(store, NOW - 200 * MINUTE, 1)
+    parts = [make_changes(1 + n, 2 + n, NOW - (200 - n) * MINUTE) for n in range(5)]
+    add_segments(store, *parts)
+    corrupt_segment(store, parts[2])
+
+    def run() -> PackingResult:
+        return pack_and_verify_segments(store, read_store_catalog(store), NOW, KEY)
+
+    packing = run()
+    assert (packing.packed, len(packing.problems), packing.damaged) == (4, 1, True)
+    assert [segment.until for segment in read_store_catalog(store).segments] == [3, 4, 6]
+    add_base_snapshot(store, NOW - 80 * MINUTE, 6)
+    assert not run().damaged
 
 
-def test_damaged_changes_are_noticed_while_a_snapshot_can_replace_them(store: DirectoryStore) -> None:
-    """A file that is alone in its hour has nothing to be merged with."""
-    add_base_snapshot(store, NOW - 180 * MINUTE, 1)
-    add_segments(store, make_changes(1, 5, NOW - 170 * MINUTE), make_changes(5, 9, NOW - 90 * MINUTE))
-    (key, _) = (segment.key for segment in read_store_catalog(store).segments)
-    store.put(key, store.get(key)[:-9])
-
-    def run() -> SegmentMergeResult:
-        return merge_and_verify_segments(store, read_store_catalog(store), NOW, (None, KEY), None)
-
-    assert (run().damaged, len(run().problems)) == (True, 1)
-    add_base_snapshot(store, NOW - 80 * MINUTE, 9)
-    assert run() == SegmentMergeResult()
+def test_encrypted_segments_are_packed_without_the_secret_key_also_after_an_interruption(store: DirectoryStore) -> None:
+    parts = [make_changes(1 + 3 * n, 4 + 3 * n, NOW - (200 - n) * MINUTE) for n in range(5)]
+    for stored_parts in (parts, parts[3:]):  # the second time, as if the last ones had not been removed
+        for part in stored_parts:
+            store.put(*encode_segment(part, RECIPIENTS, KEY))
+        pack_and_verify_segments(store, read_store_catalog(store), NOW, KEY)
+        (pack,) = read_store_catalog(store).segments
+        changes = read_segment(pack, store, KEYS)
+        assert list(changes.records) == [record for part in parts for record in part.records]
+        assert (changes.began, changes.ended) == (pack.began, pack.ended) == (parts[0].began, parts[-1].ended)
+        assert pack.fingerprint == fingerprint_record(parts[-1].records[-1][1], KEY)
 
 
-def test_merged_segments_fit_into_memory(store: DirectoryStore) -> None:
+def test_packed_segments_fit_into_memory(store: DirectoryStore) -> None:
     add_base_snapshot(store, NOW - 100 * MINUTE, 1)
     add_segments(store, *(make_changes(1 + 4000 * n, 4001 + 4000 * n, NOW - (90 - n) * MINUTE) for n in range(5)))
-    merge_and_verify_segments(store, read_store_catalog(store), NOW, (None, KEY), None)
+    pack_and_verify_segments(store, read_store_catalog(store), NOW, KEY)
     assert [segment.until for segment in read_store_catalog(store).segments] == [8001, 16001, 20001]
 
 

@@ -11,10 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.copies.latest import find_latest_stored_state, stale_backup_error
-from tasks.errors import ManifestError, Refused, StoreError, StoreMissing
+from tasks.copies.latest import list_unusable_newer_data
+from tasks.errors import ManifestError, StoreError, StoreMissing
 from tasks.snapshots.catalog.find import lost_snapshots_remedy
-from tasks.snapshots.catalog.recovery_target import find_recovery_windows
 from tasks.snapshots.catalog.segments import encode_segment, parse_segment_listing, read_segment
 from tasks.snapshots.download.store_copy import copy_signed_objects, copy_snapshot
 from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
@@ -61,7 +60,7 @@ def test_a_forged_manifest_does_not_hide_that_the_newest_backup_is_missing(
     add_stored_snapshot(attacker, NOW + HOUR, key=key, started=1.0, finished=2.0)  # type: ignore[arg-type]
     catalog = read_store_catalog(store)
     assert catalog.state == "missing"
-    assert isinstance(stale_backup_error([catalog], find_latest_stored_state([catalog], NOW)), Refused)
+    assert any(f"{newest.id[:16]}" in str(error) for error in list_unusable_newer_data([catalog]))
 
 
 def test_a_forged_name_of_the_cluster_is_not_in_any_command(store: DirectoryStore, attacker: DirectoryStore) -> None:
@@ -174,15 +173,6 @@ def test_the_times_of_stored_changes_can_not_be_changed(store: DirectoryStore) -
     (segment,) = parse_segment_listing("local", store.list("changes/"), TRUSTED)
     with pytest.raises(ManifestError, match="modified after the trusted key signed it"):
         read_segment(segment, store, None)
-
-
-def test_a_forged_name_does_not_hide_that_no_changes_are_stored(store: DirectoryStore) -> None:
-    base = add_base_snapshot(store, NOW - HOUR, 10)
-    add_segments(store, make_changes(10, 20, NOW - HOUR, lineage=f"{LINEAGE}.{base}"))
-    (end,) = (end for _, end in find_recovery_windows(read_store_catalog(store)))
-    name, _ = encode_segment(make_changes(20, 30, NOW, lineage=f"{LINEAGE}.{base}"), None, KEY)
-    store.put(name, b"forged")
-    assert [window_end for _, window_end in find_recovery_windows(read_store_catalog(store))] == [end]
 
 
 def test_a_decompression_bomb_is_refused_before_it_is_decompressed(store: DirectoryStore) -> None:

@@ -1,0 +1,116 @@
+"""Pack the segments of each past hour into one object, so that their number stays bounded.
+
+That needs no secret age key: the parts are not decrypted. Their signatures are verified, and the pack is signed.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import groupby
+
+from tasks.errors import ManifestError, SnapshotDamaged, StoreCorrupt
+from tasks.messages import Message
+from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.snapshots.catalog.segments import ChangeSegment, encode_pack, read_signed_segment_bytes
+from tasks.snapshots.format.signing import SigningKey
+from tasks.snapshots.stores.base import SnapshotStore
+
+#: Maximum stored bytes of a pack: it has to fit into memory several times.
+MAX_PACK_BYTES = 8 << 20
+#: Maximum revisions of a pack, for the same reason.
+MAX_PACK_REVISIONS = 10_000
+
+
+@dataclass(frozen=True)
+class PackingResult:
+    """How many segments of a store were packed, and why others can't be used."""
+
+    packed: int = 0
+    problems: tuple[str | Message, ...] = ()
+    damaged: bool = False  # whether changes after the newest snapshot can't be restored
+
+
+def pack_and_verify_segments(
+    store: SnapshotStore, catalog: Catalog, now: datetime, key: SigningKey, deadline: float = math.inf
+) -> PackingResult:
+    """Pack the segments of past hours, and verify those of them that are needed to restore the newest state.
+
+    Segments are removed after their pack was read back. A damaged one stays where it is.
+
+    Args:
+        deadline: By the monotonic clock; the next run packs the hours that were not started by then.
+
+    Raises:
+        StoreError, SnapshotDamaged: The store failed. Nothing is lost: segments may overlap.
+    """
+    needed, current_hour = _list_segments_after_newest_snapshot(catalog), now.timestamp() // 3600
+    packed_count, problems = 0, dict[ChangeSegment, str | Message]()
+    for parts in _group_by_hour(catalog.segments, current_hour):
+        if time.monotonic() > deadline:
+            break
+        if len(parts) == 1 and parts[0] not in needed:
+            continue
+        contents = dict[ChangeSegment, bytes]()
+        for part in parts:
+            try:
+                contents[part] = read_signed_segment_bytes(part, store)
+            except (ManifestError, StoreCorrupt) as error:
+                problems[part] = Message(f"{part.key}: ", error.message)
+        for intact_parts in _group_by_hour(contents, current_hour):
+            if len(intact_parts) > 1:
+                _replace_with_pack(store, {part: contents[part] for part in intact_parts}, key)
+                packed_count += len(intact_parts)
+    return PackingResult(packed_count, tuple(problems.values()), damaged=not needed.isdisjoint(problems))
+
+
+def _list_segments_after_newest_snapshot(catalog: Catalog) -> set[ChangeSegment]:
+    newest = catalog.newest_backup
+    if newest is None:
+        return set()
+    later = extend_entry_to_last_change(newest, catalog.segments).segments
+    return {segment for segment in later if segment.until > newest.manifest.revision_min}
+
+
+def _group_by_hour(segments: Iterable[ChangeSegment], current_hour: float) -> Iterator[list[ChangeSegment]]:
+    """Group consecutive segments of the same past hour, up to the limits of a pack."""
+    ordered = sorted(segments, key=lambda segment: (segment.lineage, segment.after, segment.began, -segment.until))
+    for (_, segment_hour), hour_segments in groupby(
+        ordered, key=lambda segment: (segment.lineage, segment.began // 3600)
+    ):
+        group = list[ChangeSegment]()
+        for segment in hour_segments if segment_hour < current_hour else ():
+            if group and not _fits_into_group(group, segment):
+                yield group
+                group = []
+            group.append(segment)
+        if group:
+            yield group
+
+
+def _fits_into_group(group: Sequence[ChangeSegment], segment: ChangeSegment) -> bool:
+    if group[-1].behind_since:  # only its name shows that it follows the snapshots from the time of the outage
+        return False
+    return (
+        segment.after <= max(part.until for part in group)
+        and sum(part.bytes for part in group) + segment.bytes <= MAX_PACK_BYTES
+        and segment.until - group[0].after <= MAX_PACK_REVISIONS
+    )
+
+
+def _replace_with_pack(store: SnapshotStore, contents: Mapping[ChangeSegment, bytes], key: SigningKey) -> None:
+    name, data = encode_pack(contents, key)
+    store.put(name, data)
+    if b"".join(store.read(name)) != data:
+        raise SnapshotDamaged(
+            f"{name} in {store.name} differs from what was written",
+            state="the segments that it was made of are kept",
+            remedy="check the store",
+        )
+    for part in contents:
+        if part.key != name:
+            store.delete(part.key)

@@ -1,0 +1,172 @@
+"""Signs in the stores that there is, or was, newer data than the newest that can be used here. Pure.
+
+Names that are not verified choose nothing, but none that may be newer is passed over in silence. All these signs end
+with the next backup, so nothing has to be deleted for that, which a store with object lock may refuse.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Self
+
+from tasks.errors import Refused
+from tasks.messages import Command, Message
+from tasks.output.units import plural
+from tasks.snapshots.catalog.find import lost_snapshots_remedy
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
+from tasks.snapshots.catalog.recovery_target import find_unrestorable_chains
+from tasks.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.snapshots.catalog.segments import ChangeSegment
+from tasks.snapshots.format.manifest import parse_snapshot_id_time
+from tasks.snapshots.stores.base import MAX_LISTED_OBJECTS
+
+#: Seconds by which the changes in one store may be ahead, since stores are not written or listed at the same moment.
+_OTHER_STORE_LEAD_SECONDS = 120.0
+#: Seconds for which data without a manifest may belong to a backup that is still running.
+_MANIFEST_DELAY_SECONDS = 600.0
+
+
+class UnusableNewerData(Refused):
+    """A store has, or had, data that may be newer than the newest which can be used."""
+
+    store = ""
+
+    def in_store(self, name: str) -> Self:
+        """Set the name of that store, and return this error."""
+        self.store = name
+        return self
+
+
+def newer_data_errors(catalogs: Sequence[Catalog], latest: CatalogEntry | None) -> list[UnusableNewerData]:
+    """Return an error for each kind of data in each store that may be newer than a state, and can't be used here.
+
+    Args:
+        latest: The newest state that can be used; None if there is none.
+    """
+    errors = []
+    for catalog in catalogs:
+        for describe in (
+            _describe_ignored_manifests,
+            _describe_missing_manifests,
+            _describe_ignored_segments,
+            _describe_unrestorable_changes,
+        ):
+            errors += [error.in_store(catalog.store) for error in describe(catalog, catalogs, latest)]
+    return errors
+
+
+def list_newer_ignored_manifests(catalogs: Sequence[Catalog], latest: CatalogEntry | None) -> list[IgnoredManifest]:
+    """Return the unusable manifests that may be of backups after a state, the newest first."""
+    usable_ids = _list_usable_ids(catalogs)
+    manifests = [
+        manifest
+        for catalog in catalogs
+        for manifest in catalog.ignored
+        if manifest.id and manifest.id not in usable_ids
+        if _is_after(parse_snapshot_id_time(manifest.id).timestamp(), manifest.modified.timestamp(), latest)
+    ]
+    return sorted(manifests, key=lambda manifest: manifest.id, reverse=True)
+
+
+def _list_usable_ids(catalogs: Sequence[Catalog]) -> set[str]:
+    return {entry.id for catalog in catalogs for entry in catalog.entries}
+
+
+def _is_after(claimed_time: float, stored_at: float, latest: CatalogEntry | None, lead: float = 0.0) -> bool:
+    """Whether the time in an object's name is after a state; all are Unix times.
+
+    A name from the future counts from its upload: otherwise, no backup would end the warning until then.
+    """
+    is_in_future = claimed_time > datetime.now(UTC).timestamp()
+    time = min(claimed_time, stored_at) if is_in_future else claimed_time
+    return latest is None or time > latest.as_of + lead
+
+
+def _may_have_later_changes(segment: ChangeSegment, latest: CatalogEntry | None, lead: float = 0.0) -> bool:
+    if latest and segment.cluster_id == latest.manifest.etcd_cluster_id and segment.until <= latest.revision:
+        return False
+    return _is_after(segment.ended, segment.stored_at, latest, lead)
+
+
+def _name_state(latest: CatalogEntry | None) -> str:
+    return latest.name if latest else "any usable backup"
+
+
+def _describe_ignored_manifests(
+    catalog: Catalog, catalogs: Sequence[Catalog], latest: CatalogEntry | None
+) -> Iterator[UnusableNewerData]:
+    manifests = [
+        manifest for manifest in list_newer_ignored_manifests(catalogs, latest) if manifest.store == catalog.store
+    ]
+    if not manifests:
+        return
+    newest = manifests[0]
+    text = f"{newest.id} in {catalog.store} is newer than {_name_state(latest)}, but can't be used: "
+    if len(manifests) > 1:
+        text = (
+            f"{plural(len(manifests), 'backup')} in {catalog.store}, up to {newest.id}, are newer than "
+            f"{_name_state(latest)}, but can't be used: "
+        )
+    yield UnusableNewerData(Message(text, newest.reason), remedy=newest.remedy or "find out who wrote there")
+
+
+def _describe_missing_manifests(
+    catalog: Catalog, catalogs: Sequence[Catalog], latest: CatalogEntry | None
+) -> Iterator[UnusableNewerData]:
+    """A machine remembers the newest snapshot. On any machine, the other objects of a snapshot are a trace of it."""
+    usable_ids, lost = _list_usable_ids(catalogs), catalog.missing
+    if (
+        lost
+        and lost.id not in usable_ids
+        and parse_snapshot_id_time(lost.id).timestamp() > (latest.as_of if latest else 0)
+    ):
+        yield UnusableNewerData(
+            f"{lost.id} is newer than {_name_state(latest)}, but is missing; it was in {lost.where}",
+            remedy=lost_snapshots_remedy(catalog),
+        )
+        return
+    for snapshot_id, objects in sorted(catalog.orphans.items(), reverse=True):
+        stored_at = min(info.modified for info in objects).timestamp()
+        has_marks = any(info.key.startswith("marks/") for info in objects)  # they are written after the manifest
+        is_running = not has_marks and abs(datetime.now(UTC).timestamp() - stored_at) < _MANIFEST_DELAY_SECONDS
+        is_newer = _is_after(parse_snapshot_id_time(snapshot_id).timestamp(), stored_at, latest)
+        if is_newer and not is_running and snapshot_id not in usable_ids:
+            yield UnusableNewerData(
+                f"{snapshot_id} in {catalog.store} is newer than {_name_state(latest)}, but has no manifest",
+                remedy="unless that backup was interrupted, find out who removed its manifest",
+            )
+            return
+
+
+def _describe_ignored_segments(
+    catalog: Catalog, _catalogs: Sequence[Catalog], latest: CatalogEntry | None
+) -> Iterator[UnusableNewerData]:
+    later = [ignored for ignored in catalog.ignored_segments if _may_have_later_changes(ignored.segment, latest)]
+    if later:
+        newest = max(later, key=lambda ignored: ignored.segment.ended)
+        until = RecoveryTarget(time=newest.segment.ended)
+        text = f"changes after {_name_state(latest)} in {catalog.store}, until {until}, can't be used: "
+        yield UnusableNewerData(Message(text, newest.reason), remedy=newest.remedy or "find out who wrote there")
+
+
+def _describe_unrestorable_changes(
+    catalog: Catalog, _catalogs: Sequence[Catalog], latest: CatalogEntry | None
+) -> Iterator[UnusableNewerData]:
+    if not catalog.has_all_segments:
+        yield UnusableNewerData(
+            f"{catalog.store} has more than {MAX_LISTED_OBJECTS} files with changes, so its newest ones are unknown",
+            remedy=Message("each run of ", Command("continuous-backup").in_backticks, " packs some of them"),
+        )
+        return
+    lead = 0.0 if latest and latest.store == catalog.store else _OTHER_STORE_LEAD_SECONDS
+    later = [
+        chain.last for chain in find_unrestorable_chains(catalog) if _may_have_later_changes(chain.last, latest, lead)
+    ]
+    if later:
+        until = RecoveryTarget(time=max(segment.ended for segment in later))
+        yield UnusableNewerData(
+            f"changes after {_name_state(latest)} in {catalog.store}, until {until}, can't be used: their snapshot, or "
+            "changes before them, are missing or damaged",
+            remedy="unless a backup is still running, find out what happened to these files",
+        )

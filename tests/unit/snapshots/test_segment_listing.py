@@ -1,0 +1,95 @@
+"""Which names of segments are believed, and how much is read for that."""
+
+from __future__ import annotations
+
+import tempfile
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tasks.backup.segment_packing import pack_and_verify_segments
+from tasks.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids
+from tasks.snapshots.catalog.segment_listing import read_segment_listing
+from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
+from tasks.snapshots.stores.directory import DirectoryStore
+from tests.support.snapshots.segments import FIRST, LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
+from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, read_store_catalog
+
+#: The last revision of each genuine segment; each takes a minute, and some have no changes.
+LAST_REVISIONS = (2, 4, 4, 4, 5, 7)
+
+
+class SegmentReadCounter(DirectoryStore):
+    """Counts the segments that are read."""
+
+    reads = 0
+
+    def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
+        self.reads += key.startswith("changes/")
+        return super().get(key, limit)
+
+
+def make_run(count: int) -> list[SegmentContents]:
+    return [make_changes(10 + number, 11 + number, NOW + number * MINUTE) for number in range(count)]
+
+
+#: Runs of names, as points of a revision and a minute. The few values make most of them touch the genuine ones.
+FORGED_RUNS = st.lists(
+    st.tuples(
+        st.sampled_from([FIRST, FIRST, f"{LINEAGE}.20260102T000000Z-00000000"]),
+        st.lists(st.tuples(st.integers(0, 9), st.integers(-1, 8)), min_size=2, max_size=5),
+    ),
+    max_size=4,
+)
+
+
+@given(forged_runs=FORGED_RUNS, is_ordered=st.booleans(), content=st.sampled_from([b"", bytes(1000), bytes(1000)]))
+def test_no_added_name_is_believed_and_none_hides_a_signed_one(
+    forged_runs: list[tuple[str, list[tuple[int, int]]]], content: bytes, *, is_ordered: bool
+) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        store = DirectoryStore("local", Path(directory), "prod-a")
+        for minute, (after, until) in enumerate(zip((1, *LAST_REVISIONS), LAST_REVISIONS, strict=False)):
+            add_segments(store, make_changes(after, until, NOW + minute * MINUTE))
+        genuine_keys = {info.key for info in store.list("changes/")}
+        for lineage, points in forged_runs:
+            revisions, minutes = (sorted(values) if is_ordered else values for values in zip(*points, strict=True))
+            for number in range(len(points) - 1):
+                began, ended = (NOW + minute * MINUTE for minute in minutes[number : number + 2])
+                changes = make_changes(*revisions[number : number + 2], began, lineage=lineage, ended=ended.timestamp())
+                key, _ = encode_segment(changes, None, KEY)
+                if key not in genuine_keys:
+                    store.put(key, content)
+        assert {segment.key for segment in read_segment_listing(store, TRUSTED).segments} == genuine_keys
+
+
+def test_only_the_ends_of_an_undisturbed_lineage_are_read(tmp_path: Path) -> None:
+    store = SegmentReadCounter("local", tmp_path, "prod-a")
+    add_segments(store, *make_run(100))
+    assert (len(read_store_catalog(store).segments), store.reads) == (100, 2)
+    pack_and_verify_segments(store, read_store_catalog(store), NOW + timedelta(hours=1.6), KEY)
+    store.reads = 0
+    assert (len(read_store_catalog(store).segments), store.reads) == (12, 2)
+
+
+def test_too_many_segments_leave_snapshots_usable_and_are_packed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tasks.snapshots.catalog.segment_listing.MAX_LISTED_OBJECTS", 10)
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    add_base_snapshot(store, NOW, 10)
+    later_base = add_base_snapshot(store, NOW + timedelta(days=1), 25)
+    add_segments(store, *make_run(15))
+
+    catalog = read_store_catalog(store)
+    assert find_snapshot([catalog], "latest").id == later_base
+    assert later_base in find_base_snapshot_ids(catalog), "unknown changes may need it"
+    assert ["its newest ones are unknown" in str(error) for error in list_unusable_newer_data([catalog])] == [True]
+
+    pack_and_verify_segments(store, catalog, NOW + timedelta(days=2), KEY)
+    assert list_unusable_newer_data([read_store_catalog(store)]) == []
