@@ -122,6 +122,8 @@ def test_members_whose_databases_were_deleted_are_stored_before_they_are_stopped
     write_keys(hosts[0], "open", 3)
     for host in hosts[:count]:
         host.exec(f"rm {data_dir(host)}/member/snap/db")
+    statements = product.run_ok("disaster-restore", "--snapshot", backup, "--plan").json["loss"]["statements"]
+    assert any(text.startswith("lost: whatever clients write") for text in statements) == (count == len(hosts))
     report = product.run_ok("disaster-restore", "--snapshot", backup, *CONFIRM).json
     assert len(list_keys_in_snapshot(cluster, report["safety_snapshot"], "open")) == 3
     assert [lost["snapshot"] for lost in report["loss"]["lost"]] == [report["safety_snapshot"]]

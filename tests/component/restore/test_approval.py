@@ -47,7 +47,7 @@ def test_one_approval_is_enough_and_the_survivor_is_compared(
         digest, snapshot = suspension.value.question.split("\n")
         report = attempt_restore(ApprovalRequest(60, "", "", Approval("demo", "a test"), digest, snapshot))
         assert report.loss is not None
-        assert report.loss.statements[0] == f"the restored data has all writes of {NAMES[0]}"
+        assert report.loss.statements[0] == f"lost: none of the writes that {NAMES[0]} had applied"
         assert [(copy.name, copy.reason) for copy in report.loss.unknown] == [(name, "no-data") for name in NAMES[1:]]
 
 
