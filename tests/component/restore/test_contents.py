@@ -121,7 +121,7 @@ def test_the_command_of_a_plan_restores_its_snapshot_although_there_is_a_newer_o
     members.run("snapshot-backup")
     argv = [*CLI, "disaster-restore", str(members.file), "--snapshot", "latest", "--plan"]
     plan_result = FORK_SERVER.run(argv, members.root, members.environment()).stdout
-    assert "the restored data has all writes of etcd-01, etcd-02, etcd-03 so far" in plan_result
+    assert "whatever clients write until the members are stopped" in plan_result
     members.etcdctl(NAMES[0], "del precious")
     members.run("snapshot-backup")
     _, verb, _, *words = shlex.split(plan_result.partition("to apply this plan: ")[2])
