@@ -17,6 +17,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.backup.pruning import remove_old_snapshots, review_stores
 from tasks.config.cluster import Cluster
 from tasks.monitoring.publishing import publish_metrics
+from tasks.overrides import Override
 from tasks.run import task
 from tasks.snapshots.catalog.repository import open_cluster_stores, select_stores
 
@@ -27,7 +28,9 @@ _publish_metrics = task("publish-metrics")(publish_metrics)
 def prune_snapshots(cluster: Cluster, options: PruneSnapshots) -> PruneReport:
     with open_cluster_stores(cluster) as all_stores:
         stores = select_stores(all_stores, options.store)
-        review = review_stores(cluster, stores, options.remove)  # also computes and publishes the plan
+        allows_mass_removal = Override.MASS_REMOVAL in options.accept
+        # This also computes and publishes the plan.
+        review = review_stores(cluster, stores, options.remove, allows_mass_removal=allows_mass_removal)
         if options.plan_only:
             return PruneReport.from_review(review)
 

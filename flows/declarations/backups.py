@@ -108,7 +108,8 @@ class VerifySnapshots(FlowOptions):
 class PruneSnapshots(FlowOptions):
     """Remove snapshots that no retention rule keeps.
 
-    The newest snapshot, the newest verified ones and pinned ones are always kept.
+    The newest snapshot, the newest verified ones and pinned ones are always kept. If the rules would remove most of a
+    store at once, they remove nothing there, and the exit code is 1; if that is intended, add `--accept mass-removal`.
     """
 
     flow = FlowInfo(
@@ -129,6 +130,7 @@ class PruneSnapshots(FlowOptions):
         (),
         metavar="ID",
     )
+    accept: tuple[str, ...] = accept_option(Override.MASS_REMOVAL)
     plan_only: bool = plan_only_option("Show what would be removed.")
 
 

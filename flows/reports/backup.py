@@ -10,7 +10,7 @@ from pydantic import SkipValidation
 from flows.reports.common import PlanModel
 from tasks.backup.phases import Backup
 from tasks.backup.run import PublishedBackup
-from tasks.backup.snapshot_removal import describe_removed
+from tasks.backup.snapshot_removal import describe_removed, list_retention_warnings
 from tasks.copies.retention_rules import KEPT_FOR_ITS_REASON
 from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Table, Text, Tone
@@ -95,7 +95,8 @@ class BackupReport(Report):
     """What failed after the snapshot was stored."""
     warnings: list[str | Message]
     """That many keys were deleted since the previous backup, which snapshots a confirmation has given up, which
-    members serve on their own, or, on a machine without the age key, since when nobody has opened a backup."""
+    members serve on their own, where retention has stopped, that snapshots are dated in the future, or, on a machine
+    without the age key, since when nobody has opened a backup."""
     removed: dict[str, list[str]]
     """Ids that retention removed, by the store's name."""
     held_seconds: Seconds
@@ -198,6 +199,7 @@ def _list_warnings(backup: Backup) -> list[str | Message]:
     if lost_keys := backup.comparison.lost_keys:
         warnings.append(Message(f"{lost_keys.text}; ", lost_keys.remedy(backup.cluster)))
     if backup.prune_review:
+        warnings += list_retention_warnings(backup.prune_review.store_reviews)
         catalogs = [review.catalog for review in backup.prune_review.store_reviews]
         findings = decryption_findings(backup.cluster, catalogs)
         warnings += [Message(finding.text, "; ", finding.remedy) for finding in findings if finding.level != "ok"]

@@ -59,6 +59,8 @@ class PrunedStore(ReportPart):
     """Ids."""
     removed_uploads: list[str]
     """Interrupted uploads that were removed."""
+    stopped: bool
+    """Whether the rules remove nothing here, since they would remove most of the store."""
     review: RenderOnly[RetentionReview]
 
     @classmethod
@@ -74,6 +76,7 @@ class PrunedStore(ReportPart):
             orphans=sorted(review.orphans),
             removed=list(outcome.removed.get(review.store, ())),
             removed_uploads=list(outcome.swept.get(review.store, ())),
+            stopped=bool(review.mass_removal),
             review=review,
         )
 
@@ -101,8 +104,11 @@ class PruneReport(PlannedReport):
 
     @property
     def exit_code(self) -> int:
-        """1 if a store failed; the others were still pruned."""
-        return 1 if self.failed else 0
+        """1 if a store failed, or was not pruned since retention has stopped there; the others were still pruned."""
+        return 1 if self.failed or (self.applied and self._list_stopped_stores()) else 0
+
+    def _list_stopped_stores(self) -> list[str]:
+        return [store.store for store in self.stores if store.stopped]
 
     def render(self) -> Iterator[Block]:
         """Yield what is removed, what is kept, and why."""
@@ -114,7 +120,11 @@ class PruneReport(PlannedReport):
             yield Text("")
             yield Text(Message(f"{name}: ", error.text), "error")
         yield Text("")
-        yield Headline(f"{self.plan.cluster}: {self._summarize()}", "error" if self.failed else "ok")
+        headline = f"{self.plan.cluster}: {self._summarize()}"
+        stopped_stores = self._list_stopped_stores()
+        if stopped_stores:
+            headline += f"; retention has STOPPED in {', '.join(stopped_stores)}"
+        yield Headline(headline, "error" if self.failed or stopped_stores else "ok")
 
     def _render_store(self, store: PrunedStore) -> Iterator[Block]:
         yield Text(f"{store.store} ({store.where}): {self._count_decisions(store)}")
@@ -146,5 +156,5 @@ class PruneReport(PlannedReport):
             summary = f"{plural(sum(len(store.removed) for store in self.stores), 'item')} removed"
             return f"{summary}; {', '.join(self.failed)} failed" if self.failed else summary
         if self.plan.empty:
-            return "nothing to do"
+            return "nothing to remove" if self._list_stopped_stores() else "nothing to do"
         return f"{plural(len(self.plan.steps), 'item')} to remove (plan {self.plan.digest[:12]})"

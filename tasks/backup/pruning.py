@@ -68,7 +68,12 @@ class PruneReview:
 
 @task("review-retention")
 def review_stores(
-    cluster: Cluster, stores: Mapping[str, SnapshotStore], named_ids: Collection[str] = (), *, is_manual: bool = False
+    cluster: Cluster,
+    stores: Mapping[str, SnapshotStore],
+    named_ids: Collection[str] = (),
+    *,
+    is_manual: bool = False,
+    allows_mass_removal: bool = False,
 ) -> PruneReview:
     """Read all stores in parallel, decide which snapshots to keep, and publish the decisions as artifacts.
 
@@ -76,6 +81,7 @@ def review_stores(
         named_ids: Snapshots to remove although no rule removes them.
         is_manual: Whether this follows anything else than a scheduled backup, perhaps with an old cluster file. If
             there are scheduled backups, only those remove snapshots.
+        allows_mass_removal: Whether the operator has accepted that most of a store is removed.
 
     Raises:
         InputError, Refused: A named snapshot does not exist, or must be kept.
@@ -95,6 +101,8 @@ def review_stores(
                 now,
                 ids_to_remove[name],
                 [other for other in catalogs.values() if other is not catalog],
+                changes=cluster.snapshots.continuous,
+                allows_mass_removal=allows_mass_removal,
             )
             for name, catalog in catalogs.items()
         }
@@ -112,7 +120,7 @@ def review_stores(
             "detail",
             Message("old snapshots are removed by the next scheduled backup, or by ", prune_command.in_backticks),
         )
-    plan = plan_prune(cluster.name, store_reviews, cluster.snapshots.continuous)
+    plan = plan_prune(cluster.name, store_reviews)
     _publish_decisions(plan, store_reviews)
     return PruneReview(plan, store_reviews, errors, now, is_left_to_schedule)
 
@@ -131,7 +139,8 @@ def _read_host_clocks(hosts: Sequence[Host]) -> list[datetime]:
 def choose_retention_time(local_time: datetime, host_times: Iterable[datetime]) -> datetime:
     """The time from which ages count: that of the hosts if this machine's clock is a day or more ahead of all of them.
 
-    Otherwise, all snapshots would look too old. Smaller differences do not matter to rules that count in days.
+    Otherwise, snapshots would expire early, also where they are too few to stop retention. Smaller differences do not
+    matter to rules that count in days.
     """
     host_time = max(host_times, default=local_time)
     lead = local_time - host_time

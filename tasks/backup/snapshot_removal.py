@@ -11,7 +11,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import MAXYEAR, datetime, timedelta
 
+from tasks.backup.retention_findings import future_dated_findings, stopped_retention_finding
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
+from tasks.copies.mass_removal import describe_mass_expiry, describe_mass_removal, keep_all_but_named
 from tasks.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
 from tasks.copies.retention_rules import RetentionDecision, RetentionDecisions, decide_retention
 from tasks.errors import InputError, Refused
@@ -19,6 +21,7 @@ from tasks.messages import Command, Message, Options, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size, format_time, plural
 from tasks.overrides import Override
+from tasks.parallel import ContextThreadPool
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
 from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.find import (
@@ -26,6 +29,7 @@ from tasks.snapshots.catalog.find import (
     describe_lost_snapshots,
     lost_snapshots_remedy,
 )
+from tasks.snapshots.catalog.listing import PARALLEL_STORE_READS
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import find_segments_before_base
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
@@ -66,7 +70,8 @@ class RetentionReview:
     # Objects without a manifest that are old enough to remove, by the snapshot's id
     orphans: dict[str, tuple[ObjectInfo, ...]]
     reviewed_at: datetime
-    may_expire_changes: bool = True
+    expired_segments: tuple[ChangeSegment, ...] = ()
+    mass_removal: str = ""  # what the rules would remove, if retention has stopped for that; otherwise empty
 
     @property
     def store(self) -> str:
@@ -85,12 +90,17 @@ def review_retention(
     now: datetime,
     named: Collection[str] = (),
     other_catalogs: Sequence[Catalog] = (),
+    *,
+    changes: ContinuousBackupSettings | None = None,
+    allows_mass_removal: bool = False,
 ) -> RetentionReview:
-    """Decide which snapshots of a store to remove. Checks the locks of these only, with one request per object.
+    """Decide what to remove from a store. Checks the locks of those snapshots only, with one request per object.
 
     Args:
         named: Ids that the operator wants to remove; those that are not in this store are ignored.
         other_catalogs: Of the other stores that could be read.
+        changes: How long to keep stored changes; None to keep all.
+        allows_mass_removal: Whether most of the store may be removed. If not, only named snapshots are removed then.
 
     Raises:
         Refused: A named snapshot must not be removed; see :mod:`tasks.copies.retention`.
@@ -99,12 +109,19 @@ def review_retention(
     candidates = assess_snapshots(catalog, other_catalogs, settings, now, named)
     preliminary = decide_retention(candidates, settings, now, named)
     _check_named_snapshots_removable(catalog, preliminary, named)
-    locks = {snapshot_id: _find_lock_expiry(store, catalog, snapshot_id) for snapshot_id in preliminary.ids_to_remove}
+    locks = _find_lock_expiries(store, catalog, preliminary, now)
     decisions = decide_retention(
         [replace(candidate, locked_until=locks.get(candidate.id)) for candidate in candidates], settings, now, named
     )
-    orphans = _find_old_orphans(store, catalog, now)
-    return RetentionReview(catalog, decisions, orphans, now, may_expire_changes(catalog, other_catalogs, now))
+    expired_segments = list[ChangeSegment]()
+    if changes and may_expire_changes(catalog, other_catalogs, now):
+        expired_segments = find_expired_segments(catalog, changes, now)
+    if not allows_mass_removal:
+        removed_snapshots = describe_mass_removal(decisions, settings.max_age, now, named)
+        removed_changes = describe_mass_expiry(catalog, expired_segments)
+        if mass_removal := " and ".join(filter(None, (removed_snapshots, removed_changes))):
+            return RetentionReview(catalog, keep_all_but_named(decisions, named), {}, now, mass_removal=mass_removal)
+    return RetentionReview(catalog, decisions, _find_old_orphans(store, catalog, now), now, tuple(expired_segments))
 
 
 def resolve_snapshot_names(catalogs: Iterable[Catalog], names: Collection[str]) -> list[str]:
@@ -133,7 +150,8 @@ def has_recent_scheduled_backup(review: RetentionReview) -> bool:
     """Whether a store has recent scheduled backups; those that continuous-backup takes for itself do not count."""
     since = review.reviewed_at - timedelta(days=8)  # also long enough for a weekly schedule
     scheduled = (entry for entry in review.catalog.entries if entry.kind == "scheduled" and entry.taken_at > since)
-    return any(not entry.manifest.for_changes for entry in scheduled)
+    recent = (entry for entry in scheduled if not is_future_dated(entry.taken_at, review.reviewed_at))
+    return any(not entry.manifest.for_changes for entry in recent)
 
 
 def find_valid_copies_of_damaged(catalogs: Iterable[Catalog], named: Collection[str]) -> set[tuple[str, str]]:
@@ -152,14 +170,8 @@ def find_valid_copies_of_damaged(catalogs: Iterable[Catalog], named: Collection[
     }
 
 
-def plan_prune(
-    cluster_name: str, reviews: Sequence[RetentionReview], changes: ContinuousBackupSettings | None = None
-) -> Plan:
-    """Plan the removals from all stores; each step is a snapshot, its host is the store.
-
-    Args:
-        changes: How long to keep stored changes; None to keep all.
-    """
+def plan_prune(cluster_name: str, reviews: Sequence[RetentionReview]) -> Plan:
+    """Plan the removals from all stores; each step is a snapshot, its host is the store."""
     removals = [
         _snapshot_removal_step(review, decision)
         for review in reviews
@@ -168,22 +180,27 @@ def plan_prune(
     leftovers = [
         _orphan_removal_step(review, snapshot_id) for review in reviews for snapshot_id in sorted(review.orphans)
     ]
-    expired = [
-        (review, find_expired_segments(review.catalog, changes, review.reviewed_at))
-        for review in reviews
-        if changes and review.may_expire_changes
-    ]
+    expired = [_segment_removal_step(review, review.expired_segments) for review in reviews if review.expired_segments]
     phases = [
         _removal_phase("remove snapshots", tuple(removals)),
         _removal_phase("remove orphaned objects", tuple(leftovers)),
-        _removal_phase(
-            "remove old changes",
-            tuple(_segment_removal_step(review, segments) for review, segments in expired if segments),
-        ),
+        _removal_phase("remove old changes", tuple(expired)),
     ]
-    return make_plan(
-        PRUNE_FLOW_NAME, cluster_name, phases, [note for review in reviews for note in _review_notes(review)]
-    )
+    notes = [*list_retention_warnings(reviews), *(note for review in reviews for note in _review_notes(review))]
+    return make_plan(PRUNE_FLOW_NAME, cluster_name, phases, notes)
+
+
+def list_retention_warnings(reviews: Sequence[RetentionReview]) -> list[Message]:
+    """Say where retention has stopped, and which snapshots are still dated in the future, each with what to do."""
+    findings = [
+        stopped_retention_finding(review.store, review.mass_removal, review.reviewed_at)
+        for review in reviews
+        if review.mass_removal
+    ]
+    remaining_catalogs = [review.catalog.without_snapshots(review.decisions.ids_to_remove) for review in reviews]
+    if reviews:
+        findings += future_dated_findings(remaining_catalogs, reviews[0].reviewed_at)
+    return [Message(finding.text, "; ", finding.remedy) for finding in findings]
 
 
 def _removal_phase(name: str, steps: tuple[Step, ...]) -> StorePhase:
@@ -261,6 +278,25 @@ def _check_named_snapshots_removable(catalog: Catalog, decisions: RetentionDecis
                 Message(f"snapshot {decision.id} in {catalog.store} can't be removed: it is ", decision.reasons[0]),
                 remedy=remedy,
             )
+
+
+def _find_lock_expiries(
+    store: SnapshotStore, catalog: Catalog, decisions: RetentionDecisions, now: datetime
+) -> dict[str, datetime | None]:
+    """For each snapshot that is to be removed, the time until which that has to wait.
+
+    One that is dated in the future is only removed by its id, and may be locked until after that date. It does not wait
+    if the store keeps earlier versions: the removal then only hides it, which no lock forbids.
+    """
+    keeps_versions = store.originals() is not None
+    snapshot_ids = [
+        decision.id
+        for decision in decisions.with_verdict("remove")
+        if not (keeps_versions and is_future_dated(decision.candidate.taken_at, now))
+    ]
+    with ContextThreadPool(PARALLEL_STORE_READS, thread_name_prefix="locks") as readers:
+        expiries = readers.map(lambda snapshot_id: _find_lock_expiry(store, catalog, snapshot_id), snapshot_ids)
+        return dict(zip(snapshot_ids, expiries, strict=True))
 
 
 def _find_lock_expiry(store: SnapshotStore, catalog: Catalog, snapshot_id: str) -> datetime | None:
@@ -343,18 +379,6 @@ def _review_notes(review: RetentionReview) -> list[str | Message]:
             )
         )
     regular = [decision.candidate for decision in review.decisions.all if decision.candidate.is_regular_backup]
-    future_dated = next(
-        (candidate for candidate in regular if is_future_dated(candidate.taken_at, review.reviewed_at)), None
-    )
-    if future_dated is not None:
-        notes.append(
-            Message(
-                f"{review.store}: {future_dated.id} is dated in the future, so a clock was or is wrong (this run is "
-                f"at {format_time(review.reviewed_at)}). Nothing is removed by age. Correct the clocks; if you still "
-                "see this, remove that snapshot with ",
-                Options("--remove"),
-            )
-        )
     postponed = review.decisions.with_verdict("later")
     if postponed:
         first_expiry = min(decision.until for decision in postponed if decision.until)

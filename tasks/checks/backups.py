@@ -11,6 +11,7 @@ from tasks.advice.live import compare_with_heads
 from tasks.advice.newest_backup import read_backups
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.restorability import restorability_findings
+from tasks.checks.retention import retention_findings
 from tasks.config.cluster import Cluster
 from tasks.copies.missing_data import MissingData, describe_missing_heads, list_pin_reminders
 from tasks.errors import EtcdFlowsError, join_reasons, join_remedies
@@ -44,6 +45,7 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False, do_member
     for lost_keys in list_reported_lost_keys(catalogs):
         findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
     findings += list_pin_reminders(cluster, catalogs)
+    findings += retention_findings(cluster, catalogs)
     findings += restorability_findings(inspection, catalogs)
     missing, comparison_findings, recording_errors = compare_with_heads(
         inspection.evidence, catalogs, deep=deep and do_members_agree, do_members_agree=do_members_agree

@@ -11,6 +11,7 @@ from typing import Literal
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
+from tasks.checks.retention import retention_findings
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.copies.latest import find_latest_stored_state
@@ -43,7 +44,7 @@ class ClusterOverview:
         backup_seconds, drill_seconds_ago: Age of the newest backup, and of the last drill that succeeded.
         lost_seconds: If all members were lost now: how old the restored data would be.
         are_backups_degraded: Whether the newest backup is too old, missing from a store or not known to be readable,
-            the last drill has failed, or a store can't be read.
+            the last drill has failed, a store can't be read, or retention needs a decision.
         attention: What needs attention.
     """
 
@@ -123,6 +124,8 @@ class ClusterOverview:
                     self.attention.append(finding.text)
                 elif finding.level != "ok":
                     self._add_backup_problem(_describe_with_remedy(finding.text, finding.remedy))
+            for finding in retention_findings(cluster, repository.catalogs):
+                self._add_backup_problem(_describe_with_remedy(finding.text, finding.remedy))
             latest = find_latest_stored_state(repository.catalogs)
             for newer_data in newer_data_errors(repository.catalogs, latest):
                 self._add_backup_problem(_describe_with_remedy(newer_data.message, newer_data.remedy))

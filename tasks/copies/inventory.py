@@ -175,7 +175,7 @@ def build_inventory(
         marked_copies = _share_outvoted_data(cluster_copies, decided_at)
         marked_copies = _add_different_hashes(marked_copies, decided_at)
         marked_copies = _add_lower_revisions(marked_copies, revisions)
-        containers |= _find_containers(marked_copies, decided_at)
+        containers |= _find_containers(marked_copies, decided_at, now)
         superseded.update(copy for copy in marked_copies if copy.supersedable_since < decided_at)
 
     uncontained = [copy for copy, container in containers.items() if copy == container and copy not in superseded]
@@ -269,13 +269,13 @@ def _add_lower_revisions(copies: Sequence[DataCopy], recorded_revisions: Iterabl
     return marked_copies
 
 
-def _find_containers(copies: Sequence[DataCopy], decided_at: float) -> dict[DataCopy, DataCopy]:
+def _find_containers(copies: Sequence[DataCopy], decided_at: float, now: float) -> dict[DataCopy, DataCopy]:
     """See :attr:`Inventory.containers`; all copies are of one etcd cluster."""
     served_copies = {
         copy for copy in copies if copy.cluster_revision is not None and copy.supersedable_since >= decided_at
     }
     served_revisions = {copy.revision for copy in served_copies}
-    from_earlier_logs = _find_copies_of_earlier_logs(copies)
+    from_earlier_logs = _find_copies_of_earlier_logs(copy for copy in copies if copy.time <= now)
 
     def rank(copy: DataCopy) -> tuple[int, bool, tuple[bool, bool, bool, int], bool, int, float, str]:
         # With equal revisions: what a cluster has served since a decision counts, but not data that was left behind.

@@ -14,6 +14,8 @@ both of these are true; ``max_age`` and ``--remove`` override only the second:
 2. **No rule keeps it**: see :mod:`.retention_rules`, which also lists those that nothing overrides, such as pins.
 
 Stored changes expire by their age, but not while the operator has to decide between copies: they may be a head.
+
+If the result is most of a store, nothing is deleted until the operator has accepted that: see :mod:`.mass_removal`.
 """
 
 from __future__ import annotations

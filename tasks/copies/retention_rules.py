@@ -18,9 +18,9 @@ There are three kinds of rules, the strongest first:
 
 ``max_age`` overrides rule 3, and rule 2 for imported snapshots, but never rule 1.
 
-While a valid snapshot is **dated in the future**, a clock was or is wrong, and neither age nor order can be trusted:
-newer backups would look older than it, and would be removed immediately. So snapshots are removed only by id. The
-newest is then the newest that is not dated in the future; the one with the highest revision is a head, and stays, too.
+A snapshot that is **dated in the future** shows that a clock was or is wrong. It counts for no rule, since newer
+backups would look older than it; and it is removed only by its id, since the wrong clock may be this machine's. The
+newest is the newest that is not dated in the future; the one with the highest revision is a head, and stays, too.
 
 **The rules for hours, days, weeks and months** (UTC; weeks start on Monday, ISO 8601):
 
@@ -125,13 +125,12 @@ def decide_retention(
     """
     ordered = sorted(candidates, key=lambda candidate: (candidate.taken_at, candidate.id), reverse=True)
     regular = [candidate for candidate in ordered if candidate.is_regular_backup]
-    kept_by_rules = _snapshots_kept_by_rules(regular, settings, now)
+    past = [candidate for candidate in regular if not is_future_dated(candidate.taken_at, now)]
+    kept_by_rules = _snapshots_kept_by_rules(past, settings, now)
     protected = _protected_snapshots(ordered, regular, settings, now)
-    future_dated = next((candidate for candidate in regular if is_future_dated(candidate.taken_at, now)), None)
     decisions = []
     for candidate in ordered:
         decision = _decide_for_candidate(candidate, protected, kept_by_rules, settings, now, named)
-        decision = _keep_if_clock_wrong(decision, future_dated, named)
         decisions.append(_postpone_if_locked(decision, now))
     return RetentionDecisions(tuple(decisions))
 
@@ -260,6 +259,10 @@ def _decide_for_candidate(
         return RetentionDecision(
             candidate, "keep", (Message(f"{candidate.invalid_reason}: only ", Options("--remove"), " removes it"),)
         )
+    if is_future_dated(candidate.taken_at, now):
+        return RetentionDecision(
+            candidate, "keep", (Message("dated in the future: only ", Options("--remove"), " removes it"),)
+        )
     age = now - candidate.taken_at
     limit = settings.max_age
     if limit is not None and age > limit:
@@ -283,20 +286,6 @@ def _decide_for_candidate(
     if candidate.is_base_snapshot:
         return RetentionDecision(candidate, "keep", ("stored changes need it",))
     return RetentionDecision(candidate, "remove", ("no rule keeps it",))
-
-
-def _keep_if_clock_wrong(
-    decision: RetentionDecision, future_dated: RetentionCandidate | None, named: Collection[str]
-) -> RetentionDecision:
-    """Keep snapshots that would be removed automatically while one is dated in the future."""
-    if future_dated is None or decision.verdict != "remove" or decision.id in named:
-        return decision
-    reason = Message(
-        f"{future_dated.id} is dated in the future: until that date, nothing is removed automatically, unless you "
-        "remove that snapshot with ",
-        Options("--remove"),
-    )
-    return RetentionDecision(decision.candidate, "keep", (reason,))
 
 
 def _postpone_if_locked(decision: RetentionDecision, now: datetime) -> RetentionDecision:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from deployments.cli.commands.doctor_access import store_catalog_finding
-from tasks.backup.snapshot_removal import plan_prune, review_retention
+from tasks.backup.snapshot_removal import plan_prune, prune_store, review_retention
 from tasks.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tasks.config.snapshots import RetentionSettings
 from tasks.copies.latest import find_snapshot, find_stored_state
@@ -176,6 +176,17 @@ def test_a_removed_future_dated_snapshot_stays_removed(writer_store: Callable[..
     assert undelete(store) == []
     store.delete(manifest_key(kept_manifests[1].id))
     assert undelete(store) == [kept_manifests[1].id]
+
+
+def test_a_future_dated_snapshot_can_be_removed_while_it_is_locked(writer_store: Callable[..., S3Store]) -> None:
+    store = writer_store(*WRITER)
+    old, future_snapshot = add_stored_snapshot(store, TODAY - 9 * DAY), add_stored_snapshot(store, TODAY + 60 * DAY)
+    newest = add_stored_snapshot(store, datetime.now(UTC) + timedelta(seconds=1), revision_min=2000, revision_max=2000)
+    named = [old.id, future_snapshot.id]
+    review = review_retention(store, read_store_catalog(store), KEEP_TWO, datetime.now(UTC), named)
+    assert list(prune_store(store, tuple(plan_prune("prod-a", [review]).steps))) == [future_snapshot.id]
+    catalog = read_store_catalog(store)
+    assert (catalog.state, [entry.id for entry in catalog.entries]) == ("present", [newest.id, old.id])
 
 
 def test_the_state_is_unknown_if_versions_may_not_be_listed(writer_store: Callable[..., S3Store]) -> None:

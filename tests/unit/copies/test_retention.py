@@ -39,7 +39,8 @@ def kept_ids(
     """With rules that keep as few snapshots as possible."""
     settings = RetentionSettings(last=1, hourly=0, daily=0, weekly=0, monthly=0, max_age=max_age)
     catalog, *other_catalogs = map(read_store_catalog, (store, *other_stores))
-    return set(review_retention(store, catalog, settings, now, (), other_catalogs).decisions.ids_to_keep)
+    review = review_retention(store, catalog, settings, now, (), other_catalogs, allows_mass_removal=True)
+    return set(review.decisions.ids_to_keep)
 
 
 def test_a_head_and_the_backup_that_shows_the_rollback_outlast_max_age_until_a_confirmation(

@@ -413,18 +413,13 @@ def test_max_age_is_exact_to_the_second() -> None:
     assert decide_retention(store, settings, NOW + timedelta(seconds=1)).ids_to_remove == (store[1].id,)
 
 
-def test_a_future_dated_snapshot_stops_all_automatic_removals() -> None:
+def test_a_future_dated_snapshot_counts_for_no_rule_and_is_removed_only_by_its_id() -> None:
     """A clock was five hours ahead: snapshots taken after its correction would look older, and be removed."""
-    first = candidate_at("2026-11-24 14:00")
+    first, second = candidate_at("2026-11-24 13:00"), candidate_at("2026-11-24 14:00")
     ahead, newest = candidate_at("2026-11-24 19:00"), candidate_at("2026-11-24 14:20")
-    store = [first, ahead, newest]
-    assert decide_retention(store, minimal_settings(max_age="1m"), NOW).ids_to_remove == ()
-    decisions = decide_retention(store, minimal_settings(), NOW, [candidate.id for candidate in store])
-    assert set(decisions.ids_to_remove) == {first.id, ahead.id}
-    (reasons,) = (
-        decision.reasons for decision in decide_retention(store, minimal_settings(), NOW).all if decision.id == first.id
-    )
-    assert str(reasons[0]).startswith(f"{ahead.id} is dated in the future")
+    store, settings = [first, second, ahead, newest], minimal_settings(last=2)
+    assert decide_retention(store, settings, NOW).ids_to_remove == (first.id,)
+    assert decide_retention(store, settings, NOW, [ahead.id]).ids_to_remove == (ahead.id, first.id)
 
 
 @pytest.mark.parametrize(

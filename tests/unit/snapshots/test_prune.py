@@ -307,7 +307,7 @@ def test_old_changes_are_in_the_plan(store: DirectoryStore) -> None:
     add_segments(
         store, make_changes(10, 20, NOW - 9 * DAY), make_changes(20, 30, NOW - 8 * DAY), make_changes(30, 40, NOW - DAY)
     )
-    plan = plan_prune("prod-a", [review_store(store)], ContinuousBackupSettings())
+    plan = plan_for(store, changes=ContinuousBackupSettings())
     assert [step.summary.partition(" (")[0] for step in plan.steps] == [
         "remove 2 files with changes until 2026-11-16 14:31:00 UTC"
     ]
