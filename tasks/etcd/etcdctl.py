@@ -1,8 +1,8 @@
 """Requests to a member with the etcdctl on its host, so that they work wherever SSH works.
 
-A snapshot is saved on the host, to a private directory in the record directory, never in the data directory. The worker
-reads it over SSH in ranges, so that an interrupted connection can be resumed, then removes it. The next run removes
-what an interrupted one has left. The member keeps its read transaction open only while etcdctl saves.
+A snapshot is saved on the host, in a file without a name (:mod:`tasks.ssh.unnamed_file`), on the disk of the record
+directory. The worker reads it over SSH in ranges, so that an interrupted connection can be resumed. The member keeps
+its read transaction open only while etcdctl saves.
 """
 
 from __future__ import annotations
@@ -43,11 +43,12 @@ from tasks.hosts.json_records import parse_json_object
 from tasks.hosts.kinds import describe_log_location, get_host_kind
 from tasks.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
 from tasks.messages import Command, Message
-from tasks.output.progress import emit
 from tasks.output.units import format_size
+from tasks.ssh.pool import PooledConnection
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import ScriptOutput, Shell
-from tasks.ssh.transfer import pull_file, timeout_for_bytes
+from tasks.ssh.transfer import timeout_for_bytes
+from tasks.ssh.unnamed_file import UnnamedFile, hold_unnamed_file_function
 from tasks.untrusted_input import build_validated, translate_parse_errors
 
 STALE_CAPTURE_SECONDS = 1800  # seconds without a write after which files of another run are removed
@@ -91,18 +92,16 @@ class EtcdctlConnection(MemberConnection):
         self._shell = shell
         self._host = shell.host
         self._timeout = timeout
-        self._snapshot_dirs: list[str] = []
+        self._snapshots: list[UnnamedFile] = []
+        # The pool replaces its connection during a large transfer, and systemd may end all processes of a closed one.
+        self._saving_connection = PooledConnection()
 
     def close(self) -> None:
         """See :class:`~tasks.etcd.connection.MemberConnection`."""
-        while self._snapshot_dirs:
-            directory = self._snapshot_dirs.pop()
-            try:
-                self._shell.run(f"rm -rf -- {shlex.quote(directory)}", what="removing the snapshot from the host")
-            except EtcdFlowsError:  # the next snapshot that is saved there removes it, but there may be none
-                emit(
-                    "warning", f"a copy of the data may be left in {directory}; you can delete it", host=self._host.name
-                )
+        while self._snapshots:
+            with suppress(EtcdFlowsError):  # then the host frees it
+                self._snapshots.pop().free(self._shell)
+        self._saving_connection.disconnect()
 
     def status(self) -> MemberStatus:
         """See :class:`~tasks.etcd.connection.MemberConnection`."""
@@ -152,25 +151,23 @@ class EtcdctlConnection(MemberConnection):
     def start_snapshot(self, db_bytes: int) -> MemberSnapshot:
         """See :class:`~tasks.etcd.connection.MemberConnection`; returns when it is saved on the host."""
         host = self._host
-        directory = f"{host.paths.record_dir}/capture-{secrets.token_hex(8)}"
-        self._snapshot_dirs.append(directory)
         assignments = shell_assignments(
             records=host.paths.record_dir,
-            place=directory,
+            place=f"{host.paths.record_dir}/capture-{secrets.token_hex(8)}",
             needed=str(disk_bytes_for_capture(db_bytes)),
             stale=str(STALE_CAPTURE_SECONDS),
         )
-        script = assignments + etcdctl_function(host) + _SAVE_SNAPSHOT_SCRIPT
-        output = self._shell.run(script, timeout=timeout_for_bytes(db_bytes), what="taking a snapshot", check=False)
+        script = assignments + etcdctl_function(host) + hold_unnamed_file_function() + _SAVE_SNAPSHOT_SCRIPT
+        shell = Shell(host, self._shell.guard, connection=self._saving_connection)
+        output = shell.run(script, timeout=timeout_for_bytes(db_bytes), what="taking a snapshot", check=False)
         if not output.ok:
             raise _save_failed_error(host, output, db_bytes)
-        with translate_parse_errors(host.name):
-            status_text, size_text = output.text.split("----\n")
-            total_bytes = int(size_text)
+        status_text, _, file_text = output.text.rpartition("----\n")
+        file = UnnamedFile.parse(host.name, file_text)
+        self._snapshots.append(file)
         status = parse_member_status(host.name, status_text)
         # As with a stream from the client port, it is left to the reader to compare etcd's own checksum.
-        pieces = pull_file(self._shell, f"{directory}/snapshot.db", verify=False)
-        return MemberSnapshot(pieces, total_bytes, lambda: status)
+        return MemberSnapshot(file.pull(self._shell, "the saved snapshot"), file.size, lambda: status)
 
     def compact(self, revision: int, timeout: float) -> None:
         """See :class:`~tasks.etcd.connection.MemberConnection`."""

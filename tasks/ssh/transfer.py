@@ -93,7 +93,36 @@ def pull_file(shell: Shell, remote: str, *, verify: bool = True) -> Iterator[byt
         HostError: The received data differs from the file.
         TransientHostError: The connection keeps breaking.
     """
-    download, digest = _Download(shell, remote), hashlib.sha256()
+    quoted = shlex.quote(remote)
+    yield from _pull(shell, _Source(remote, f"stat -L -c %s -- {quoted}", f"read_file {quoted}"), verify=verify)
+
+
+def pull_open_file(shell: Shell, name: str, open_script: str) -> Iterator[bytes]:
+    """Like :func:`pull_file`, for a file that has no path; its SHA-256 is not compared.
+
+    Args:
+        name: Of the file, for messages.
+        open_script: Opens the file as descriptor 3; it is run before each read.
+    """
+    read_script = f"{open_script}dd bs={_DD_BLOCK_BYTES} iflag=skip_bytes,count_bytes status=none <&3"
+    return _pull(shell, _Source(name, f"{open_script}stat -L -c %s /proc/self/fd/3", read_script), verify=False)
+
+
+@dataclass(frozen=True)
+class _Source:
+    """A file on a host: its name for messages, and scripts that print its size and its content.
+
+    Args:
+        read_script: Ends in a command to which operands of dd(1) can be added, in bytes.
+    """
+
+    name: str
+    size_script: str
+    read_script: str
+
+
+def _pull(shell: Shell, source: _Source, *, verify: bool) -> Iterator[bytes]:
+    download, digest = _Download(shell, source), hashlib.sha256()
     context = copy_context()  # has the run's log, for warnings about retries
     with ThreadPoolExecutor(1, thread_name_prefix="pull") as pool:  # the host works while the caller does
         next_range: Future[Iterator[bytes]] | None = pool.submit(context.run, download.read_next_range)
@@ -109,7 +138,7 @@ def pull_file(shell: Shell, remote: str, *, verify: bool = True) -> Iterator[byt
                     digest.update(piece)
                 yield piece
     if checksum and checksum.result() != digest.hexdigest():
-        raise _checksum_error(shell, remote, "its SHA-256 there differs")
+        raise _checksum_error(shell, source.name, "its SHA-256 there differs")
 
 
 def read_file_start(shell: Shell, remote: str, count: int) -> bytes:
@@ -121,14 +150,14 @@ def read_file_start(shell: Shell, remote: str, count: int) -> bytes:
 class _Download:
     """The transfer of one file from a host."""
 
-    def __init__(self, shell: Shell, remote: str) -> None:
+    def __init__(self, shell: Shell, source: _Source) -> None:
         self.shell = shell
-        self.remote = remote
+        self.source = source
         self.retry_policy = TransferRetryPolicy()
         self.offset = 0
-        script = f"stat -L -c %s -- {shlex.quote(remote)}\n"
+        script = f"{source.size_script}\n"
         script += shell_assignments(codecs=" ".join(TRANSFER_CODECS)) + _LIST_CODECS_SCRIPT
-        output = self.retry_policy.run(lambda: shell.run(script, what=f"checking {remote}"))
+        output = self.retry_policy.run(lambda: shell.run(script, what=f"checking {source.name}"))
         size_text, *available_codecs = output.text.split("\n")
         with translate_parse_errors(shell.host.name):
             self.total = int(size_text)
@@ -151,7 +180,7 @@ class _Download:
         data = self._read(count)
         if len(data) != count:
             reason = f"it became shorter than {self.total} bytes while it was read"
-            raise _checksum_error(self.shell, self.remote, reason)
+            raise _checksum_error(self.shell, self.source.name, reason)
         self.offset += count
         return (data[start : start + PULL_CHUNK_BYTES] for start in range(0, count, PULL_CHUNK_BYTES))
 
@@ -170,10 +199,10 @@ class _Download:
         return decompress_received(compressed, codec, received_bytes)  # again: all pieces would take too much memory
 
     def _read(self, count: int, pipeline: str = "") -> bytes:
-        script = f"read_file {shlex.quote(self.remote)} skip={self.offset} count={count}{pipeline}"
+        script = f"{self.source.read_script} skip={self.offset} count={count}{pipeline}"
         # A range that took too long is repeated: the rest of a large file may be read faster.
         output = self.retry_policy.run(
-            lambda: self.shell.run(script, timeout=timeout_for_bytes(count), what=f"reading {self.remote}"),
+            lambda: self.shell.run(script, timeout=timeout_for_bytes(count), what=f"reading {self.source.name}"),
             retry_timeouts=True,
         )
         self.retry_policy.record_progress()
@@ -181,8 +210,8 @@ class _Download:
 
     def read_checksum(self) -> str:
         """Let the host compute the file's SHA-256, in hex."""
-        script = f"{_CHECKSUM_FUNCTIONS}read_file {shlex.quote(self.remote)} | sum"
-        timeout, what = timeout_for_bytes(self.total), f"checking {self.remote}"
+        script = f"{_CHECKSUM_FUNCTIONS}{self.source.read_script} | sum"
+        timeout, what = timeout_for_bytes(self.total), f"checking {self.source.name}"
         output = self.retry_policy.run(lambda: self.shell.run(script, timeout=timeout, what=what))
         return output.text.partition(" ")[0]
 

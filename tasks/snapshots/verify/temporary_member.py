@@ -1,7 +1,9 @@
 """Open a snapshot on this machine: in a private directory, with etcd's own tools and a temporary member.
 
-The directory has a lock that the kernel releases when its owner ends; the next run removes directories without an
-owner. The member listens on unix sockets in a private directory, so no other user or machine can read its data. A shell
+A shell removes the directory if this process is killed. In case both end, the directory has a lock that the kernel
+then releases, and the next run removes it.
+
+The member listens on unix sockets in a private directory, so no other user or machine can read its data. A shell
 is the parent process of etcd: it kills etcd when this process ends for any reason. Root runs none of these programs
 itself; see :mod:`tasks.snapshots.verify.unprivileged`.
 
@@ -45,6 +47,8 @@ if TYPE_CHECKING:
     from tasks.etcd.client import EtcdClient
 
 _SCRATCH_DIR_PREFIX = "etcd-flows-scratch-"
+#: Removes a directory when its input ends. Programs that are being killed may still create files there.
+_REMOVE_AT_END_OF_INPUT = 'read -r _; for _ in 1 2 3; do rm -rf -- "$1" && break; sleep 1; done'
 
 
 @contextlib.contextmanager
@@ -69,12 +73,28 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
             remedy=Message("use another one (", Options("--scratch"), " or TMPDIR)"),
         ) from error
     try:
-        with (scratch_dir / ".lock").open("w") as lock:
+        with (scratch_dir / ".lock").open("w") as lock, _remove_if_killed(scratch_dir):
             fcntl.flock(lock, fcntl.LOCK_EX)
             check_local_disk_space(parent_dir, needed)
             yield scratch_dir
     finally:
         shutil.rmtree(scratch_dir, ignore_errors=True)
+
+
+@contextlib.contextmanager
+def _remove_if_killed(directory: Path) -> Iterator[None]:
+    """Have a shell remove a directory if this process, or its process group, is killed during the block."""
+    with subprocess.Popen(  # noqa: S603 - the script is a constant
+        ["/bin/sh", "-c", _REMOVE_AT_END_OF_INPUT, "etcd-flows-cleanup", str(directory.absolute())],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    ) as shell:
+        try:
+            yield
+        finally:
+            shell.kill()
 
 
 def remove_abandoned_scratch_dirs(parent_dir: Path) -> list[Path]:

@@ -2,7 +2,12 @@
 
 import hashlib
 import os
+import pickle
+import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,8 +19,9 @@ from tasks.etcd.connect import connect_member
 from tasks.etcd.etcdctl import STALE_CAPTURE_SECONDS
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tasks.snapshots.capture.member import open_snapshot_capture
-from tasks.ssh import link_speed
+from tasks.ssh import link_speed, transfer, unnamed_file
 from tasks.ssh.pool import close_all_connections, reserve_connection
+from tests.lab.system import wait_until
 from tests.support.etcd.members import Member
 from tests.support.snapshots.etcd_tools import snapshot_revision
 from tests.support.ssh.sshd import Sshd
@@ -28,6 +34,16 @@ def records(member: Member) -> Path:
     return Path(member.host.paths.record_dir)
 
 
+def list_open_snapshots(member: Member) -> list[os.stat_result]:
+    """The snapshots that any process has open on the member's host."""
+    files = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # the process has ended, or has no such descriptor
+            if (process / "fd/3").readlink().is_relative_to(records(member)):
+                files.append((process / "fd/3").stat())
+    return files
+
+
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
 def test_a_snapshot_is_saved_on_the_host_read_and_removed(version: str, make_members: Make, tmp_path: Path) -> None:
     (member,) = make_members(version)
@@ -37,12 +53,11 @@ def test_a_snapshot_is_saved_on_the_host_read_and_removed(version: str, make_mem
             client.put(b"/a/%d" % number, os.urandom(1 << 20))
         status, live = client.status(), client.hash_kv()
     with open_snapshot_capture(member.cluster, member.host) as capture:
-        (capture_dir,) = records(member).glob("capture-*")
-        assert capture_dir.stat().st_mode & 0o777 == 0o700
-        assert (capture_dir / "snapshot.db").stat().st_mode & 0o777 == 0o600
+        assert list(records(member).glob("capture-*")) == []
+        assert {(file.st_mode & 0o777, file.st_nlink) for file in list_open_snapshots(member)} == {(0o600, 0)}
         content = b"".join(capture)
         facts = capture.facts()
-    assert list(records(member).glob("capture-*")) == []
+    wait_until("the snapshot is freed", lambda: not list_open_snapshots(member), 30)
     assert len(content) == capture.expected_bytes
     assert hashlib.sha256(content[:-32]).digest() == content[-32:]
     assert (
@@ -86,6 +101,63 @@ def test_a_slow_link_is_spared_the_stream_if_the_host_can_save_the_snapshot(
     assert hashlib.sha256(content[:-32]).digest() == content[-32:]
     assert facts.via == via
     assert list(records(member).glob("capture-*")) == []
+
+
+#: Reads the start of a snapshot over SSH, and waits. Its arguments are pickled on its input.
+KILLED_WORKER = """
+import pickle, sys, time
+from tasks.snapshots.capture.member import open_snapshot_capture
+from tasks.ssh import unnamed_file
+unnamed_file.MAX_IDLE_SECONDS = 5
+with open_snapshot_capture(*pickle.load(sys.stdin.buffer)) as capture:
+    print(bool(next(iter(capture))), flush=True)
+    time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize("moment", ["while etcdctl saves", "while the worker reads"])
+def test_a_killed_worker_leaves_no_snapshot_on_the_host(make_members: Make, sshd: Sshd, moment: str) -> None:
+    (member,) = make_members()
+    member.start()
+    with member.client() as client:
+        for number in range(20):
+            client.put(b"/a/%d" % number, os.urandom(1 << 20))
+    host = replace(member.host, connection="ssh", ssh=sshd.host().ssh)
+    argv, pipe = [sys.executable, "-c", KILLED_WORKER], subprocess.PIPE
+    with subprocess.Popen(argv, stdin=pipe, stdout=pipe, cwd=Path(__file__).parents[3]) as worker:
+        try:
+            assert worker.stdin
+            assert worker.stdout
+            pickle.dump((replace(member.cluster, hosts=(host,)), host), worker.stdin)
+            worker.stdin.flush()
+            if moment == "while the worker reads":
+                assert worker.stdout.readline() == b"True\n"
+            wait_until("the host has a snapshot", lambda: bool(list_open_snapshots(member)), 120, max_interval=0.01)
+        finally:
+            worker.kill()
+    wait_until("the snapshot is freed", lambda: not list_open_snapshots(member), 120)
+    assert list(records(member).glob("capture-*")) == []
+
+
+@pytest.mark.extended  # it has to take a while
+def test_a_snapshot_outlasts_broken_connections_as_long_as_it_is_read(
+    make_members: Make, sshd: Sshd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (member,) = make_members()
+    member.start()
+    with member.client() as client:
+        client.put(b"/a", os.urandom(1 << 20))
+    host = replace(member.host, connection="ssh", ssh=sshd.host().ssh)
+    monkeypatch.setattr(unnamed_file, "MAX_IDLE_SECONDS", 10)
+    monkeypatch.setattr(transfer, "PULL_RANGE_BYTES", 64 << 10)
+    content = b""
+    with open_snapshot_capture(replace(member.cluster, hosts=(host,)), host) as capture:
+        for piece in capture:
+            if not content:
+                sshd.kill_sessions()
+            content += piece
+            time.sleep(0.8)  # a slow link: the whole transfer takes longer than the host waits for a reader
+    assert hashlib.sha256(content[:-32]).digest() == content[-32:]
 
 
 def test_only_old_leftovers_of_other_runs_are_removed(make_members: Make) -> None:

@@ -141,6 +141,13 @@ def test_nothing_stays_when_the_worker_is_killed(make_members: Make, tmp_path: P
     worker.send_signal(signal.SIGKILL)
     worker.wait()
     wait_until("etcd has ended with its worker", lambda: not processes_using(scratch_dir), 60)
+    assert not scratch_dir.exists()
+
+
+def test_a_directory_from_before_a_power_cut_is_removed_by_the_next_run(tmp_path: Path) -> None:
+    scratch_dir = tmp_path / "etcd-flows-scratch-old"
+    scratch_dir.mkdir()
+    (scratch_dir / ".lock").touch()
     with local_scratch_directory(tmp_path):
         assert not scratch_dir.exists()
 
