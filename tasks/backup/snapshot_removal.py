@@ -17,7 +17,7 @@ from tasks.copies.mass_removal import describe_mass_expiry, describe_mass_remova
 from tasks.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
 from tasks.copies.retention_rules import RetentionDecision, RetentionDecisions, decide_retention
 from tasks.errors import InputError, Refused
-from tasks.messages import Command, Message, Options, join_messages
+from tasks.messages import Command, Message, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size, format_time, plural
 from tasks.overrides import Override

@@ -255,14 +255,9 @@ def _decide_for_candidate(
         return RetentionDecision(candidate, "keep", (*protected[candidate.id], *kept_by_rules.get(candidate.id, ())))
     if candidate.id in named:
         return RetentionDecision(candidate, "remove", (Message("selected with ", Options("--remove")),))
-    if candidate.invalid_reason:
-        return RetentionDecision(
-            candidate, "keep", (Message(f"{candidate.invalid_reason}: only ", Options("--remove"), " removes it"),)
-        )
-    if is_future_dated(candidate.taken_at, now):
-        return RetentionDecision(
-            candidate, "keep", (Message("dated in the future: only ", Options("--remove"), " removes it"),)
-        )
+    if candidate.invalid_reason or is_future_dated(candidate.taken_at, now):
+        problem = candidate.invalid_reason or "dated in the future"
+        return RetentionDecision(candidate, "keep", (Message(f"{problem}: only ", Options("--remove"), " removes it"),))
     age = now - candidate.taken_at
     limit = settings.max_age
     if limit is not None and age > limit:

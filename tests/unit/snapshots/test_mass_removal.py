@@ -139,7 +139,8 @@ def test_most_of_the_stored_changes_are_not_removed_at_once(
 
 CLUSTER = f"""\
 name: prod-a
-endpoints: [{{name: etcd-01, url: "http://127.0.0.1:1"}}]
+endpoints: ["http://127.0.0.1:1"]
+pki: {{state_dir: ./state}}
 snapshots:
   signing: {{trusted_keys: ["{TRUSTED}"]}}
   retention: {{last: 3, hourly: 0, daily: 0, weekly: 0, monthly: 0}}
