@@ -79,7 +79,8 @@ class BoltFile:
         path: The file; what follows its last page (a snapshot's checksum) is ignored.
 
     Raises:
-        SnapshotDamaged: The file is truncated, or not a bbolt file.
+        SnapshotDamaged: The file is truncated, or not a bbolt file; also at the end of a ``with`` block, if that has
+            failed to parse one of the file's items.
     """
 
     def __init__(self, path: Path) -> None:
@@ -96,8 +97,10 @@ class BoltFile:
     def __enter__(self) -> BoltFile:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         self.data.close()
+        if isinstance(error, (struct.error, IndexError, ValueError)):
+            raise self.damage_error(f"is damaged: {error}") from error
 
     def damage_error(self, problem: str) -> SnapshotDamaged:
         """Build the error for a damaged file; ``problem`` follows the file's name in the message ("is empty")."""
@@ -371,6 +374,8 @@ class BoltEditor:
         )
         self._file.truncate(self._next_page * self._page_size)
         newest = self._original.meta.transaction
+        if (newest + 2) >> 64:
+            raise self._original.damage_error(f"has an impossible transaction ({newest})")
         for transaction in (newest + 1, newest + 2):  # a transaction writes the meta page of its own parity
             self._file.seek(transaction % 2 * self._page_size)
             meta = BoltMeta(self._page_size, root, self._next_page, transaction)

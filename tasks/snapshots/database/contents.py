@@ -173,10 +173,7 @@ def read_database_contents(path: Path) -> DatabaseContents:
         OSError: The file can't be read.
     """
     with BoltFile(path) as file, report_if_slow(f"reading the keys in {path.name}"):
-        try:
-            return _read_contents(file)
-        except (struct.error, IndexError, ValueError) as error:
-            raise file.damage_error(f"is damaged: {error}") from error
+        return _read_contents(file)
 
 
 def read_compacted_revision(file: BoltFile) -> int:
@@ -200,8 +197,11 @@ def _read_contents(file: BoltFile) -> DatabaseContents:
     meta, auth, users = (dict(file.items(name)) for name in (b"meta", b"auth", b"authUsers"))
     compacted = read_compacted_revision(file)
     history = _read_history(file, compacted, complete=_decode_uint64(meta.get(b"finishedCompactRev")) == compacted)
+    revision = max(history.revision, compacted, 1)
+    if revision >> 63:  # etcd's revisions have a sign
+        raise file.damage_error(f"has an impossible revision ({revision})")
     return DatabaseContents(
-        revision=max(history.revision, compacted, 1),
+        revision=revision,
         last_record=history.revision,
         compact_revision=compacted,
         keys=history.keys,
@@ -451,7 +451,7 @@ def _read_leases(file: BoltFile, leased: dict[bytes, int]) -> tuple[DatabaseLeas
     for name, value in file.items(b"lease"):
         lease_id = _decode_uint64(name)
         ttl = parse_protobuf_varints(value).get(2, 0)
-        leases.append(DatabaseLease(f"{lease_id:x}", ttl, tuple(sorted(keys_by_lease.get(lease_id, ())))))
+        leases.append(DatabaseLease(f"{lease_id:x}", ttl, tuple(sorted(keys_by_lease.pop(lease_id, ())))))
     return tuple(sorted(leases, key=lambda lease: (-lease.ttl, lease.id)))
 
 

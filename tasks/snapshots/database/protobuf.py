@@ -79,13 +79,15 @@ def read_varint(data: bytes | mmap.mmap, offset: int) -> tuple[int, int]:
 
     Raises:
         IndexError: It is truncated.
-        ValueError: It has more than ten bytes.
+        ValueError: It has more than ten bytes, or more than 64 bits.
     """
     number = shift = 0
     while shift < 70:
         byte = data[offset]
         offset += 1
         number |= (byte & 0x7F) << shift
+        if number >> 64:
+            break
         if byte < 0x80:
             return number, offset
         shift += 7

@@ -33,7 +33,7 @@ _REQUEST_ENTRY, MEMBER_CHANGE_ENTRY = 0, 1
 #: wrapper and then has its method there; the cluster's version; a member's name and URLs; a downgrade.
 _CLUSTER_REQUESTS = frozenset({2, 1300, 1301, 1302})
 #: The cluster's version in a request of the v2 API, or in the request that has replaced it.
-_CLUSTER_VERSION = re.compile(rb"(?:/0/version\x22.|\xa2\x51.\x0a.)(3\.\d+\.\d+)", re.DOTALL)
+_CLUSTER_VERSION = re.compile(rb"(?:/0/version\x22.|\xa2\x51.\x0a.)(3\.\d{1,4}\.\d{1,4})", re.DOTALL)
 
 
 class MemberChange(NamedTuple):
@@ -59,7 +59,8 @@ class MemberLog:
 
     Args:
         member_id: 0 if it can't be read, like ``cluster_id``.
-        entries: By index. All match their checksums, but some may be missing between them.
+        entries: By index, in order. All match their checksums, but any number may be missing between them, so no loop
+            may count from one index to another without ending at the first that is missing.
         uncommitted: The indexes of the entries of which the log does not say that they are committed.
         last_index: The highest index that the log, or the name of a raft snapshot, mentions.
         snapshot_index: Of the newest raft snapshot; etcd does not start on a database that is older.
@@ -292,11 +293,7 @@ class _LogReader:
         self._resume_in_term(entry.term)
         if index > self._last_entry_index + 1:
             self._give_up_pending()
-        while self._pending and self._pending[-1] >= index:
-            self._pending.pop()
-        for replaced_index in range(index, self._last_entry_index + 1):
-            self.log.entries.pop(replaced_index, None)
-            self.log.uncommitted.discard(replaced_index)
+        self._drop_entries_from(index)
         self.log.entries[index] = entry
         self._pending.append(index)
         self._last_entry_index, self._last_entry_term = index, entry.term
@@ -314,10 +311,15 @@ class _LogReader:
         self.note_snapshot(term, index)
         entry = self.log.entries.get(index)
         is_from_leader = index > self._commit_index and (entry is None or entry.term != term)
-        if is_from_leader:  # it replaces all entries
-            for replaced_index in self._pending:
-                del self.log.entries[replaced_index]
-            self._pending.clear()
+        if is_from_leader and self._pending:  # it replaces all entries
+            self._drop_entries_from(self._pending[0])
+
+    def _drop_entries_from(self, index: int) -> None:
+        while self._pending and self._pending[-1] >= index:
+            self._pending.pop()
+        while self.log.entries and next(reversed(self.log.entries)) >= index:
+            replaced_index, _ = self.log.entries.popitem()
+            self.log.uncommitted.discard(replaced_index)
 
     def _resume_in_term(self, term: int) -> None:
         """Only a new leader replaces entries, so damage within one term hides no such replacement."""

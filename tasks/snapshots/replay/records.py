@@ -27,6 +27,9 @@ _FRAME_PATTERN = re.compile(rb"\0\0\0[\0\x81-\x87]\x08[\x01-\x05]\x10")
 #: etcd allocates this size for a new file, and starts the next file as soon as it has filled it.
 _FULL_FILE_BYTES = 64_000_000
 _BLOCK_BYTES = 4096
+#: Damaged frames may overlap, and each may claim the rest of the file. If they add up to this many times its size, the
+#: rest is given up. Damage to what etcd has written stays far below that.
+_MAX_DAMAGED_PASSES = 8
 
 
 class LogRecord(NamedTuple):
@@ -70,7 +73,7 @@ def read_records(path: Path) -> Iterator[LogRecord | Interruption]:
     if not used_bytes:
         yield Interruption("damage", 0)
         return
-    offset, checksum = 0, 0
+    offset, checksum, damaged_bytes = 0, 0, 0
     while offset < used_bytes:
         frame = _parse_frame(content, offset)
         if frame and offset == 0 and frame.kind == CHECKSUM_RECORD:
@@ -82,7 +85,9 @@ def read_records(path: Path) -> Iterator[LogRecord | Interruption]:
             next_offset = _find_next_frame(content, offset, used_bytes)
             is_torn = next_offset == used_bytes and _ends_in_unwritten_sector(content, offset, used_bytes)
             yield Interruption("torn" if is_torn else "damage", offset)
-            if next_offset == used_bytes:
+            if (end := _get_frame_end(content, offset)) <= len(content):
+                damaged_bytes += end - offset
+            if next_offset == used_bytes or damaged_bytes > _MAX_DAMAGED_PASSES * len(content):
                 return
             # If only the data of this record is damaged, its checksum is still the one that the next continues from.
             offset, checksum = next_offset, frame.checksum if frame else checksum

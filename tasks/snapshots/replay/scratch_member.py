@@ -129,9 +129,8 @@ def _encode_added_member(index: int, member_id: int) -> bytes:
 
 def _has_applied_all_entries(database: Path) -> bool:
     """Whether the database has the last entry, and no compaction is still running in the background."""
-    # etcd may reuse a page while it is read here. It then looks damaged, two reads of it disagree (ValueError), or it
-    # is a valid page of something else.
-    with suppress(SnapshotDamaged, ValueError), BoltFile(database) as file:
+    # etcd may reuse a page while it is read here. It then looks damaged, or it is a valid page of something else.
+    with suppress(SnapshotDamaged), BoltFile(database) as file:
         members, meta = dict(file.items(b"members")), dict(file.items(b"meta"))
         if not file.is_newest_transaction():
             return False

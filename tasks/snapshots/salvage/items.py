@@ -118,7 +118,7 @@ def _parse_message(message: bytes, wire_types: Mapping[int, int]) -> dict[int, b
     """The last content of each field, by number. Raises ValueError for unknown fields and overlong numbers."""
     fields = {}
     for number, wire_type, content in iter_all_protobuf_fields(message):
-        if wire_types.get(number) != wire_type or (wire_type == _VARINT and read_varint(content, 0)[0] >> 64):
+        if wire_types.get(number) != wire_type:
             raise ValueError("unknown field")
         fields[number] = content
     return fields

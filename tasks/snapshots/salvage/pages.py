@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import BinaryIO, NamedTuple
 
+from tasks.errors import SnapshotDamaged
 from tasks.output.progress import ProgressMeter
 from tasks.snapshots.database.bolt_file import (
     BRANCH_ELEMENT,
@@ -38,6 +39,9 @@ FREE_LIST_PAGE = 0x10
 LAST_KEY = b"\xff" * 32
 
 _MAX_PAGE_BYTES = 256 << 20  # with its overflow pages; etcd recommends values of at most 10 MiB
+#: A salvage reads the pages of a file a few times, once for each state. Pages that are made to overlap, or to share
+#: their children, would have it read each page once for each other page.
+_MAX_PASSES = 64
 _PAGE_SIZE_SAMPLES = 4096
 _READ_BYTES = 1 << 20
 #: bbolt fills the rest of a page with zeros. If this many follow the last item, later garbage has not touched it.
@@ -94,6 +98,7 @@ class DamagedFile:
         self.page_size = next((meta.page_size for meta in self.metas.values()), 0) or self._guess_page_size()
         self.page_types = bytearray(-(-self.size // self.page_size))
         self.bucket_pages = list[int]()
+        self._readable_bytes = _MAX_PASSES * self.size
         self._scan_headers()
 
     def read(self, offset: int, size: int) -> bytes:
@@ -139,6 +144,9 @@ class DamagedFile:
         """Return a function that reads a part of a page with its overflow pages.
 
         A part ends early at an overflow page that has a header: that page has the contents of another time.
+
+        Raises:
+            SnapshotDamaged: The file was read :data:`_MAX_PASSES` times; so do all methods that read pages.
         """
         offset = page * self.page_size
         overflow = int.from_bytes(self.read(offset + PAGE_HEADER.size - 4, 4), "little")
@@ -150,7 +158,16 @@ class DamagedFile:
                 if self.get_page_type(page + overflow_page):
                     end = overflow_page * self.page_size
                     break
-            return self.read(offset + start, end - start) if start < end else b""
+            if start >= end:
+                return b""
+            self._readable_bytes -= end - start
+            if self._readable_bytes < 0:
+                raise SnapshotDamaged(
+                    "the pages of the database overlap, or refer to each other, more often than any damage explains",
+                    state="the file was only read",
+                    remedy="use another member's data, or a backup",
+                )
+            return self.read(offset + start, end - start)
 
         return read_part
 

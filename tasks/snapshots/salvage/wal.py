@@ -9,30 +9,21 @@ from __future__ import annotations
 
 import sqlite3
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from tasks.output.progress import ProgressMeter
-from tasks.snapshots.database.protobuf import get_varint_field, iter_protobuf_fields, parse_protobuf_fields
+from tasks.snapshots.database.protobuf import parse_protobuf_fields
 from tasks.snapshots.replay.log_tail import (
     DELETE,
-    MAX_NESTED_TRANSACTIONS,
     OTHER_CHANGES,
     PUT,
-    REQUEST_BY_OPERATION,
     REVOKE,
     TRANSACTION,
+    Condition,
+    Operation,
+    parse_operations,
 )
 from tasks.snapshots.replay.member_log import MemberLog, read_requests
 from tasks.snapshots.salvage.items import digest_value, encode_lease_id
-
-_MOD_REVISION_TARGET = 2
-
-
-class _Condition(NamedTuple):
-    """The revision that a key must have for a request to be applied; 0 if it must not exist."""
-
-    key: bytes
-    revision: int
 
 
 @dataclass
@@ -73,7 +64,8 @@ def compare_with_log(
                 index, is_replayed=entry_index in replayed_indexes, precedes_loss=entry_index < last_lost_index
             )
             for kind, content in parse_protobuf_fields(request).items():
-                comparer.compare_request(kind, content)
+                for operation in parse_operations(kind, content):
+                    comparer.compare_operation(operation)
                 if entry_index > consistent_index:
                     comparison.later_changes += kind in OTHER_CHANGES
                     comparison.later_writes += kind in (PUT, DELETE, TRANSACTION)
@@ -96,29 +88,21 @@ class _RequestComparer:
             "if_different": None if is_replayed else "differs",
         }
 
-    def compare_request(self, kind: int, content: bytes, condition: _Condition | None = None, depth: int = 0) -> None:
-        """Compare the writes of a request with the keys. ``condition`` is None if there is none, or it is unknown."""
-        if kind == TRANSACTION and depth < MAX_NESTED_TRANSACTIONS:
-            for branch, branch_condition in ((2, _parse_condition(content)), (3, None)):
-                for operation in iter_protobuf_fields(content, branch):
-                    for number, request in parse_protobuf_fields(operation).items():
-                        self.compare_request(REQUEST_BY_OPERATION.get(number, 0), request, branch_condition, depth + 1)
-        elif kind == REVOKE:
-            lease = encode_lease_id(get_varint_field(parse_protobuf_fields(content), 1))
-            self._compare_deletion("log_lease = :lease", lease=lease)
-        elif kind == PUT:
-            self._compare_put(parse_protobuf_fields(content), condition)
-        elif kind == DELETE:
-            fields = parse_protobuf_fields(content)
-            key, range_end = fields.get(1, b""), fields.get(2, b"")
-            if self._was_rejected(key, condition):
-                return
-            if range_end == b"\0":
-                self._compare_deletion("key >= :key", key=key)
-            else:
-                self._compare_deletion("key >= :key AND key < :end", key=key, end=range_end or key + b"\0")
+    def compare_operation(self, operation: Operation) -> None:
+        """Compare a write with the keys."""
+        key, range_end = operation.key, operation.range_end
+        if operation.kind == REVOKE:
+            self._compare_deletion("log_lease = :lease", lease=encode_lease_id(operation.lease))
+        elif operation.kind == PUT:
+            self._compare_put(operation)
+        elif self._was_rejected(key, operation.condition):
+            return
+        elif range_end == b"\0":
+            self._compare_deletion("key >= :key", key=key)
+        else:
+            self._compare_deletion("key >= :key AND key < :end", key=key, end=range_end or key + b"\0")
 
-    def _was_rejected(self, key: bytes, condition: _Condition | None) -> bool:
+    def _was_rejected(self, key: bytes, condition: Condition | None) -> bool:
         """Whether a transaction can't have changed the salvaged state of a key, which the log has reached already."""
         if condition is None or condition.key != key:
             return False
@@ -130,13 +114,13 @@ class _RequestComparer:
         # A later revision than the key's may be that of a lost record.
         return bool(condition.revision < revision or (condition.revision and not revision))
 
-    def _compare_put(self, fields: dict[int, bytes], condition: _Condition | None) -> None:
-        if get_varint_field(fields, 5):  # ignore_value: only the lease is changed
+    def _compare_put(self, put: Operation) -> None:
+        if put.value is None:
             return
-        key, lease = fields.get(1, b""), encode_lease_id(get_varint_field(fields, 3))
-        digest = digest_value(key, fields.get(2, b""))
+        key, lease = put.key, encode_lease_id(put.lease)
+        digest = digest_value(key, put.value)
         self._index.execute("INSERT OR IGNORE INTO logged_values VALUES (?)", (digest,))
-        if self._was_rejected(key, condition):
+        if self._was_rejected(key, put.condition):
             return
         self._index.execute("INSERT OR IGNORE INTO keys (key) VALUES (?)", (key,))
         self._index.execute(
@@ -151,17 +135,3 @@ class _RequestComparer:
             f"CASE WHEN digest IS NULL THEN :if_equal ELSE coalesce(:if_different, log_state) END WHERE {selection}",
             {**parameters, **self._states},
         )
-
-
-def _parse_condition(transaction: bytes) -> _Condition | None:
-    """None unless the transaction only compares the revision of one key, as all writes of Kubernetes do."""
-    comparisons = [parse_protobuf_fields(comparison) for comparison in iter_protobuf_fields(transaction, 1)]
-    if len(comparisons) != 1:
-        return None
-    (comparison,) = comparisons
-    target, key = get_varint_field(comparison, 2), comparison.get(3, b"")
-    if get_varint_field(comparison, 1) or 64 in comparison or target > _MOD_REVISION_TARGET:  # not "equal", or a range
-        return None
-    # The version, the revision of the creation, or that of the last change.
-    expected = get_varint_field(comparison, 4 + target)
-    return _Condition(key, expected) if target == _MOD_REVISION_TARGET or expected == 0 else None
