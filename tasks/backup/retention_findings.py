@@ -23,7 +23,7 @@ def stopped_retention_finding(store: str, mass_removal: str, now: datetime, clus
     """
     text = f"retention has stopped in {store}, since it would remove {mass_removal} at once"
     remedy = Message(
-        f"check this machine's clock (it shows {format_time(now)}) and the rules, which ",
+        f"check the clock (this run assumes that it is {format_time(now)}) and the rules, which ",
         Command("prune-snapshots", "--store", store, "--plan", cluster=cluster).in_backticks,
         " explains; only if both are right, run: ",
         Command("prune-snapshots", "--store", store, "--accept", Override.MASS_REMOVAL, cluster=cluster),
@@ -49,7 +49,7 @@ def future_dated_findings(
     )
     removals = [word for snapshot_id in sorted(times_by_id) for word in ("--remove", snapshot_id)]
     remedy = Message(
-        f"check this machine's clock (it shows {format_time(now)}); only if it is right, run ",
+        f"check the clocks (this run assumes that it is {format_time(now)}); only if all are right now, run ",
         Command("snapshot-backup", cluster=cluster).in_backticks,
         ", and then: ",
         Command("prune-snapshots", *removals, cluster=cluster),
