@@ -245,7 +245,7 @@ RESTORE_BY_ID_ONLY_REASONS = {
 #: What to do on a machine that does not know the trusted key.
 NO_TRUSTED_KEY_REMEDY = (
     "no key is trusted here: add the public key of the machine that took the backups (`snapshots key` prints it there) "
-    "to snapshots.signing.trusted_keys in the cluster file; for `snapshots bundle --from`, use --signer KEY"
+    "to snapshots.signing.trusted_keys in the cluster file"
 )
 
 

@@ -256,14 +256,14 @@ To restore the cluster when all of its hosts are lost:
 
 etcd is {facts["etcd_version"]} from {facts["etcd_source"]}{pinned}.
 The cluster's UUID is {facts["cluster_uuid"] or "not known"}.
-Manifests are signed by {facts["signer"]}.
+Anyone who can write to the store can create a file like this; `snapshots bundle` verifies that it is yours.
 
 What is NOT in this bundle and must come from elsewhere:
 
  - The secrets that the cluster file refers to:
 {secrets}
- - The key that signs manifests. It is not needed: make sure that snapshots.signing.trusted_keys has the public key
-   above. The next backup makes a new key.
+ - The key that signs manifests. It is not needed: the next backup makes a new key. Make sure that
+   snapshots.signing.trusted_keys has the public keys of your machines, and none that you have removed since.
 {_MISSING_KUBERNETES_PARTS if has_kubernetes_keys else _MISSING_KUBERNETES_KEYS}
  - The hosts' operating systems, and the SSH keys to log in to them.
 """

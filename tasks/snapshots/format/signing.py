@@ -39,6 +39,7 @@ _SIGNATURE_LINE_PATTERN = re.compile(
     rb'\{"signer": "(ed25519:[A-Za-z0-9+/]{43}=)", "signature": "([A-Za-z0-9+/]{86}==)"\}\n'
 )
 SIGNATURE_LINE_BYTES = 172
+_SHOWN_KEY_CHARS = len("ed25519:11qYAYKx")
 
 
 @dataclass(frozen=True)
@@ -52,6 +53,11 @@ def format_public_key(key: SigningKey | Ed25519PublicKey) -> str:
     """Format a public key as in the cluster file: ``ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=``."""
     public = key.private.public_key() if isinstance(key, SigningKey) else key
     return f"ed25519:{base64.b64encode(public.public_bytes_raw()).decode()}"
+
+
+def shorten_public_key(public_key: str) -> str:
+    """Return the start of a key that a store has named: enough to recognize it, but not to paste it as trusted."""
+    return f"{public_key[:_SHOWN_KEY_CHARS]}..."
 
 
 def sign_object(name: str, content: bytes, key: SigningKey) -> bytes:
@@ -99,9 +105,9 @@ def verify_signed_object(name: str, data: bytes, trusted: str | None) -> bytes:
     signer = signature_line[1].decode()
     if signer not in (trusted or "").split():
         raise ManifestError(
-            f"signed by {signer}, which is not trusted here",
-            remedy="only if you know that this is the key of a machine of yours (`snapshots key` prints it there): add "
-            "it to snapshots.signing.trusted_keys in the cluster file",
+            f"signed by {shorten_public_key(signer)}, which is not trusted here",
+            remedy="if a machine of yours wrote it, add the key that `snapshots key` prints on that machine to "
+            "snapshots.signing.trusted_keys in the cluster file; never take a key from the store",
         )
     if not find_trusted_signer(name, content, base64.b64decode(signature_line[2]), signer):
         raise ManifestError("modified after the trusted key signed it", remedy=_TAMPERING_REMEDY)

@@ -53,8 +53,9 @@ def test_a_bundle_contains_the_cluster_file_the_ca_and_facts(cluster: Cluster, o
 
 def test_the_readme_lists_what_the_bundle_does_not_contain(opened_bundle: RecoveryBundle) -> None:
     text = opened_bundle.files["README.txt"].decode()
-    for words in ("EncryptionConfiguration", "file:/run/secrets/age-key", "ca.key (0600)", ID, "3.6.16", TRUSTED):
+    for words in ("EncryptionConfiguration", "file:/run/secrets/age-key", "ca.key (0600)", ID, "3.6.16"):
         assert words in text
+    assert TRUSTED not in text, "whoever opens a bundle by hand has not verified it"
     assert "hunter2" not in text
 
 

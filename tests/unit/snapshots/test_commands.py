@@ -332,12 +332,12 @@ def test_copy_needs_no_signing_key(cli: SnapshotsCli, tmp_path: Path) -> None:
     assert [entry.id for entry in read_store_catalog(cli.offsite).entries] == [manifest.id]
 
 
-def test_without_a_trusted_key_the_remedy_names_the_public_key(cli: SnapshotsCli, tmp_path: Path) -> None:
+def test_without_a_trusted_key_the_remedy_says_where_to_get_it(cli: SnapshotsCli, tmp_path: Path) -> None:
     manifest = add_stored_snapshot(cli.local, TODAY)
     (tmp_path / "state" / "snapshot-signing.key").unlink()
     advice = "no key is trusted here"
     assert advice in cli.run("list").stdout
-    for selector, text in (("latest", advice), (manifest.id, f"signed by {TRUSTED}, which is not trusted here")):
+    for selector, text in (("latest", advice), (manifest.id, f"signed by {TRUSTED[:16]}..., which is not trusted")):
         result = cli.run("fetch", selector, str(tmp_path / "x.db"))
         assert (result.exit_code, text in result.stderr) == (2, True)
     cli.file.write_text(CLUSTER.replace("snapshots:\n", f'snapshots:\n  signing: {{trusted_keys: ["{TRUSTED}"]}}\n'))
