@@ -1,66 +1,137 @@
-"""Finding the recovery bundle from which the cluster file and the CA are recovered."""
+"""Finding the recovery bundle from which the cluster file and the CA are recovered.
+
+An older bundle may have a cluster file and a CA that still give access to someone who has left. So it is opened only
+if the operator names its snapshot. Whether the data of a snapshot is intact, or is the right one to restore, does not
+matter here: its signed manifest identifies the bundle, and the most recent cluster file and CA fit all data.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 
-from tasks.copies.latest import find_snapshot
-from tasks.copies.stored_copies import list_stored_copies
-from tasks.errors import InputError, Refused
+from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError
 from tasks.messages import Message, Options
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.newer_data import list_newer_ignored_manifests
-from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, open_first_bundle
+from tasks.output.progress import emit
+from tasks.snapshots.catalog.backup_age import is_future_dated
+from tasks.snapshots.catalog.find import find_named_snapshot, no_snapshot_error
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.recovery_bundle import (
+    MAX_BUNDLE_BYTES,
+    RecoveryBundle,
+    open_recovery_bundle,
+    recovery_bundle_key,
+)
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import DecryptionKeys
+from tasks.snapshots.format.manifest import IMPORTED_KINDS
+
+#: The characters at the start of a snapshot's id that are its time, to the second.
+_ID_TIME_CHARS = len("20261124T143000Z")
+_OLDER_FILES_STATE = (
+    "nothing was written. An older bundle may have an outdated CA, and a cluster file that encrypts backups for "
+    "someone who has left"
+)
 
 
 def find_recovery_bundle(
     repository: SnapshotRepository, keys: DecryptionKeys | None, selector: str
 ) -> tuple[CatalogEntry, RecoveryBundle]:
-    """Open the bundle of the selected snapshot or, if it has none, of the newest older one that has one.
+    """Open the bundle of the selected snapshot, from the first store that has an intact copy of it.
 
     Args:
-        selector: See :func:`tasks.copies.latest.find_snapshot`.
+        selector: ``latest``, or see :func:`tasks.snapshots.catalog.find.find_named_snapshot`.
 
     Returns:
         The snapshot that the bundle belongs to, and the bundle.
 
     Raises:
-        InputError: There is no such snapshot, or no bundle.
-        Refused: There is a newer snapshot that can't be used.
+        InputError: There is no such snapshot, or neither it nor an older one has a bundle.
+        Refused: Its bundle is missing or damaged; or, for ``latest``, there may be a newer one.
         DecryptionError: The key is wrong.
-        ManifestError: The bundle is not the one that was stored with the snapshot.
-        StoreError: The store failed.
     """
-    # Which data is right need not be decided yet: the most recent cluster file and CA fit all of it.
-    inventory = list_stored_copies(repository.catalogs).take_inventory(datetime.now(UTC))
-    candidates = inventory.heads or inventory.outvoted
-    is_ambiguous = selector == "latest" and bool(candidates) and len(inventory.heads) != 1
-    selected = find_snapshot(repository.catalogs, candidates[0].name if is_ambiguous else selector)
-    if selector == "latest" and (ignored := list_newer_ignored_manifests(repository.catalogs, selected)):
-        newer = ignored[0]
-        raise Refused(
-            Message(f"{newer.id} in {newer.store} is newer than {selected.id}, but can't be used: ", newer.reason),
-            state="nothing was written. The cluster file and the CA may have changed between these snapshots",
-            remedy=Message(
-                "to recover the older files: ",
-                Options("--snapshot", selected.id),
-                "; ",
-                newer.remedy,
-                " (with --from: --signer)",
-            ),
-        )
-    entries = [entry for catalog in repository.catalogs for entry in catalog.entries if not entry.invalid_reason]
-    older = sorted(
-        (entry for entry in entries if entry.taken_at < selected.taken_at),
-        key=lambda entry: entry.taken_at,
-        reverse=True,
-    )
-    if opened := open_first_bundle(repository, keys, (selected, *older)):
-        return opened
-    raise InputError(
-        f"neither {selected.id} nor an older snapshot has a recovery bundle",
-        remedy="only encrypted backups have bundles; take the cluster file and CA from your other backups, then create "
-        "the cluster from the snapshot",
-    )
+    entries = [entry for catalog in repository.catalogs for entry in catalog.entries]
+    entries.sort(key=lambda entry: entry.taken_at, reverse=True)
+    if selector == "latest":
+        selected = _select_newest_backup(repository, entries)
+    else:
+        selected = find_named_snapshot(repository.catalogs, selector, damaged=True)
+    errors = list[EtcdFlowsError]()
+    for copy in (entry for entry in entries if entry.id == selected.id and entry.manifest.bundle_sha256):
+        try:
+            data = repository.stores[copy.store].get(recovery_bundle_key(copy.id), MAX_BUNDLE_BYTES)
+            return copy, open_recovery_bundle(data, copy.manifest.bundle_sha256, keys)
+        except (StoreError, ManifestError) as error:
+            errors.append(error)
+    raise _build_unusable_bundle_error(selected, entries, errors)
+
+
+def _select_newest_backup(repository: SnapshotRepository, entries: Sequence[CatalogEntry]) -> CatalogEntry:
+    """Return the newest backup among the entries, which start with the newest; refuse if there may be a newer one."""
+    now = datetime.now(UTC)
+    # If all are dated in the future, it is this machine's clock that is wrong.
+    dated_entries = [entry for entry in entries if not is_future_dated(entry.taken_at, now)] or entries
+    captures = [entry for entry in dated_entries if entry.kind not in IMPORTED_KINDS]
+    if not captures:
+        raise no_snapshot_error(repository.catalogs)
+    # The bundle of a safety snapshot lacks the files of Kubernetes.
+    newest = next((entry for entry in captures if entry.kind != "safety"), captures[0])
+    _check_nothing_newer(repository, newest, {entry.id for entry in dated_entries})
+    if captures[0].id != newest.id:
+        choice = Options("--snapshot", captures[0].id)
+        emit("warning", Message(f"a safety snapshot is newer than {newest.id}; for its cluster file, use ", choice))
+    return newest
+
+
+def _check_nothing_newer(repository: SnapshotRepository, newest: CatalogEntry, usable_ids: Collection[str]) -> None:
+    """Refuse if a store can't be read, or has any trace of a newer snapshot that no store has a usable manifest of."""
+    choice = Message("to recover the older files: ", Options("--snapshot", newest.id))
+    if repository.failed:
+        title = f"store {', '.join(repository.failed)} is unavailable, and may have a newer bundle than {newest.id}"
+        remedy = Message("make the store available; ", choice)
+        raise Refused(title, state=_OLDER_FILES_STATE, remedy=remedy).caused_by(*repository.failed.values())
+    for catalog in repository.catalogs:
+        for snapshot_id, reason in sorted(_list_snapshot_traces(catalog).items(), reverse=True):
+            is_newer = snapshot_id[:_ID_TIME_CHARS] >= newest.id[:_ID_TIME_CHARS]
+            # Of a snapshot that is missing, this machine may have recorded only the time.
+            if is_newer and not any(usable_id.startswith(snapshot_id) for usable_id in usable_ids):
+                raise Refused(
+                    Message(f"{snapshot_id} in {catalog.store} is newer than {newest.id}, but can't be used: ", reason),
+                    state=_OLDER_FILES_STATE,
+                    remedy=Message(
+                        "try another store. If another machine of yours took it, trust that machine's key, too "
+                        "(with --from: a second --signer); ",
+                        choice,
+                    ),
+                )
+        if problem := catalog.version_listing_error:
+            emit("warning", Message(f"it is unknown whether newer bundles were deleted in {catalog.store}: ", problem))
+
+
+def _list_snapshot_traces(catalog: Catalog) -> dict[str, str | Message]:
+    """Return each id of which a store has any trace, with the reason if its snapshot turns out to be unusable."""
+    reasons = dict[str, str | Message]()
+    if catalog.missing:
+        reasons[catalog.missing.id] = "it is missing, although this machine has seen it there"
+    reasons |= dict.fromkeys(catalog.orphans, "its manifest is missing")
+    reasons |= {ignored.id: ignored.reason for ignored in catalog.ignored}
+    reasons |= {entry.id: "it is dated in the future, so its real age is unknown" for entry in catalog.entries}
+    for entry in catalog.deleted:
+        reasons[entry.id] = "it was deleted or damaged; with a cluster file, `snapshots undelete` recovers it"
+    return reasons
+
+
+def _build_unusable_bundle_error(
+    selected: CatalogEntry, entries: Sequence[CatalogEntry], errors: Sequence[EtcdFlowsError]
+) -> EtcdFlowsError:
+    older_entries = (entry for entry in entries if entry.taken_at < selected.taken_at)
+    older = next((entry for entry in older_entries if entry.bundle and entry.manifest.bundle_sha256), None)
+    problem = f"{selected.id} has no {'usable ' if errors else ''}recovery bundle"
+    if older is None:
+        return InputError(
+            f"{problem}, and no older snapshot has one",
+            remedy="only encrypted backups have bundles; take the cluster file and CA from your other backups, then "
+            "create the cluster from the snapshot",
+        ).caused_by(*errors)
+    remedy = Message("try another store; to recover the older files: ", Options("--snapshot", older.id))
+    return Refused(problem, state=_OLDER_FILES_STATE, remedy=remedy).caused_by(*errors)

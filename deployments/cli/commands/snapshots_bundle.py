@@ -33,6 +33,7 @@ from tasks.snapshots.catalog.recovered_cluster_file import BackupLocation, recov
 from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, extract_recovery_bundle
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.age_keys import load_decryption_keys
+from tasks.snapshots.format.signing import load_trusted_public_keys
 
 _MISSING_CA_KEY = (
     "the CA's key is NOT in the bundle: copy it next to ca.crt. If it is lost, delete ca.crt: a new CA is made, and "
@@ -52,6 +53,7 @@ class BundleReport(Report):
     made: str
     tool_version: str
     signer: str
+    """The key of the machine that took the snapshot. It may have been removed since: this is no reason to trust it."""
     secrets: list[str]
     """References in the old cluster file; the secrets themselves are not in the bundle."""
     files: list[str]
@@ -82,7 +84,8 @@ class BundleReport(Report):
             yield Text(_MISSING_CA_KEY, "warning")
         file = str(self.directory / "cluster.yaml")
         options = ("--from-snapshot", "latest", "--accept", Override.OLD_MEMBERS_OFF, "--plan")
-        steps = [] if self.has_new_hosts else [f"put the new hosts into {file}"]
+        steps = [f"make sure that the cluster file, the age key and the CA were not changed after {self.made}"]
+        steps += [] if self.has_new_hosts else [f"put the new hosts into {file}"]
         steps += [
             "make sure that the old hosts are wiped or fenced (switched off is not enough)",
             str(Command("bootstrap-cluster", *options, cluster=file)),
@@ -95,7 +98,7 @@ class BundleReport(Report):
 @click.command(
     "bundle",
     cls=CommandWithProgress,
-    examples=("prod-a found --from s3://etcd-backups --identity age.key --host etcd-11=10.1.0.11",),
+    examples=("prod-a found --from s3://etcd-backups --identity age.key --signer ed25519:11qY...",),
 )
 @cluster_argument
 @click.argument("destination", type=click.Path(path_type=Path))
@@ -113,7 +116,11 @@ class BundleReport(Report):
 @click.option("--region", default="", metavar="NAME", help="Region of the S3 server.")
 @click.option("--ca", default="", metavar="FILE", help="CA certificate of the server.")
 @click.option(
-    "--signer", default="", metavar="KEY", help="Public key that verifies the signatures of snapshots (ed25519:...)."
+    "--signer",
+    "signers",
+    multiple=True,
+    metavar="KEY",
+    help="Public key of a machine whose backups you trust (ed25519:...). Required with --from. Repeatable.",
 )
 @click.option("--identity", default="", metavar="FILE", help="age key that decrypts the backups.")
 @click.option("--snapshot", default="latest", show_default=True, help="Use the bundle of this snapshot.")
@@ -133,7 +140,7 @@ def run_snapshots_bundle(
     endpoint: str,
     region: str,
     ca: str,
-    signer: str,
+    signers: tuple[str, ...],
     identity: str,
     snapshot: str,
     hosts: tuple[str, ...],
@@ -144,18 +151,19 @@ def run_snapshots_bundle(
     They are written to a new directory. With --from, no cluster file is needed. Credentials for S3 are taken from the
     environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY) or a profile.
     """
-    location = (
-        BackupLocation(_build_store_section(place, endpoint, region, ca), signer, _make_file_reference(identity))
-        if place
-        else None
-    )
+    _check_signers(place, signers)
+    location = None
+    if place:
+        store_section = _build_store_section(place, endpoint, region, ca)
+        location = BackupLocation(store_section, " ".join(signers), _make_file_reference(identity))
     cluster = _make_placeholder_cluster(cluster_name, location) if location else load_cluster_with_secrets(cluster_name)
     new_hosts = [_build_host_section(text) for text in hosts]
     with open_repository(cluster) as repository:
         repository.check_any_store_readable()
         _, bundle = find_recovery_bundle(repository, load_decryption_keys(cluster.snapshots), snapshot)
     _check_cluster_name(bundle, cluster.name)
-    cluster_file = recover_cluster_file(bundle, location, new_hosts, PathContext(destination.absolute()))
+    trusted = load_trusted_public_keys(cluster) or ""
+    cluster_file = recover_cluster_file(bundle, location, new_hosts, PathContext(destination.absolute()), trusted)
     content = cluster_file.render(_format_file_header(bundle, has_new_hosts=bool(new_hosts)))
     report = BundleReport(
         **bundle.facts,
@@ -169,6 +177,20 @@ def run_snapshots_bundle(
         has_new_hosts=bool(new_hosts),
     )
     return print_report(report, as_json=as_json)
+
+
+def _check_signers(place: str, signers: tuple[str, ...]) -> None:
+    if place and not signers:
+        raise InputError(
+            "--from needs --signer, which shows that the backups are yours",
+            remedy="give the public signing key that you have kept with the age key, or one in "
+            "snapshots.signing.trusted_keys of your current cluster file; never take a key from the store",
+        )
+    if signers and not place:
+        raise InputError(
+            "--signer is used only with --from",
+            remedy="add the key to snapshots.signing.trusted_keys in the cluster file",
+        )
 
 
 def _list_problems(content: bytes, path: Path) -> list[str]:

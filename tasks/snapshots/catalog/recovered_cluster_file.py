@@ -2,6 +2,9 @@
 
 The old file may name an SSH key, a directory with backups or a mirror of the machine that is lost. Such a setting is
 left out if it has a default that works on any machine. References to other secrets stay: nothing can replace them.
+
+The new file trusts only the keys that the operator has given. A store can hide its newer bundles without a trace, so
+the old file may list a key that was removed since (rule 23).
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from tasks.config.values import PathContext
 from tasks.config.yaml_reader import YamlLoader
 from tasks.errors import InputError
 from tasks.hosts.control_plane_files import ControlPlaneFiles
+from tasks.output.units import plural
 from tasks.snapshots.catalog.recovery_bundle import CLIENT_CERTIFICATE_FILES, RECOVERED_STATE_DIR, RecoveryBundle
 
 #: Settings that name a path on the worker and have a default, by the name of the section that they are in.
@@ -36,7 +40,7 @@ class BackupLocation:
     """Location and keys of the backups, in the notation of the cluster file."""
 
     store: Mapping[str, Any]  # an entry of `snapshots.stores`
-    signer: str = ""  # public key that verifies manifests; empty if unknown
+    signers: str = ""  # public keys that verify manifests, separated by spaces
     identity: str = ""
 
     def to_snapshots_section(self) -> dict[str, Any]:
@@ -44,7 +48,7 @@ class BackupLocation:
         return {
             "stores": [dict(self.store)],
             "encryption": {"identity": self.identity} if self.identity else {},
-            "signing": {"trusted_keys": [self.signer]} if self.signer else {},
+            "signing": {"trusted_keys": self.signers.split()},
         }
 
 
@@ -61,7 +65,11 @@ class RecoveredClusterFile(NamedTuple):
 
 
 def recover_cluster_file(
-    bundle: RecoveryBundle, location: BackupLocation | None, hosts: Sequence[Mapping[str, Any]], paths: PathContext
+    bundle: RecoveryBundle,
+    location: BackupLocation | None,
+    hosts: Sequence[Mapping[str, Any]],
+    paths: PathContext,
+    trusted: str,
 ) -> RecoveredClusterFile:
     """Create the cluster file for the new hosts and this machine. Nothing is written.
 
@@ -69,6 +77,7 @@ def recover_cluster_file(
         location: Location and keys with which the bundle was read; None to keep the old settings of the backups.
         hosts: The new entries of ``hosts``; if empty, the lost hosts are kept, to be replaced.
         paths: What the paths in the new file refer to.
+        trusted: The public keys with which the store was read, separated by spaces.
 
     Raises:
         InputError: The bundle has no cluster file that is valid YAML.
@@ -87,7 +96,7 @@ def recover_cluster_file(
         changes += _update_stores(snapshots, location.store, bundle.facts["cluster"], paths)
     if location is not None and location.identity:
         snapshots["encryption"] = {**(snapshots.get("encryption") or {}), "identity": location.identity}
-    _trust_signer(snapshots, (location and location.signer) or bundle.facts["signer"])
+    changes += _replace_trusted_keys(snapshots, trusted.split())
     return RecoveredClusterFile(document, tuple(changes))
 
 
@@ -195,7 +204,14 @@ def _is_same_store(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     return identity(first) == identity(second)
 
 
-def _trust_signer(snapshots: dict[str, Any], signer: str) -> None:
-    """Trust the key that has signed the backups, even if the old file did not list it."""
+def _replace_trusted_keys(snapshots: dict[str, Any], trusted_keys: list[str]) -> list[str]:
+    """Trust these keys, and no others; returns what was left out."""
     signing = snapshots["signing"] = snapshots.get("signing") or {}
-    signing["trusted_keys"] = list(dict.fromkeys((*(signing.get("trusted_keys") or ()), signer)))
+    other_keys = set(signing.get("trusted_keys") or ()) - set(trusted_keys)
+    signing["trusted_keys"] = trusted_keys
+    if not other_keys:
+        return []
+    return [
+        f"snapshots.signing.trusted_keys lacks {plural(len(other_keys), 'key')} of the old file, which you may have "
+        "removed since. Add only those of machines that you still trust; until then, their backups are not used"
+    ]

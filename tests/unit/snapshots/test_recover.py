@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import stat
 import subprocess
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -17,26 +17,25 @@ from tasks.backup.bundle_search import find_recovery_bundle
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.config.values import PathContext
-from tasks.errors import InputError, ManifestError, Refused
+from tasks.errors import InputError, Refused
+from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
 from tasks.snapshots.catalog.recovery_bundle import CLIENT_CERTIFICATE_FILES, RecoveryBundle, recovery_bundle_key
-from tasks.snapshots.catalog.repository import SnapshotRepository
+from tasks.snapshots.catalog.repository import read_repository
 from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.format.signing import SigningKey, format_public_key
+from tasks.snapshots.format.signing import format_public_key, sign_object
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
-from tests.support.snapshots.encryption import KEYS
+from tests.support.snapshots.encryption import IDENTITY, KEYS
 from tests.support.snapshots.store_builder import (
-    KEY,
-    NOW,
     TRUSTED,
     UNTRUSTED_KEY,
     add_stored_snapshot,
-    read_store_catalog,
 )
 
+YESTERDAY = datetime.now(UTC).replace(microsecond=0) - timedelta(days=1)
 OLD_CLUSTER_FILE = b"""# ours
 name: prod-a
 hosts:
@@ -61,51 +60,91 @@ def store(tmp_path: Path) -> DirectoryStore:
     return DirectoryStore("offsite", tmp_path / "backups", "prod-a")
 
 
-def repository_of(lost_cluster: Cluster, store: DirectoryStore, trusted: str | None = TRUSTED) -> SnapshotRepository:
-    return SnapshotRepository(lost_cluster, {"offsite": store}, (read_store_catalog(store, trusted),), {})
+def find_bundle_id(cluster: Cluster, *stores: DirectoryStore, selector: str = "latest") -> str:
+    """Return the id of the snapshot whose bundle is opened."""
+    repository = read_repository(cluster, {store.name: store for store in stores}, TRUSTED)
+    return find_recovery_bundle(repository, KEYS, selector)[0].id
 
 
-def add_snapshot_with_bundle(
-    lost_cluster: Cluster, store: DirectoryStore, taken: datetime = NOW, number: int = 0, key: SigningKey = KEY
-) -> Manifest:
-    data = make_bundle(lost_cluster)
-    manifest = add_stored_snapshot(store, taken, number, key=key, bundle_sha256=sha256(data).hexdigest())
+def add_snapshot_with_bundle(cluster: Cluster, store: DirectoryStore, hours: int = 0, **fields: Any) -> Manifest:
+    """Store a snapshot that was taken so many hours after ``YESTERDAY``."""
+    data, taken = make_bundle(cluster), YESTERDAY + timedelta(hours=hours)
+    manifest = add_stored_snapshot(store, taken, hours, bundle_sha256=sha256(data).hexdigest(), **fields)
     store.put(recovery_bundle_key(manifest.id), data)
     return manifest
 
 
-def test_the_bundle_of_the_newest_snapshot_that_has_one_is_used(lost_cluster: Cluster, store: DirectoryStore) -> None:
-    add_stored_snapshot(store, NOW + timedelta(hours=2), 2)
-    with pytest.raises(InputError, match="has a recovery bundle"):
-        find_recovery_bundle(repository_of(lost_cluster, store), KEYS, "latest")
-    old, middle = (
-        add_snapshot_with_bundle(lost_cluster, store, NOW + timedelta(hours=hours), hours) for hours in (0, 1)
-    )
-    assert find_recovery_bundle(repository_of(lost_cluster, store), KEYS, "latest")[0].id == middle.id
-    assert find_recovery_bundle(repository_of(lost_cluster, store), KEYS, old.id)[0].id == old.id
+@pytest.mark.parametrize("change", ["deleted", "emptied", "exchanged for the older one", "signed by another key"])
+@pytest.mark.parametrize("folder", ["manifests", "bundles", "data", "marks"])
+def test_a_changed_object_of_the_newest_backup_never_leads_to_an_older_bundle(
+    lost_cluster: Cluster, store: DirectoryStore, tmp_path: Path, folder: str, change: str
+) -> None:
+    old, new = (add_snapshot_with_bundle(lost_cluster, store, hours, level="opened") for hours in (0, 1))
+    shutil.copytree(tmp_path / "backups", tmp_path / "intact")
+    old_key, key = (info.key for info in store.list(f"{folder}/"))
+    contents = {
+        "emptied": b"",
+        "exchanged for the older one": store.get(old_key),
+        "signed by another key": sign_object(key, store.get(key), UNTRUSTED_KEY),
+    }
+    if change == "deleted":
+        store.delete(key)
+    else:
+        store.put(key, contents[change])
+    if folder in ("data", "marks"):
+        assert find_bundle_id(lost_cluster, store) == new.id
+    else:
+        with pytest.raises(Refused, match=new.id) as excinfo:
+            find_bundle_id(lost_cluster, store)
+        assert str(excinfo.value.remedy).endswith(f"to recover the older files: --snapshot {old.id}")
+    assert find_bundle_id(lost_cluster, store, selector=old.id) == old.id
+    assert find_bundle_id(lost_cluster, store, DirectoryStore("intact", tmp_path / "intact", "prod-a")) == new.id
 
 
-def test_an_exchanged_bundle_is_refused(lost_cluster: Cluster, store: DirectoryStore) -> None:
-    """An older one has an older CA, whose key may have leaked since."""
-    old, new = (add_snapshot_with_bundle(lost_cluster, store, NOW + timedelta(hours=hours), hours) for hours in (0, 1))
-    store.put(recovery_bundle_key(new.id), store.get(recovery_bundle_key(old.id)))
-    with pytest.raises(ManifestError, match="the recovery bundle was exchanged or modified"):
-        find_recovery_bundle(repository_of(lost_cluster, store), KEYS, "latest")
+@pytest.mark.parametrize(
+    ("hours", "fields", "reason"),
+    [
+        (1, {"key": UNTRUSTED_KEY}, "which is not trusted here"),
+        (1, {}, "has no recovery bundle"),
+        (24 * 365, {}, "it is dated in the future"),
+    ],
+)
+def test_latest_is_refused_if_a_backup_that_seems_newer_can_not_be_used(
+    lost_cluster: Cluster, store: DirectoryStore, hours: int, fields: dict[str, Any], reason: str
+) -> None:
+    old = add_snapshot_with_bundle(lost_cluster, store)
+    add_stored_snapshot(store, YESTERDAY + timedelta(hours=hours), 1, **fields)
+    with pytest.raises(Refused, match=reason) as excinfo:
+        find_bundle_id(lost_cluster, store)
+    assert f"--snapshot {old.id}" in str(excinfo.value.remedy)
+    assert format_public_key(UNTRUSTED_KEY) not in str(excinfo.value)
 
 
-def test_latest_is_refused_if_a_newer_snapshot_has_an_untrusted_signer(
+def test_latest_is_refused_while_a_store_is_unavailable(
+    lost_cluster: Cluster, store: DirectoryStore, tmp_path: Path
+) -> None:
+    add_snapshot_with_bundle(lost_cluster, store)
+    with pytest.raises(Refused, match="store nas is unavailable, and may have a newer bundle"):
+        find_bundle_id(lost_cluster, store, DirectoryStore("nas", tmp_path / "not/mounted", "prod-a"))
+
+
+def test_newer_imported_and_safety_snapshots_are_passed_over_with_a_warning_of_the_latter(
     lost_cluster: Cluster, store: DirectoryStore
 ) -> None:
-    """The signing key was replaced after its public key was printed, and perhaps the CA, too. Or it is a forgery."""
-    old = add_snapshot_with_bundle(lost_cluster, store)
-    newer = add_snapshot_with_bundle(lost_cluster, store, NOW + timedelta(days=300), 1, key=UNTRUSTED_KEY)
-    with pytest.raises(Refused, match=f"{newer.id} in offsite is newer than {old.id}") as excinfo:
-        find_recovery_bundle(repository_of(lost_cluster, store), KEYS, "latest")
-    signer = format_public_key(UNTRUSTED_KEY)
-    assert signer in excinfo.value.message
-    assert f"to recover the older files: --snapshot {old.id}" in str(excinfo.value.remedy)
-    assert find_recovery_bundle(repository_of(lost_cluster, store, signer), KEYS, newer.id)[0].id == newer.id
-    assert find_recovery_bundle(repository_of(lost_cluster, store), KEYS, old.id)[0].id == old.id
+    backup = add_snapshot_with_bundle(lost_cluster, store)
+    safety = add_snapshot_with_bundle(lost_cluster, store, 1, kind="safety")
+    add_stored_snapshot(store, YESTERDAY + timedelta(hours=2), 2, kind="imported")
+    events = list[ProgressEvent]()
+    with subscribe_to_progress(events.append):
+        assert find_bundle_id(lost_cluster, store) == backup.id
+    (warning,) = (event for event in events if event.kind == "warning")
+    assert f"--snapshot {safety.id}" in str(warning.text)
+
+
+def test_unencrypted_backups_have_no_bundle(lost_cluster: Cluster, store: DirectoryStore) -> None:
+    add_stored_snapshot(store, YESTERDAY)
+    with pytest.raises(InputError, match="has no recovery bundle, and no older snapshot has one"):
+        find_bundle_id(lost_cluster, store)
 
 
 FOUND_DIRECTORY = {"name": "recovered", "directory": "/mnt/b"}
@@ -115,7 +154,7 @@ def recover(directory: Path, files: dict[str, bytes], store: dict[str, Any]) -> 
     """Return the cluster in the recovered file, and what was changed."""
     bundle = RecoveryBundle({"cluster": "prod-a"}, files)
     location, hosts = BackupLocation(store, TRUSTED, "file:/run/age-key"), [{"name": "etcd-11", "address": "10.1.0.11"}]
-    cluster_file = recover_cluster_file(bundle, location, hosts, PathContext(directory))
+    cluster_file = recover_cluster_file(bundle, location, hosts, PathContext(directory), TRUSTED)
     (directory / "cluster.yaml").write_bytes(cluster_file.render("Of prod-a\nLook."))
     return load_cluster(directory / "cluster.yaml").cluster, cluster_file.changes
 
@@ -224,15 +263,20 @@ def test_a_new_host_gets_the_login_that_this_operator_has_configured(
     assert read_configured_login("etcd-11", destination) == login
 
 
-def test_the_command_needs_only_the_store_the_age_key_and_the_signer(
-    lost_cluster: Cluster, store: DirectoryStore, tmp_path: Path
-) -> None:
-    add_snapshot_with_bundle(lost_cluster, store)
-    assert KEYS.identity is not None
-    (tmp_path / "age.key").write_text(KEYS.identity.reveal())
+@pytest.fixture
+def bundle_command(tmp_path: Path) -> list[str]:
+    """The command that recovers into the directory ``new``, without --signer."""
+    (tmp_path / "age.key").write_text(IDENTITY)
     (tmp_path / "age.key").chmod(0o600)
     words = ["snapshots", "bundle", "prod-a", str(tmp_path / "new"), "--from", str(tmp_path / "backups")]
-    words += ["--signer", TRUSTED, "--identity", str(tmp_path / "age.key"), "--host", "etcd-11=10.1.0.11"]
+    return [*words, "--identity", str(tmp_path / "age.key"), "--host", "etcd-11=10.1.0.11"]
+
+
+def test_the_command_needs_only_the_store_the_age_key_and_the_signer(
+    lost_cluster: Cluster, store: DirectoryStore, tmp_path: Path, bundle_command: list[str]
+) -> None:
+    add_snapshot_with_bundle(lost_cluster, store)
+    words = [*bundle_command, "--signer", TRUSTED]
     result = invoke(words)
     assert result.exit_code == 0, result.output
     new = tmp_path / "new"
@@ -243,5 +287,29 @@ def test_the_command_needs_only_the_store_the_age_key_and_the_signer(
     assert load_cluster(new / "cluster.yaml").cluster.snapshots.encryption.identity is not None
     second_result = invoke(words)
     assert (second_result.exit_code, "is not empty" in second_result.output) == (2, True)
-    unsigned = [word for word in words if word not in ("--signer", TRUSTED)]
-    assert invoke(unsigned).exit_code == 2, "nobody's signature is trusted"
+
+
+@pytest.mark.parametrize("signer", [(), ("--signer", TRUSTED)], ids=["no signer", "another signer"])
+def test_no_error_offers_the_key_of_whoever_wrote_to_the_store(
+    lost_cluster: Cluster, store: DirectoryStore, bundle_command: list[str], signer: tuple[str, ...]
+) -> None:
+    add_snapshot_with_bundle(lost_cluster, store, key=UNTRUSTED_KEY)
+    result = invoke([*bundle_command, *signer])
+    assert result.exit_code == 2
+    assert "never take a key from the store" in result.output
+    assert format_public_key(UNTRUSTED_KEY) not in result.output
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+def test_the_recovered_file_trusts_a_key_of_the_old_one_only_if_the_operator_gives_it(
+    lost_cluster: Cluster, store: DirectoryStore, tmp_path: Path, bundle_command: list[str], is_given: bool
+) -> None:
+    """Someone who has left can delete all backups since then, and leave no trace."""
+    other_key = format_public_key(UNTRUSTED_KEY)
+    signing = f"  signing: {{trusted_keys: [{TRUSTED}, {other_key}]}}\n"
+    (tmp_path / "prod-a.yaml").write_bytes(OLD_CLUSTER_FILE + signing.encode())
+    add_snapshot_with_bundle(lost_cluster, store)
+    signers = (TRUSTED, other_key) if is_given else (TRUSTED,)
+    result = invoke([*bundle_command, *(f"--signer={signer}" for signer in signers)])
+    assert load_cluster(tmp_path / "new/cluster.yaml").cluster.snapshots.signing.trusted_keys == signers
+    assert ("trusted_keys lacks 1 key of the old file" in result.output) != is_given
