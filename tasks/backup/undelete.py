@@ -32,6 +32,7 @@ class UndeleteStoreObjects(PlainAction):
     """Make the first versions of a snapshot's objects, or of changes, the current ones."""
 
     keys: tuple[str, ...]  # in the order of recovery; the manifest comes last
+    trusted_keys: str | None  # they decide which version is the first, see SnapshotStore.originals
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,7 @@ class DeletedSnapshots:
     objects: dict[str, tuple[str, ...]]  # keys next to their manifests, by the snapshot's id
     older: int = 0  # number of other deleted snapshots, which retention does not keep
     changes: tuple[ChangeSegment, ...] = ()  # to recover: those after the newest snapshot
+    trusted_keys: str | None = None  # with which they were found
 
 
 def find_snapshots_to_undelete(
@@ -74,10 +76,10 @@ def find_snapshots_to_undelete(
         chosen = tuple(entry for entry in recoverable if entry.id in kept_ids)
     objects = {entry.id: tuple(info.key for info in originals.objects.get(entry.id, ())) for entry in chosen}
     if named:
-        return DeletedSnapshots(store.name, chosen, objects)
+        return DeletedSnapshots(store.name, chosen, objects, trusted_keys=catalog.trusted_keys)
     after_recovery = sorted((*chosen, *intact), key=lambda entry: entry.taken_at, reverse=True)
     changes = find_deleted_changes(replace(catalog, entries=tuple(after_recovery)), history)
-    return DeletedSnapshots(store.name, chosen, objects, len(recoverable) - len(chosen), changes)
+    return DeletedSnapshots(store.name, chosen, objects, len(recoverable) - len(chosen), changes, catalog.trusted_keys)
 
 
 def plan_undelete(cluster_name: str, deleted_by_store: Iterable[DeletedSnapshots], named: Collection[str] = ()) -> Plan:
@@ -121,8 +123,10 @@ def apply_undelete_step(store: SnapshotStore, step: Step) -> None:
     Raises:
         StoreError: The store failed, or keeps no earlier versions.
     """
-    originals, action = store.originals(), step.action
-    if originals is None or not isinstance(action, UndeleteStoreObjects):
+    action = step.action
+    assert isinstance(action, UndeleteStoreObjects)  # noqa: S101 - plans of this module have no other
+    originals = store.originals(action.trusted_keys)
+    if originals is None:
         raise StoreError(
             f"store {store.name} keeps no earlier versions",
             state="nothing was changed",
@@ -137,14 +141,13 @@ def _undelete_steps(deleted_by_store: Iterable[DeletedSnapshots]) -> Iterable[St
         for entry in deleted.chosen:
             keys = (*deleted.objects[entry.id], manifest_key(entry.id))
             summary = f"recover snapshot {entry.id} ({format_size(entry.manifest.object_bytes)}, {entry.kind})"
-            yield Step(
-                deleted.store, entry.id, summary, UndeleteStoreObjects(keys), why="deleted or damaged in the store"
-            )
+            action = UndeleteStoreObjects(keys, deleted.trusted_keys)
+            yield Step(deleted.store, entry.id, summary, action, why="deleted or damaged in the store")
         if deleted.changes:
             until, total = (
                 RecoveryTarget(time=deleted.changes[-1].ended),
                 sum(segment.bytes for segment in deleted.changes),
             )
             summary = f"recover the changes after the newest snapshot, until {until} ({format_size(total)})"
-            action = UndeleteStoreObjects(tuple(segment.key for segment in deleted.changes))
+            action = UndeleteStoreObjects(tuple(segment.key for segment in deleted.changes), deleted.trusted_keys)
             yield Step(deleted.store, "changes", summary, action, why="deleted in the store")

@@ -317,8 +317,8 @@ class SigningSettings(ConfigSection):
     trusted_keys: Annotated[tuple[SigningPublicKey, ...], AfterValidator(remove_duplicates)] = config_field(
         (),
         "Public keys of all machines that take, verify or restore backups, or have done so. `init` starts the list, "
-        "and a machine that is not in it prints the line to add. Remove a key only if it was exposed. Default: none, "
-        "so no other machine can use the backups.",
+        "and a machine that is not in it prints the line to add. Before you remove a key, sign its backups again "
+        "(`snapshots key --sign-again`). Default: none, so no other machine can use the backups.",
         [SIGNING_KEY_PLACEHOLDER],
     )
     private_key: SecretReference | None = config_field(

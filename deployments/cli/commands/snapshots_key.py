@@ -1,10 +1,12 @@
-"""``etcd-flows snapshots key``: the public key with which this machine signs a cluster's backups."""
+"""``etcd-flows snapshots key``: print this machine's public signing key, or sign the backups of another key with it."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 import click
+from pydantic import Field
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import (
@@ -12,10 +14,24 @@ from deployments.cli.command_builder import (
     cluster_argument,
     json_option,
 )
-from deployments.cli.output import print_report
-from tasks.output.blocks import Block, Verbatim
-from tasks.output.report import Report
-from tasks.snapshots.format.signing import ensure_signing_key, format_public_key
+from deployments.cli.output import print_message, print_report
+from tasks.backup.sign_again import (
+    build_unfinished_error,
+    check_can_sign_again,
+    find_incomplete_stores,
+    find_signed_objects,
+    plan_sign_again,
+)
+from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError, InputError
+from tasks.messages import Command, Message
+from tasks.output.blocks import Block, CommandLine, Headline, Verbatim
+from tasks.output.plain import format_plain
+from tasks.output.report import RenderOnly, Report
+from tasks.plans.render import render_plan
+from tasks.snapshots.catalog.repository import open_repository, run_on_stores
+from tasks.snapshots.format.signing import ensure_signing_key, format_public_key, load_or_create_signing_key
+from tasks.snapshots.stores.phase import apply_store_plan
 
 
 class SigningKeyReport(Report):
@@ -23,20 +39,93 @@ class SigningKeyReport(Report):
 
     cluster: str
     public_key: str
+    previous_key: str = ""
+    """The key in --sign-again; without that option, this and the following fields are empty."""
+    planned: dict[str, list[str]] = Field(default_factory=dict)
+    """What to sign, by store: ids of snapshots, `changes`, or `other`."""
+    signed: dict[str, list[str]] = Field(default_factory=dict)
+    """What was signed, by store; nothing with --plan."""
+    failed: dict[str, str | Message] = Field(default_factory=dict)
+    """The error of each store that may still need the previous key."""
+    is_plan: RenderOnly[bool] = False
+
+    @property
+    def exit_code(self) -> int:
+        """1 if a store may still need the previous key."""
+        return 1 if self.failed else 0
 
     def render(self) -> Iterator[Block]:
-        """Yield only the key, for scripts."""
-        yield Verbatim(self.public_key)
+        """Yield only the key, for scripts; after signing, what to do next. The plan was shown before."""
+        if not self.previous_key:
+            yield Verbatim(self.public_key)
+        elif self.failed:
+            stores = ", ".join(self.failed)
+            yield Headline(f"{self.cluster}: backups in {stores} may still need that key; don't remove it yet", "error")
+        elif not self.is_plan:
+            yield Headline(f"{self.cluster}: no backup in these stores needs that key any more", "ok")
+            yield Verbatim(f"for a total loss, keep this machine's key with the age key: {self.public_key}")
+            next_step = "remove that key from snapshots.signing.trusted_keys on all machines; then take a backup"
+            yield CommandLine(Command("snapshot-backup"), next_step)
 
 
-@click.command("key", cls=CommandWithProgress)
+@click.command("key", cls=CommandWithProgress, examples=("prod-a", "prod-a --sign-again ed25519:11qY... --plan"))
 @cluster_argument
+@click.option(
+    "--sign-again",
+    "previous_key",
+    metavar="KEY",
+    help="Sign all that this trusted key has signed with this machine's key instead, so that KEY can be removed.",
+)
+@click.option("--plan", "plan_only", is_flag=True, help="With --sign-again: show the plan and change nothing.")
 @json_option
-def run_snapshots_key(cluster_name: str, *, as_json: bool) -> int:
+def run_snapshots_key(cluster_name: str, *, previous_key: str | None, plan_only: bool, as_json: bool) -> int:
     """Print the public key with which this machine signs, for snapshots.signing.trusted_keys.
 
-    If this machine has no key yet, one is created.
+    If this machine has no key yet, one is created. Before you remove a key from that list, revoke its owner's access
+    to the stores, and use --sign-again to keep its backups usable.
     """
+    if plan_only and previous_key is None:
+        raise InputError("--plan is used only with --sign-again", remedy="omit --plan to print the key")
     cluster = load_cluster_with_secrets(cluster_name)
+    if previous_key is not None:
+        return _sign_again(cluster, previous_key, plan_only=plan_only, as_json=as_json)
     public_key = format_public_key(ensure_signing_key(cluster))
     return print_report(SigningKeyReport(cluster=cluster.name, public_key=public_key), as_json=as_json)
+
+
+def _sign_again(cluster: Cluster, previous_key: str, *, plan_only: bool, as_json: bool) -> int:
+    """Show the plan, apply it, and check that nothing is left; returns the exit code."""
+    signing_key = load_or_create_signing_key(cluster)
+    check_can_sign_again(cluster, previous_key, signing_key)
+    find_objects = partial(find_signed_objects, public_key=previous_key)
+    signed: dict[str, list[str]] = {}
+    with open_repository(cluster) as repository:
+        repository.check_any_store_readable()
+        stores = {catalog.store: repository.stores[catalog.store] for catalog in repository.catalogs}
+        objects_by_store, read_errors = run_on_stores(stores, find_objects)
+        errors: dict[str, EtcdFlowsError] = {
+            **find_incomplete_stores(repository, previous_key),
+            **repository.failed,
+            **read_errors,
+        }
+        plan = plan_sign_again(cluster.name, objects_by_store, previous_key, signing_key)
+        if not as_json:
+            print_message(format_plain(render_plan(plan, "store")))
+        if not plan_only and not plan.empty:
+            results = apply_store_plan(cluster, plan, stores)
+            signed = results.changed
+            errors |= results.errors
+            finished_stores = {name: store for name, store in stores.items() if name not in errors}
+            remaining_by_store, read_errors = run_on_stores(finished_stores, find_objects)
+            errors |= read_errors
+            errors |= {name: build_unfinished_error(name, rest) for name, rest in remaining_by_store.items() if rest}
+    report = SigningKeyReport(
+        cluster=cluster.name,
+        public_key=format_public_key(signing_key),
+        previous_key=previous_key,
+        planned={name: [*dict.fromkeys(step.name for step in plan.steps if step.host == name)] for name in plan.hosts},
+        signed=signed,
+        failed={name: error.message for name, error in errors.items()},
+        is_plan=plan_only,
+    )
+    return print_report(report, as_json=as_json, errors=errors.values())

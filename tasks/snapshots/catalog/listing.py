@@ -60,7 +60,7 @@ def read_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None) -
     Raises:
         StoreError: The store can't be listed, or none of its manifests can be read.
     """
-    originals = store.originals()
+    originals = store.originals(trusted)
     with ContextThreadPool(2, thread_name_prefix="listing") as reader:
         segments = reader.submit(read_segment_listing, store, trusted)
         versions = reader.submit(lambda: collect_listing(originals.list("manifests/")) if originals else [])
@@ -108,7 +108,7 @@ def find_vanished_snapshot(store: SnapshotStore, trusted: str | None) -> LastSee
 
 def read_original_catalog(store: SnapshotStore, cluster_name: str, trusted: str | None) -> Catalog | None:
     """Read the catalog of a store's first object versions; None if the store keeps no earlier versions."""
-    originals = store.originals()
+    originals = store.originals(trusted)
     return None if originals is None else _read_snapshots(originals, cluster_name, trusted)
 
 

@@ -120,6 +120,15 @@ def read_claimed_signer(data: bytes) -> str | None:
     return signature_line[1].decode() if signature_line else None
 
 
+def is_signed_by(name: str, data: bytes, trusted: str | None) -> bool:
+    """Whether :func:`verify_signed_object` accepts an object."""
+    try:
+        verify_signed_object(name, data, trusted)
+    except ManifestError:
+        return False
+    return True
+
+
 def sign_json(name: str, payload: dict[str, Any], key: SigningKey) -> bytes:
     """Serialize a payload as indented JSON and sign it with :func:`sign_object`."""
     return sign_object(name, f"{json.dumps(payload, indent=2, ensure_ascii=False)}\n".encode(), key)

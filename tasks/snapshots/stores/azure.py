@@ -158,7 +158,7 @@ class AzureStore:
         """Do nothing: Azure discards unfinished uploads itself."""
         return ()
 
-    def originals(self) -> None:
+    def originals(self, trusted: str | None = None) -> None:
         """Return None: deleted blobs are recovered with Azure's own tools."""
 
     def in_time(self, work: Callable[[], T]) -> T:

@@ -398,8 +398,13 @@ class SnapshotStore(Protocol):
     def sweep(self, older_than: datetime) -> tuple[str, ...]:
         """Remove unfinished uploads that started before ``older_than``, and return their names."""
 
-    def originals(self) -> VersionHistory | None:
-        """Return a view of the objects as they were first written; None if the store keeps no earlier versions."""
+    def originals(self, trusted: str | None = None) -> VersionHistory | None:
+        """Return a view of the objects as they were first written; None if the store keeps no earlier versions.
+
+        Args:
+            trusted: Public keys, separated by spaces. If an object was signed again, versions before the first that
+                one of them has signed are passed over.
+        """
 
     def in_time(self, work: Callable[[], T]) -> T:
         """Call a function that sends many small requests, and return its result.

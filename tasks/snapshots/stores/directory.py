@@ -406,7 +406,7 @@ class DirectoryStore:
             remedy = f"mount the file system of {root} read-write; if the kernel made it read-only, check dmesg first"
         return StoreError(message, remedy=remedy)
 
-    def originals(self) -> None:
+    def originals(self, trusted: str | None = None) -> None:
         """Return None: a directory keeps no earlier versions."""
 
     def close(self) -> None:

@@ -1,7 +1,8 @@
 """A bucket on an S3-compatible server as a store, with access to the first versions of its objects.
 
-A versioned bucket keeps earlier versions behind delete markers and overwritten objects. All objects of a store are
-written once, so the oldest version of a key is the original.
+A versioned bucket keeps earlier versions behind delete markers and overwritten objects. An object of a store is
+written once, so the oldest version of a key is the original. Only its signature may be replaced later
+(:mod:`tasks.backup.sign_again`): of a signed object, the first version that a trusted key has signed is used.
 Deleting an object without naming a version only adds a delete marker, which every writer may do, also with object lock.
 
 An object is recovered by copying its first version over the marker, not by removing the marker: that needs
@@ -14,10 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from tasks.config.snapshots import S3_ARCHIVE_CLASSES, S3Settings
 from tasks.errors import StoreError, StoreMissing
+from tasks.snapshots.format.signing import is_signed_by
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
     LastSeenRecord,
@@ -45,6 +47,11 @@ _PageParameters = tuple[tuple[str, str], ...]
 _EMPTY_LISTING_ERRORS = {"list_object_versions": "NotImplemented", "list_multipart_uploads": "NoSuchUpload"}
 
 
+class _ObjectVersion(NamedTuple):
+    id: str
+    info: ObjectInfo
+
+
 class OriginalObjectVersions:
     """A view of a store's objects as they were first written, including deleted and overwritten ones.
 
@@ -52,13 +59,18 @@ class OriginalObjectVersions:
 
     Args:
         parse_item: Converts an element of a listing; returns None for objects that no store has written.
+        trusted: See :meth:`tasks.snapshots.stores.base.SnapshotStore.originals`.
     """
 
     def __init__(
-        self, bucket: S3Bucket, paginate: S3Paginator, parse_item: Callable[[dict[str, Any]], ObjectInfo | None]
+        self,
+        bucket: S3Bucket,
+        paginate: S3Paginator,
+        parse_item: Callable[[dict[str, Any]], ObjectInfo | None],
+        trusted: str | None,
     ) -> None:
-        self._bucket, self._paginate, self._parse_item = bucket, paginate, parse_item
-        self._first_version_ids: dict[str, str] = {}
+        self._bucket, self._paginate, self._parse_item, self._trusted = bucket, paginate, parse_item, trusted
+        self._versions_by_key: dict[str, tuple[_ObjectVersion, ...]] = {}  # the oldest first
         self.name, self.where = bucket.store, bucket.where
 
     def list(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
@@ -68,17 +80,14 @@ class OriginalObjectVersions:
             after: Skip keys up to and including this one.
         """
         continuation = {"KeyMarker": "NextKeyMarker", "VersionIdMarker": "NextVersionIdMarker"}
-        oldest_by_key: dict[str, dict[str, Any]] = {}
-        for version in self._paginate("list_object_versions", "Versions", prefix, after, **continuation):
-            oldest_so_far = oldest_by_key.get(version["Key"])
+        listed_by_key: dict[str, list[_ObjectVersion]] = {}
+        for item in self._paginate("list_object_versions", "Versions", prefix, after, **continuation):
+            if info := self._parse_item(item):
+                listed_by_key.setdefault(info.key, []).append(_ObjectVersion(item["VersionId"], info))
+        for key, listed in listed_by_key.items():
             # Listings start with the latest version; if two have the same time, the one listed later is older.
-            if oldest_so_far is None or version["LastModified"] <= oldest_so_far["LastModified"]:
-                oldest_by_key[version["Key"]] = version
-        for version in oldest_by_key.values():
-            entry = self._parse_item(version)
-            if entry is not None:
-                self._first_version_ids[entry.key] = version["VersionId"]
-                yield entry
+            self._versions_by_key[key] = tuple(sorted(reversed(listed), key=lambda version: version.info.modified))
+            yield self._versions_by_key[key][0].info
 
     def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
         """Read the first version of an object of at most ``limit`` bytes.
@@ -86,7 +95,7 @@ class OriginalObjectVersions:
         Raises:
             StoreMissing: No version of the object is left.
         """
-        return join_object_chunks(key, read_s3_object(self._bucket, key, version=self._first_version_id(key)), limit)
+        return self._read_version(key, self._first_version_id(key), limit)
 
     def in_time(self, work: Callable[[], T]) -> T:
         """Call the function directly: each request has its own timeout."""
@@ -108,9 +117,19 @@ class OriginalObjectVersions:
         note_object_change(key)
 
     def _first_version_id(self, key: str) -> str:
-        if key not in self._first_version_ids and not any(entry.key == key for entry in self.list(key)):
+        """The id of the first version that a trusted key has signed; if there is none, of the very first."""
+        if key not in self._versions_by_key and not any(entry.key == key for entry in self.list(key)):
             raise StoreMissing(f"store {self.name}: no version of {key} is left")
-        return self._first_version_ids[key]
+        versions = self._versions_by_key[key]
+        if self._trusted and len(versions) > 1:
+            for version_id, info in versions:
+                is_small = info.bytes <= MAX_SMALL_OBJECT_BYTES
+                if is_small and is_signed_by(key, self._read_version(key, version_id), self._trusted):
+                    return version_id
+        return versions[0].id
+
+    def _read_version(self, key: str, version_id: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
+        return join_object_chunks(key, read_s3_object(self._bucket, key, version=version_id), limit)
 
 
 class S3Store:
@@ -213,9 +232,9 @@ class S3Store:
         settings = self._bucket.settings
         return find_lifecycle_problem(rules, self._bucket.key_prefix, settings.tags, versions=settings.lock != "none")
 
-    def originals(self) -> OriginalObjectVersions:
+    def originals(self, trusted: str | None = None) -> OriginalObjectVersions:
         """Return a view of the first version of every object."""
-        return OriginalObjectVersions(self._bucket, self._paginate, self._parse_listing_item)
+        return OriginalObjectVersions(self._bucket, self._paginate, self._parse_listing_item, trusted)
 
     def in_time(self, work: Callable[[], T]) -> T:
         """Call the function directly: each request has its own timeout."""
