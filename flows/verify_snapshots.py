@@ -1,11 +1,12 @@
-"""verify-snapshots: open stored snapshots that have not been verified yet, newest first.
+"""verify-snapshots: open the stored snapshots that have not been verified yet, and read kept backups again in rotation.
 
 A backup is only checked against the checksum of its store (level ``stored``). This flow reads the snapshot back and
-opens its database (level ``opened``). Only then does retention count it as verified (rule 16). The flow has its own
-schedule, so that backups stay fast, and limits, so that a run does not overlap the next one.
+opens its database (level ``opened``). Only then does retention count it as verified (rule 16). Later runs compare its
+bytes, its bundle and the changes after it with what was signed; a machine without the age key does only that. The flow
+has its own schedule, so that backups stay fast, and limits, so that a run does not overlap the next one.
 
-By hand, this is, for each copy: download and decrypt it, run ``etcdutl snapshot status`` and ``snapshot restore``,
-start ``etcd`` on the result, and compare its revision and hash with the manifest.
+By hand, this is, for each new copy: download and decrypt it, run ``etcdutl snapshot status`` and ``snapshot restore``,
+start ``etcd`` on the result, and compare its revision and hash with the manifest. For older ones: ``sha256sum``.
 
 Prefect entrypoint: ``flows.verify_snapshots.verify_snapshots``
 In a checkout, also: ``flows/verify_snapshots.py:verify_snapshots``
@@ -22,6 +23,7 @@ from flows.reports.verification import VerificationReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.backup.verification import (
     VerificationRun,
+    add_known_damage,
     publish_verification_errors,
     publish_verification_event,
     select_copies,
@@ -30,7 +32,7 @@ from tasks.backup.verification import (
 from tasks.config.cluster import Cluster
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.format.age_keys import load_decryption_keys
+from tasks.snapshots.format.age_keys import find_decryption_keys
 from tasks.snapshots.format.signing import ensure_signing_key
 from tasks.snapshots.verify.integrity import make_snapshot_inspector, read_stores, verify_snapshot_copy
 
@@ -44,7 +46,7 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
         open_cluster_stores(cluster, options.store) as stores,
     ):
         repository = read_stores(cluster, stores)
-        keys = load_decryption_keys(cluster.snapshots)
+        keys = find_decryption_keys(cluster.snapshots)
         queue = select_copies(repository.catalogs, options.snapshots, keys)
         verification = VerificationRun(queue, store_errors=repository.failed)
         if options.plan_only:
@@ -54,7 +56,8 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
             signing_key = ensure_signing_key(cluster)
             scratch_parent = Path(options.scratch) if options.scratch else None
             inspector = make_snapshot_inspector(cluster.release)
-            verify_copy = partial(verify_snapshot_copy, keys=keys, inspector=inspector, scratch_parent=scratch_parent)
-            verification = verify_copies(repository, queue, verify_copy, signing_key, deadline)
+            open_copy = partial(verify_snapshot_copy, keys=keys, inspector=inspector, scratch_parent=scratch_parent)
+            verification = verify_copies(repository, queue, open_copy, signing_key, deadline)
+        verification = add_known_damage(repository, verification, only_chosen=bool(options.snapshots))
     publish_verification_event(cluster.name, verification)
     return VerificationReport.from_run(cluster.name, verification, applied=True)

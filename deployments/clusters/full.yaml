@@ -131,7 +131,7 @@ snapshots:
     private_key: file:/run/secrets/snapshot-signing.key  # example; default: made in pki.state_dir
   kubernetes_keys: false                # with kubeadm: also store its CAs and keys, encrypted
   verify: stored                        # or opened
-  verify_schedule: "H H * * *"          # when stored snapshots are opened; cron, UTC
+  verify_schedule: "H H * * *"          # when stored backups are verified; cron, UTC
   continuous: {interval: 10s, keep: 7d} # example: changes between snapshots; default: none are stored
   retention: {last: 12, hourly: 24, daily: 14, weekly: 8, monthly: 12, max_age: 1y, min_verified: 2}  # example: hourly, max_age
 

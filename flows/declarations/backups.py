@@ -80,9 +80,10 @@ class ContinuousBackup(FlowOptions):
 
 
 class VerifySnapshots(FlowOptions):
-    """Verify stored snapshots that have not been verified yet.
+    """Verify new snapshots, and read older backups again in rotation.
 
-    Opens their databases and checks them, newest first. Exit code 1 if a snapshot is damaged.
+    Opens the databases of new snapshots. Then compares a seventh of all backups, longest unread first, with their
+    signed checksums, including bundles and stored changes; that needs no age key. Exit code 1 if a backup is damaged.
     """
 
     flow = FlowInfo(
@@ -91,7 +92,7 @@ class VerifySnapshots(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a --plan", "prod-a --minutes 20", "prod-a --snapshot latest"),
-        schedule=lambda cluster: cluster.snapshots.verify_schedule if _can_read_snapshots(cluster) else None,
+        schedule=lambda cluster: cluster.snapshots.verify_schedule if cluster.snapshots.stores else None,
     )
     snapshots: tuple[str, ...] = option(
         "Verify this snapshot, even if it has been verified before. Repeatable.",

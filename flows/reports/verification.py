@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tasks.backup.verification import CopyVerification, VerificationRun
+from tasks.findings import Finding
 from tasks.messages import Message
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
@@ -21,29 +22,33 @@ class ChosenCopy(ReportPart):
 
 
 class VerifiedCopy(ChosenCopy):
-    """A copy that was verified."""
+    """A copy that was read."""
 
     ok: bool
+    """Whether its snapshot, its bundle and the changes after it are intact."""
     why_failed: str
-    """Empty if it passed."""
+    """What is damaged; empty if nothing was found."""
     error: str | Message
-    """Why it could not be opened; empty if it could."""
+    """Why it could not be read; empty if it could."""
     remedy: str | Message
     contents: VerifiedContents | None
+    """Null if it was not opened, but only compared with its signed checksum."""
     seconds: Seconds
 
     @classmethod
     def from_verification(cls, copy: CopyVerification) -> VerifiedCopy:
         """Describe the result for one copy."""
+        result, error = copy.result, copy.error
+        remedy = error.remedy if error else result and result.remedy
         return cls(
             snapshot=copy.entry.id,
             store=copy.entry.store,
             ok=copy.passed,
             why_failed=copy.damage,
-            error=copy.error,
-            remedy=copy.remedy,
-            contents=copy.contents,
-            seconds=copy.seconds,
+            error=error.message if error else "",
+            remedy=remedy or "",
+            contents=result.contents if result else None,
+            seconds=result.seconds if result else 0.0,
         )
 
 
@@ -58,7 +63,9 @@ class VerificationReport(Report):
     left: int
     """Copies that a later run verifies."""
     locked: int
-    """Copies that no available key decrypts."""
+    """Copies that no available key decrypts; they are only compared with their signed checksums."""
+    damage: list[Finding]
+    """What is known to be damaged, also from earlier runs, as `check-cluster` reports it."""
     failed: dict[str, str | Message]
     """The error of each store that could not be read."""
     seconds: Seconds
@@ -74,6 +81,7 @@ class VerificationReport(Report):
             verified=[VerifiedCopy.from_verification(copy) for copy in verification.copies],
             left=verification.remaining_count,
             locked=len(verification.queue.undecryptable),
+            damage=list(verification.known_damage),
             failed={name: error.message for name, error in verification.store_errors.items()},
             seconds=verification.seconds,
             verification=verification,
@@ -81,7 +89,7 @@ class VerificationReport(Report):
 
     @property
     def exit_code(self) -> int:
-        """1 if a copy failed verification or could not be opened, or if a store could not be read."""
+        """1 if a backup is damaged or could not be read, or if a store could not be read."""
         return 1 if self.verification.has_failed else 0
 
     @property
@@ -93,9 +101,12 @@ class VerificationReport(Report):
         """See :class:`~tasks.output.report.Report`."""
         yield self._render_copies()
         for copy in self.verification.copies:
-            if copy.has_failed and copy.remedy:
+            if copy.error and copy.error.remedy:
                 yield Text(Message(f"{copy.name}: ", copy.summary), "error")
-                yield Text(Message("what to do: ", copy.remedy), indent=2)
+                yield Text(Message("what to do: ", copy.error.remedy), indent=2)
+        for finding in self.damage:
+            yield Text(finding.text, "error")
+            yield Text(Message("what to do: ", finding.remedy), indent=2)
         store_errors = [Message(f"{name}: ", error.text) for name, error in self.verification.store_errors.items()]
         yield Notes(store_errors, label="FAILED", tone="error")
         if self.verification.queue.lacks_newest_key:
@@ -103,7 +114,8 @@ class VerificationReport(Report):
             problem = f"no available key decrypts the newest snapshot, {newest.id}"
             yield Notes([f"{problem}: {missing_age_key_remedy(newest.recipients)}"], label="FAILED", tone="error")
         elif self.locked:
-            yield Notes([f"no available key decrypts {_count_copies(self.locked)}"], label="note")
+            note = f"no available key decrypts {_count_copies(self.locked)}, so only their checksums are compared"
+            yield Notes([note], label="note")
         yield Headline(f"{self.cluster}: {self._summarize()}", "error" if self.exit_code else "ok")
 
     def _render_copies(self) -> Table:
@@ -117,11 +129,17 @@ class VerificationReport(Report):
     def _summarize(self) -> str:
         if not self.applied:
             return f"{_count_copies(len(self.chosen))} to verify" if self.chosen else "nothing to do"
-        if not self.chosen:
+        if not self.chosen and not self.damage:
             return "nothing to do in the other stores" if self.failed else "nothing to do"
-        passed_count = sum(copy.passed for copy in self.verification.copies)
+        passed_copies = [copy for copy in self.verification.copies if copy.passed]
+        opened_count = sum(copy.was_opened for copy in passed_copies)
         failed_count = sum(copy.has_failed for copy in self.verification.copies)
-        summary = f"{_count_copies(passed_count)} verified, {failed_count} failed, in {format_duration(self.seconds)}"
+        summary = (
+            f"{_count_copies(opened_count)} opened, {len(passed_copies) - opened_count} compared, "
+            f"{failed_count} failed, in {format_duration(self.seconds)}"
+        )
+        if self.damage and not failed_count:
+            summary += "; other backups are damaged"
         if self.left:
             summary += f"; {_count_copies(self.left)} left for later runs"
         return summary

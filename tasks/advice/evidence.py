@@ -22,7 +22,7 @@ from tasks.etcd.members import Alarm, ClusterView, MemberListEntry, parse_alarms
 from tasks.findings import Finding
 from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
-from tasks.output.units import describe_revisions, format_time
+from tasks.output.units import describe_revisions, format_date, format_time
 from tasks.timelines import rules
 
 
@@ -33,7 +33,7 @@ class NewestBackup:
     Args:
         name: Its name, as a value for ``--snapshot``; empty if there is none.
         as_of: Unix time of its data.
-        verified: Whether it was opened or restored, and found valid.
+        verified_at: Unix time at which it was last found valid; None unless it was opened or restored.
         data_position: Timeline and revision of its data.
         problems: Why no backup is known: the stores do not respond, or have none.
         stores_empty: Whether all stores were read, and never had a snapshot.
@@ -44,7 +44,7 @@ class NewestBackup:
 
     name: str = ""
     as_of: float = 0.0
-    verified: bool = False
+    verified_at: float | None = None
     data_position: rules.DataVersion = (0, 0)
     problems: tuple[EtcdFlowsError, ...] = ()
     stores_empty: bool = False
@@ -54,8 +54,8 @@ class NewestBackup:
 
     @property
     def text(self) -> str:
-        """Its time, whether it is verified, and whether there may be a newer one."""
-        verification = "verified" if self.verified else "not verified yet"
+        """Its time, when it was verified, and whether there may be a newer one."""
+        verification = f"verified on {format_date(self.verified_at)}" if self.verified_at else "not verified yet"
         text = f"from {format_time(self.as_of)}, {verification}"
         return f"{text}; there may be a newer one" if self.unreadable else text
 

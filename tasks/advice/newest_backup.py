@@ -69,7 +69,7 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
     return NewestBackup(
         entry.name,
         entry.as_of,
-        entry.verified,
+        entry.verified_at if entry.verified else None,
         (head.timeline, head.revision),
         unreadable=_find_unreadable_data(repository, entry),
         db_bytes=entry.manifest.db_bytes,

@@ -1,33 +1,33 @@
-"""Verify many stored copies in one run: select them, open one after the other, and publish the result."""
+"""Verify many stored copies in one run: select them, read one after the other, and publish the result."""
 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 from tasks.copies.latest import find_snapshot
 from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing
+from tasks.findings import Finding
 from tasks.messages import Message
 from tasks.output.events import publish_event
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size, plural
 from tasks.run import task
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.repository import SnapshotRepository
-from tasks.snapshots.catalog.sidecars import VerifiedContents
+from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
+from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.format.signing import SigningKey
+from tasks.snapshots.format.signing import SigningKey, load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.verify.integrity import (
-    VerificationQueue,
-    VerificationResult,
-    record_verification,
-    select_unverified_copies,
-)
+from tasks.snapshots.verify.findings import damage_findings
+from tasks.snapshots.verify.integrity import VerificationResult, record_verification
+from tasks.snapshots.verify.rotation import VerificationQueue, assign_segments, select_due_copies, select_named_copies
+from tasks.snapshots.verify.scrub import DamagedParts, compare_snapshot_copy, find_damaged_parts, record_intact_snapshot
 
 #: Verifies one copy; see :func:`~tasks.snapshots.verify.integrity.verify_snapshot_copy`.
 CopyVerifier = Callable[[CatalogEntry, SnapshotStore], VerificationResult]
@@ -35,32 +35,66 @@ CopyVerifier = Callable[[CatalogEntry, SnapshotStore], VerificationResult]
 
 @dataclass(frozen=True)
 class CopyVerification:
-    """Result for one copy: passed or failed verification, could not be opened, or was removed in the meantime.
+    """Result for one copy: passed or failed verification, could not be read, or was removed in the meantime.
 
     Args:
-        summary: The result in a few words.
-        damage: Why it failed verification; empty if it did not.
-        error: Why it could not be opened; empty if it could.
+        result: For its snapshot; None if that was not read.
+        damaged_parts: What is wrong with its bundle and its changes; they are read only if the snapshot is intact.
+        error: Why it could not be read; None if it could, or if it was removed.
     """
 
     entry: CatalogEntry
-    summary: str | Message
-    passed: bool = False
-    damage: str = ""
-    error: str | Message = ""
-    remedy: str | Message = ""
-    contents: VerifiedContents | None = None
-    seconds: float = 0.0
+    result: VerificationResult | None = None
+    damaged_parts: DamagedParts = field(default_factory=dict)
+    error: EtcdFlowsError | None = None
+
+    @property
+    def damage(self) -> str:
+        """What is wrong with any of its parts; empty if nothing was found."""
+        snapshot_damage = self.result.damage if self.result else ""
+        return snapshot_damage or "; ".join(self.damaged_parts.values())
+
+    @property
+    def passed(self) -> bool:
+        """Whether all of its parts were read, and are intact."""
+        return self.result is not None and not self.damage
+
+    @property
+    def was_opened(self) -> bool:
+        """Whether its database was opened."""
+        return self.result is not None and self.result.contents is not None
 
     @property
     def has_failed(self) -> bool:
-        """Whether the copy failed verification or could not be opened."""
+        """Whether a part is damaged, or the copy could not be read."""
         return bool(self.damage or self.error)
+
+    @property
+    def is_unusable(self) -> bool:
+        """Whether the snapshot itself is damaged, or could not be read."""
+        return self.has_failed and not self.damaged_parts
 
     @property
     def name(self) -> str:
         """``ID in STORE``."""
         return f"{self.entry.id} in {self.entry.store}"
+
+    @property
+    def summary(self) -> str | Message:
+        """The result in a few words."""
+        if self.error:
+            return Message("not verified: ", self.error.message)
+        if self.result is None:
+            return "removed in the meantime"
+        if self.damaged_parts:
+            return f"FAILED: the snapshot is intact, but {self.damage}"
+        if self.damage:
+            return f"FAILED: {self.damage}"
+        contents = self.result.contents
+        if contents is None:
+            return "compared: unchanged since it was stored"
+        keys = "keys not counted" if contents.keys is None else plural(contents.keys, "key")
+        return f"opened: revision {contents.revision}, {keys}"
 
 
 @dataclass(frozen=True)
@@ -69,17 +103,20 @@ class VerificationRun:
 
     Args:
         store_errors: Of the stores that could not be read, by name.
+        known_damage: What the stores have recorded afterwards, from any run; without what the operator has accepted.
     """
 
     queue: VerificationQueue
     copies: tuple[CopyVerification, ...] = ()
     store_errors: Mapping[str, EtcdFlowsError] = field(default_factory=dict)
     seconds: float = 0.0
+    known_damage: tuple[Finding, ...] = ()
 
     @property
     def has_failed(self) -> bool:
-        """Whether a copy is damaged or could not be opened, the newest has no key here, or a store has failed."""
-        return self.queue.lacks_newest_key or bool(self.store_errors) or any(copy.has_failed for copy in self.copies)
+        """Whether a copy is damaged or could not be read, the newest has no key here, or a store has failed."""
+        has_unusable_copy = any(copy.is_unusable for copy in self.copies)
+        return has_unusable_copy or self.queue.lacks_newest_key or bool(self.store_errors or self.known_damage)
 
     @property
     def remaining_count(self) -> int:
@@ -90,85 +127,110 @@ class VerificationRun:
 def select_copies(
     catalogs: Sequence[Catalog], selectors: Collection[str], keys: DecryptionKeys | None
 ) -> VerificationQueue:
-    """Select all copies of the snapshots that ``--snapshot`` names; if it names none, all unverified copies.
+    """Select all copies of the snapshots that ``--snapshot`` names; if it names none, those that are due.
 
     Raises:
-        InputError: A named snapshot does not exist, or no available key decrypts the unverified ones.
+        InputError: A named snapshot does not exist.
     """
     if not selectors:
-        queue = select_unverified_copies(catalogs, keys)
-        queue.check_key_available()
-        return queue
+        return select_due_copies(catalogs, keys, datetime.now(UTC))
     snapshot_ids = {find_snapshot(catalogs, selector, damaged=True).id for selector in selectors}
-    entries = tuple(entry for catalog in catalogs for entry in catalog.entries if entry.id in snapshot_ids)
-    return VerificationQueue(entries, undecryptable=(), lacks_newest_key=False)
+    entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id in snapshot_ids]
+    return select_named_copies(entries, keys)
 
 
 @task("verify-copies")
 def verify_copies(
     repository: SnapshotRepository,
     queue: VerificationQueue,
-    verify_copy: CopyVerifier,
+    open_copy: CopyVerifier,
     signing_key: SigningKey,
     deadline: float,
 ) -> VerificationRun:
-    """Verify the chosen copies one after the other, and record each result. A store that fails is skipped afterwards.
+    """Verify the chosen copies one after the other, and record each result.
+
+    After a copy has failed, all others in its store are read too. A store that fails is skipped afterwards.
 
     Args:
         deadline: By the monotonic clock; no further copy is started after it.
     """
     started = time.monotonic()
     store_errors = dict(repository.failed)
+    segments_by_store = {catalog.store: assign_segments(catalog) for catalog in repository.catalogs}
     copies: list[CopyVerification] = []
-    for entry in queue.chosen:
+    waiting = deque(queue.chosen)
+    while waiting:
+        entry = waiting.popleft()
         if entry.store in store_errors:
             continue
         if time.monotonic() > deadline:
             emit("warning", "time limit reached: the next run verifies the others")
             break
-        with report_phase(f"open {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})"):
+        store, segments = repository.stores[entry.store], segments_by_store[entry.store].get(entry.id, [])
+        verb, verify_copy = ("open", open_copy) if entry in queue.to_open else ("read", compare_snapshot_copy)
+        with report_phase(f"{verb} {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})"):
             try:
-                copy = _verify_and_record(repository.stores[entry.store], entry, verify_copy, signing_key)
+                copy = _read_copy(entry, segments, store, verify_copy)
+                copies.append(copy)
+                _record_result(copy, store, signing_key, has_key=entry not in queue.undecryptable)
             except StoreError as error:
                 store_errors[entry.store] = error
                 emit("failed", error.message, host=entry.store)
                 continue
-            copies.append(copy)
             emit("failed" if copy.has_failed else "done", copy.summary, host=entry.store)
+        if copy.has_failed:
+            waiting += [other for other in queue.reserve if other.store == entry.store]
+            queue = queue.with_reserve_of(entry.store)
     return VerificationRun(queue, tuple(copies), store_errors, time.monotonic() - started)
 
 
-def _verify_and_record(
-    store: SnapshotStore, entry: CatalogEntry, verify_copy: CopyVerifier, signing_key: SigningKey
+def _read_copy(
+    entry: CatalogEntry, segments: Sequence[ChangeSegment], store: SnapshotStore, verify_copy: CopyVerifier
 ) -> CopyVerification:
     try:
         result = verify_copy(entry, store)
     except EtcdFlowsError as error:
-        if isinstance(error, StoreMissing) and not store.head(manifest_key(entry.id)):
-            return CopyVerification(entry, "removed in the meantime")  # by retention, since it was listed
+        if isinstance(error, StoreMissing) and _is_removed(entry, store):
+            return CopyVerification(entry)
         if isinstance(error, StoreError) and error.transient:  # otherwise, other copies may be readable
             raise
-        return CopyVerification(
-            entry, Message("not verified: ", error.message), error=error.message, remedy=error.remedy or ""
-        )
-    record_verification(entry, store, result, signing_key, datetime.now(UTC))
-    return CopyVerification(
-        entry,
-        _summarize(result),
-        passed=not result.damage,
-        damage=result.damage,
-        remedy=result.remedy,
-        contents=result.contents,
-        seconds=result.seconds,
-    )
+        return CopyVerification(entry, error=error)
+    damaged_parts = {} if result.damage else find_damaged_parts(entry, segments, store)
+    if damaged_parts and _is_removed(entry, store):
+        return CopyVerification(entry)
+    return CopyVerification(entry, result, damaged_parts)
 
 
-def _summarize(result: VerificationResult) -> str:
-    contents = result.contents
-    if result.damage or contents is None:
-        return f"FAILED: {result.damage}"
-    keys = "keys not counted" if contents.keys is None else plural(contents.keys, "key")
-    return f"opened: revision {contents.revision}, {keys}"
+def _is_removed(entry: CatalogEntry, store: SnapshotStore) -> bool:
+    """Whether retention has removed a snapshot since it was listed."""
+    return store.head(manifest_key(entry.id)) is None
+
+
+def _record_result(copy: CopyVerification, store: SnapshotStore, signing_key: SigningKey, *, has_key: bool) -> None:
+    if copy.result is None:
+        return
+    now = datetime.now(UTC)
+    if copy.result.damage:
+        record_verification(copy.entry, store, copy.result, signing_key, now)
+    else:
+        record_intact_snapshot(copy.entry, store, copy.result, copy.damaged_parts, signing_key, now, has_key=has_key)
+
+
+@task("read-results")
+def add_known_damage(
+    repository: SnapshotRepository, verification: VerificationRun, *, only_chosen: bool
+) -> VerificationRun:
+    """Read the stores again, and add the damage that check-cluster reports from now on.
+
+    Args:
+        only_chosen: Whether to leave out the snapshots that the run has not chosen.
+    """
+    cluster = repository.cluster
+    stores = {name: store for name, store in repository.stores.items() if name not in verification.store_errors}
+    updated = read_repository(cluster, stores, load_trusted_public_keys(cluster))
+    chosen_ids = {entry.id for entry in verification.queue.chosen} if only_chosen else None
+    findings = tuple(damage_findings(cluster, updated.catalogs, chosen_ids))
+    return replace(verification, known_damage=findings, store_errors={**verification.store_errors, **updated.failed})
 
 
 @contextmanager
@@ -186,11 +248,11 @@ def publish_verification_errors(cluster_name: str, *, plan_only: bool) -> Iterat
 
 def publish_verification_event(cluster_name: str, verification: VerificationRun) -> None:
     """Publish the event with the result of a run."""
+    failures = [Message(f"{copy.name}: ", copy.summary) for copy in verification.copies if copy.has_failed]
     payload = {
-        "opened": [copy.name for copy in verification.copies if not copy.has_failed],
-        "failed_verification": [
-            Message(f"{copy.name}: ", copy.summary) for copy in verification.copies if copy.has_failed
-        ],
+        "opened": [copy.name for copy in verification.copies if copy.passed and copy.was_opened],
+        "compared": [copy.name for copy in verification.copies if copy.passed and not copy.was_opened],
+        "failed_verification": failures or [finding.text for finding in verification.known_damage],
         "failed": {name: error.message for name, error in verification.store_errors.items()},
         "left": verification.remaining_count,
     }

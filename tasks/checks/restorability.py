@@ -17,7 +17,10 @@ from tasks.pki.plan import missing_ca_key_remedy
 from tasks.releases.etcd_tools import locate_etcd_release
 from tasks.restore.hooks import check_hook_secrets
 from tasks.snapshots.catalog.model import Catalog
+from tasks.snapshots.catalog.recovery_bundle import describe_bundle_damage
+from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.format.signing import UNLISTED_KEY_PROBLEM, format_line_to_add, is_listed_machine, load_signing_key
+from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.findings import RESTORE_CHECK, stored_backup_findings
 
 #: What is said instead of "healthy" if only backups or restores are in doubt.
@@ -45,7 +48,7 @@ def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Cata
     findings += [_to_finding("warning", error) for error in _list_missing_needs(cluster)]
     try:
         findings += _unlisted_key_findings(cluster)
-        findings += _ca_findings(cluster, facts, catalogs)
+        findings += bundle_findings(cluster, facts, catalogs)
     except EtcdFlowsError as error:
         findings.append(_to_finding("warning", error))
     return list(dict.fromkeys(findings))
@@ -72,7 +75,24 @@ def _unlisted_key_findings(cluster: Cluster) -> Iterator[Finding]:
         yield Finding("warning", RESTORE_CHECK, UNLISTED_KEY_PROBLEM, None, format_line_to_add(cluster, key))
 
 
-def _ca_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Sequence[Catalog]) -> Iterator[Finding]:
+def bundle_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Sequence[Catalog]) -> Iterator[Finding]:
+    """Read the recovery bundle of each store's newest backup; yield those that are unusable, and where the CA is.
+
+    Raises:
+        PkiError, InputError: This machine has the CA's key, but can't use it.
+        StoreUnavailable: A store does not respond.
+    """
+    with open_cluster_stores(cluster) as stores:
+        for newest in (catalog.newest_backup for catalog in catalogs):
+            if newest and (damage := describe_bundle_damage(newest, stores[newest.store])):
+                text = f"the newest backup in {newest.store}, {newest.id}: {damage}"
+                yield Finding("warning", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=cluster))
+        yield from _ca_findings(cluster, facts, catalogs, stores)
+
+
+def _ca_findings(
+    cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Sequence[Catalog], stores: Mapping[str, SnapshotStore]
+) -> Iterator[Finding]:
     """Reinstalled hosts need certificates of the CA that clients trust.
 
     Raises:
@@ -85,20 +105,24 @@ def _ca_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Seq
         return
     directory, authority = cluster.pki.state_dir, load_ca(cluster.pki)
     is_here = authority is not None and authority.key is not None and authority.fingerprint in fingerprints
-    snapshots = list_snapshots_with_ca(catalogs, fingerprints)
+    snapshots = [entry for entry in list_snapshots_with_ca(catalogs, fingerprints) if not entry.is_key_missing]
     newest_ids = {catalog.newest_backup.id for catalog in catalogs if catalog.newest_backup}
-    if any(snapshot.id in newest_ids for snapshot in snapshots):
+    snapshots.sort(key=lambda entry: entry.id not in newest_ids)  # before any safety snapshot that is newer
+    intact_ids = (entry.id for entry in snapshots if not describe_bundle_damage(entry, stores[entry.store]))
+    bundled_id = next(intact_ids, "")
+    if bundled_id in newest_ids:
         yield Finding("ok", RESTORE_CHECK, "the CA is in the recovery bundle of the newest backup")
     elif is_here and cluster.snapshots.encryption.enabled:
-        text = f"the CA is only in {directory}, until the next backup from this machine"
+        places = f"{directory} and in backups up to {bundled_id}" if bundled_id else directory
+        text = f"the CA is only in {places}, until the next backup from this machine"
         yield Finding("skipped", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=cluster))
     elif is_here:
         text = "whether the CA would survive this machine is unknown: only encrypted backups contain it"
         remedy: str | Message = f"keep a copy of {directory} outside your data centre, or set snapshots.encryption"
         yield Finding("skipped", RESTORE_CHECK, text, None, remedy)
-    elif snapshots:
-        text = f"the CA's key is not in {directory}, and only in backups up to {snapshots[0].id}, which will expire"
-        bundle = Command("snapshots bundle", "found", "--snapshot", snapshots[0].id, cluster=cluster)
+    elif bundled_id:
+        text = f"the CA's key is not in {directory}, and only in backups up to {bundled_id}, which will expire"
+        bundle = Command("snapshots bundle", "found", "--snapshot", bundled_id, cluster=cluster)
         remedy = Message(
             "run ",
             bundle.in_backticks,

@@ -42,9 +42,11 @@ class ClusterOverview:
 
     Args:
         backup_seconds, drill_seconds_ago: Age of the newest backup, and of the last drill that succeeded.
+        verified_seconds_ago: Since the newest backup was last found valid, if it is verified.
         lost_seconds: If all members were lost now: how old the restored data would be.
         are_backups_degraded: Whether the newest backup is too old, missing from a store or not known to be readable,
-            the last drill has failed, a store can't be read, or retention needs a decision.
+            a kept one is damaged or unread, the last drill has failed, a store can't be read, or retention needs
+            a decision.
         attention: What needs attention.
     """
 
@@ -59,6 +61,7 @@ class ClusterOverview:
     quota_bytes: int | None = None
     backup_seconds: float | None = None
     backup_level: VerificationLevel | None = None
+    verified_seconds_ago: float | None = None
     lost_seconds: float | None = None
     drill_seconds_ago: float | None = None
     drill_seconds: float | None = None
@@ -131,6 +134,8 @@ class ClusterOverview:
                 self._add_backup_problem(_describe_with_remedy(newer_data.message, newer_data.remedy))
             drill = last_drill_metrics(repository.catalogs)
         self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
+        if latest.verified and latest.verified_at:
+            self.verified_seconds_ago = now - latest.verified_at
         self.lost_seconds = now - latest.as_of
         if self.backup_seconds > max_backup_age_seconds(cluster):
             self._add_backup_problem("the newest backup is too old")
@@ -165,6 +170,8 @@ class ClusterOverview:
         if self.db_bytes and self.quota_bytes:
             usage = f"{format_size(self.db_bytes)}, {self.db_bytes / self.quota_bytes:.0%}"
         backup = "-" if self.backup_seconds is None else f"{format_age(self.backup_seconds)}, {self.backup_level}"
+        if self.verified_seconds_ago is not None:
+            backup += f" {format_age(self.verified_seconds_ago)} ago"
         return {
             "cluster": self.cluster,
             "state": self.state + responding,

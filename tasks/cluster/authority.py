@@ -24,18 +24,18 @@ from tasks.pki.plan import WriteCertificates
 from tasks.pki.renewal import decide_cluster_ca, read_host_certificates
 from tasks.plans.model import Plan
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_bundle import open_first_bundle
+from tasks.snapshots.catalog.recovery_bundle import open_intact_bundle
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.age_keys import find_decryption_keys
 from tasks.snapshots.format.signing import load_or_create_signing_key
-from tasks.snapshots.verify.integrity import can_decrypt_snapshot
 
 
 def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = "", owner: Cluster | None = None) -> None:
     """If this machine lacks the CA's key, get it from the recovery bundle of a backup. Call it before planning.
 
-    Hosts then get certificates that the existing clients trust, and this machine's backups have the CA, too. A failure
-    is only a warning: the plan shows whether it needs the key.
+    Hosts then get certificates that the existing clients trust, and this machine's backups have the CA, too. If the
+    newest bundle with it is unusable, another one with the same CA is taken. A failure is only a warning, since it must
+    not block the restore of the data: the plan shows whether it needs the key, or creates a new CA.
 
     Args:
         facts: Of the hosts that respond. If they have a CA, only that one is recovered.
@@ -49,21 +49,23 @@ def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = ""
     try:
         _import_ca_from_bundle(cluster, facts, store, owner)
     except EtcdFlowsError as error:
-        emit("warning", Message("the CA could not be recovered from a backup: ", error.message))
+        remedy = Message("; what to do: ", error.remedy) if error.remedy else ""
+        emit("warning", Message("the CA could not be recovered from a backup: ", error.message, remedy))
 
 
 def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], store: str, owner: Cluster) -> None:
-    keys = find_decryption_keys(owner.snapshots)
-    if keys is None or not owner.snapshots.stores:
+    keys, fingerprints = find_decryption_keys(owner.snapshots), find_ca_fingerprints(cluster, facts)
+    # Without the age key, the stores are read only to warn before a new CA replaces one that they have.
+    may_lose_ca = not fingerprints and owner.snapshots.encryption.enabled
+    if not owner.snapshots.stores or (keys is None and not may_lose_ca):
         return
-    fingerprints = find_ca_fingerprints(cluster, facts)
     with open_repository(owner, store) as repository:
         snapshots = list_snapshots_with_ca(repository.catalogs, fingerprints)
-        decryptable = [snapshot for snapshot in snapshots if can_decrypt_snapshot(snapshot.manifest, keys)]
-        opened = open_first_bundle(repository, keys, decryptable)
-    if opened is None:
-        return
-    snapshot, bundle = opened
+        if not snapshots:
+            return
+        # An older bundle may have a CA that was replaced since.
+        same_ca_snapshots = list_snapshots_with_ca(repository.catalogs, {snapshots[0].manifest.bundled_ca})
+        snapshot, bundle = open_intact_bundle(repository, keys, same_ca_snapshots)
     if load_ca_without_key(cluster) is None:
         # While the CA is being replaced, the hosts may trust one more than the bundle has.
         hosts_pem = decide_cluster_ca(cluster.with_only_hosts(facts), facts, None).pem_to_import
@@ -72,7 +74,7 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
     emit("info", f"recovered the CA from the bundle of snapshot {snapshot.id} into {cluster.pki.state_dir}")
     ensure_operator_certificate(cluster, load_ca(cluster.pki))
     newest_backups = [catalog.newest_backup for catalog in repository.catalogs if catalog.newest_backup]
-    if not fingerprints and any(backup.taken_at > snapshot.taken_at for backup in newest_backups):
+    if not fingerprints and any(backup.taken_at > snapshots[0].taken_at for backup in newest_backups):
         emit("warning", "later backups do not have the CA: if it was replaced since, clients no longer trust this one")
 
 
@@ -86,10 +88,11 @@ def find_ca_fingerprints(cluster: Cluster, facts: Mapping[str, HostFacts]) -> se
 
 
 def list_snapshots_with_ca(catalogs: Iterable[Catalog], fingerprints: Collection[str]) -> list[CatalogEntry]:
-    """Return snapshots whose bundles have the key of one of these CAs, or of any if none is given; newest first."""
-    snapshots = [
-        entry for catalog in catalogs for entry in catalog.entries if entry.bundle and entry.manifest.bundled_ca
-    ]
+    """Return snapshots that were stored with the key of one of these CAs, or of any if none is given; newest first.
+
+    Their bundles may have been damaged or deleted since.
+    """
+    snapshots = [entry for catalog in catalogs for entry in catalog.entries if entry.manifest.bundled_ca]
     if fingerprints:
         snapshots = [snapshot for snapshot in snapshots if snapshot.manifest.bundled_ca in fingerprints]
     return sorted(snapshots, key=lambda snapshot: snapshot.taken_at, reverse=True)

@@ -385,8 +385,8 @@ class SnapshotSettings(ConfigSection):
     )
     verify_schedule: CronOrNever = config_field(
         "H H * * *",
-        "When to open stored snapshots that were never opened (`verify-snapshots`); cron, UTC, or `never`. Default: "
-        "every day, unless the worker can't decrypt the snapshots.",
+        "When to open new snapshots, and to read older backups again (`verify-snapshots`); cron, UTC, or `never`. "
+        "Default: every day.",
         "H H/8 * * *",
     )
     continuous: ContinuousBackupSettings = config_section("Changes between snapshots.", {"interval": "10s"})

@@ -18,7 +18,8 @@ from tasks.kubernetes.encryption import (
     sample_stored_values,
 )
 from tasks.messages import Command, Message
-from tasks.snapshots.catalog.recovery_bundle import open_first_bundle
+from tasks.output.progress import emit
+from tasks.snapshots.catalog.recovery_bundle import open_intact_bundle
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import load_decryption_keys
 
@@ -49,8 +50,9 @@ def find_stored_keys(repository: SnapshotRepository, as_of: float, samples: Sequ
         None if no backup has keys.
 
     Raises:
-        SnapshotError: The keys can't decrypt the data, or no node can be set up from the stored files.
-        DecryptionError, ManifestError, StoreError: A bundle can't be opened.
+        SnapshotError: No bundle can be opened, its keys can't decrypt the data, or no node can be set up from the
+            stored files.
+        StoreUnavailable: A store does not respond.
     """
     entries = [entry for catalog in repository.catalogs for entry in catalog.entries]
     entries = [entry for entry in entries if entry.manifest.has_kubernetes_keys]
@@ -59,19 +61,28 @@ def find_stored_keys(repository: SnapshotRepository, as_of: float, samples: Sequ
     entries.sort(key=lambda entry: entry.as_of)
     earlier = [entry for entry in reversed(entries) if entry.as_of <= as_of]
     later = [entry for entry in entries if entry.as_of > as_of]
-    age_keys, problems = load_decryption_keys(repository.cluster.snapshots), []
-    for candidates in (earlier, later):
-        if opened := open_first_bundle(repository, age_keys, candidates):
-            entry, bundle = opened
-            files = ControlPlaneFiles.from_bundle(bundle.files)
-            unreadable = find_unreadable_values(_parse_stored_config(files), samples)
-            if not unreadable:
-                check_node_files_render(files, repository.cluster)
-                return StoredKeys(files, entry.id, f"the Kubernetes keys in {entry.id} {describe_samples(samples)}")
-            kinds = dict.fromkeys(f"{value.resource} ({value.label})" for value in unreadable)
-            problems.append(f"the Kubernetes keys in {entry.id} can't decrypt {', '.join(kinds)}")
+    age_keys = load_decryption_keys(repository.cluster.snapshots)
+    problems, bundle_errors = list[str](), list[SnapshotError]()
+    for candidates in filter(None, (earlier, later)):
+        try:
+            entry, bundle = open_intact_bundle(repository, age_keys, candidates)
+        except SnapshotError as error:
+            emit("warning", error.message)
+            bundle_errors.append(error)
+            continue
+        files = ControlPlaneFiles.from_bundle(bundle.files)
+        unreadable = find_unreadable_values(_parse_stored_config(files), samples)
+        if not unreadable:
+            check_node_files_render(files, repository.cluster)
+            return StoredKeys(files, entry.id, f"the Kubernetes keys in {entry.id} {describe_samples(samples)}")
+        kinds = dict.fromkeys(f"{value.resource} ({value.label})" for value in unreadable)
+        problems.append(f"the Kubernetes keys in {entry.id} can't decrypt {', '.join(kinds)}")
+    if not problems:
+        raise SnapshotError("the keys of Kubernetes can't be read", state="nothing was changed").caused_by(
+            *bundle_errors
+        )
     raise SnapshotError(
-        problems[0] if problems else "the recovery bundles with the keys of Kubernetes are missing from the store",
+        problems[0],
         state="nothing was changed; a control plane that is restored from this backup would not work",
         remedy="make sure that the EncryptionConfiguration on all nodes has all keys that are in use, and take a new "
         "backup; if the nodes are lost, restore another snapshot",

@@ -75,6 +75,7 @@ _DEFINITIONS: tuple[tuple[MetricGroup, str, str], ...] = (
         "snapshot_verified_taken_timestamp_seconds",
         "When the newest backup that was verified (opened or restored) was taken.",
     ),
+    ("store", "snapshots_verified_timestamp_seconds", "Each verified snapshot was last read at or after this time."),
     ("store", "changes_stored_timestamp_seconds", "Newest point in time that can be restored from stored changes."),
     ("member", "member_seen_timestamp_seconds", "When check-cluster last checked the member's host."),
     ("member", "data_disk_free_bytes", "Free space on the disk of the member's data directory."),
@@ -200,6 +201,7 @@ def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
         "snapshots": len(backups),
         "snapshots_unsound": len(catalog.ignored) + sum(bool(entry.invalid_reason) for entry in catalog.entries),
         "snapshots_with_lost_keys": len(list_reported_lost_keys([catalog])),
+        "snapshots_verified_timestamp_seconds": catalog.verified_since,
     }
     if newest := catalog.newest_backup:
         manifest = newest.manifest

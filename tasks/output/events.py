@@ -43,7 +43,8 @@ _DRILL = "snapshot, seconds"
 
 
 _OPENED = (
-    "opened (snapshots), failed_verification (snapshots, and why), failed (stores, and why), left (for later runs)"
+    "opened (snapshots), compared (with their checksums), failed_verification (snapshots, and why), failed (stores, "
+    "and why), left (for later runs)"
 )
 
 
@@ -76,7 +77,7 @@ EVENT_DESCRIPTIONS: Mapping[EventName, tuple[str, str]] = {
     "drill.completed": ("a drill restored a stored snapshot successfully", _DRILL),
     "drill.failed": ("the snapshot is damaged, or the drill could not run", _DRILL + _OR_WHY),
     "verification.completed": ("stored snapshots passed verification, or there was none to verify", _OPENED),
-    "verification.failed": ("a snapshot failed verification, or a store could not be read", _OPENED + _OR_WHY),
+    "verification.failed": ("a backup is damaged, or a store could not be read", _OPENED + _OR_WHY),
     "restore.started": ("a run starts or resumes a restore, before it stops any member", _RESTORE),
     "restore.completed": (
         "the restored cluster was verified",

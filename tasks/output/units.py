@@ -35,6 +35,11 @@ def format_time(moment: datetime | float) -> str:
     return f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 
 
+def format_date(unix_time: float) -> str:
+    """The day of a Unix time, in UTC: ``2026-11-24``."""
+    return f"{datetime.fromtimestamp(unix_time, UTC):%Y-%m-%d}"
+
+
 def format_age(seconds: float) -> str:
     """An age without unnecessary precision: ``age(7201) == '2 h'``.
 

@@ -54,6 +54,7 @@ from tests.support.robustness.simulated_histories import (
     restore_the_survivor,
     roll_back,
     start_members,
+    verify_backups,
 )
 from tests.support.robustness.simulation import HOSTS, Simulation
 
@@ -106,6 +107,12 @@ SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     Rule.PREVIOUS_DATA_KEPT: {
         "the directory of a rebuilt member is deleted": partial(rebuild_a_member, deleted_copies=[THIRD]),
         "a directory in use is pruned": partial(prune_before_total_loss, deleted_copies=[THIRD]),
+    },
+    Rule.VERIFIED_IS_TRUE: {
+        "a damaged backup passes": partial(verify_backups, passed=["new", "backup"], failed=[], is_ok=True),
+        "an intact backup fails": partial(verify_backups, passed=[], failed=["new", "backup"]),
+        "the exit code hides a damaged backup": partial(verify_backups, is_ok=True),
+        "no backup is read": partial(verify_backups, passed=[], failed=[], is_ok=True),
     },
     Rule.BACKUP_IS_CURRENT: {
         "a member is backed up that is cut off": partial(back_up_while_clients_write, member="etcd-03")

@@ -133,6 +133,7 @@ def _stores() -> Sequence[Panel]:
             Column("changes stored ago", age_of("changes_stored_timestamp_seconds"), "s"),
             Column("newest: verification", store_metric("snapshot_level"), texts=_LEVELS),
             Column("newest verified taken ago", age_of("snapshot_verified_taken_timestamp_seconds"), "s"),
+            Column("longest unread", age_of("snapshots_verified_timestamp_seconds"), "s"),
             Column("stored size", store_metric("snapshot_stored_bytes"), "bytes"),
             empty=NOT_REPORTED,
         ),

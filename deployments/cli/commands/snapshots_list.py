@@ -19,6 +19,7 @@ from tasks.messages import Message
 from tasks.output.blocks import Block, Notes, Text
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import replace_unprintable
+from tasks.snapshots.catalog.damage import list_unrepaired_records
 from tasks.snapshots.catalog.find import (
     NO_TRUSTED_KEY_REMEDY,
     SnapshotCopies,
@@ -51,13 +52,17 @@ class ListedCopy(ReportPart):
     level: VerificationLevel
     """How far it was verified."""
     verified: bool
-    """Whether it was opened or restored successfully."""
+    """Whether it was opened or restored successfully, and its age key is not missing."""
     verified_at: str | None
-    """ISO 8601, UTC."""
+    """When it was last read and found valid. ISO 8601, UTC."""
     pinned: bool
     why_invalid: str
     """Why it does not count as a backup; empty if it does."""
     bundle: bool
+    damaged_parts: list[str]
+    """What is known to be wrong with its bundle, or with the changes after it."""
+    key_missing: bool
+    """Whether it is encrypted only for age keys that were replaced, and are not known to exist."""
 
     @staticmethod
     def from_entry(entry: CatalogEntry, repository: SnapshotRepository) -> ListedCopy:
@@ -74,6 +79,8 @@ class ListedCopy(ReportPart):
             pinned=entry.pinned,
             why_invalid=entry.invalid_reason,
             bundle=entry.bundle,
+            damaged_parts=[record.reason for record in list_unrepaired_records(entry)],
+            key_missing=entry.is_key_missing,
         )
 
 

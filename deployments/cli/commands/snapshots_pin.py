@@ -20,6 +20,7 @@ from tasks.errors import Refused
 from tasks.messages import Command, Message
 from tasks.output.blocks import Block, Headline
 from tasks.output.report import RenderOnly, Report
+from tasks.snapshots.catalog.damage import list_warning_ids
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 from tasks.snapshots.catalog.sidecars import (
@@ -49,11 +50,17 @@ class UnpinReport(Report):
     snapshot: str
     unpinned: list[str]
     """Stores."""
+    accepted: list[str]
+    """Stores in which its damage, or its missing age key, is no longer reported."""
     cluster_name: RenderOnly[str]
 
     def render(self) -> Iterator[Block]:
-        """Yield where the snapshot is no longer pinned."""
-        yield Headline(f"{self.cluster_name}: {self.snapshot} is unpinned in {', '.join(self.unpinned)}")
+        """Yield where the snapshot is no longer pinned, and no longer warned of."""
+        if self.accepted:
+            stores = ", ".join(self.accepted)
+            yield Headline(f"{self.cluster_name}: checks no longer warn of {self.snapshot} in {stores}")
+        if self.unpinned:
+            yield Headline(f"{self.cluster_name}: {self.snapshot} is unpinned in {', '.join(self.unpinned)}")
 
 
 @click.command("pin", cls=CommandWithProgress, examples=("prod-a 20261124T1554 --reason 'before the migration'",))
@@ -83,20 +90,29 @@ def run_snapshots_pin(cluster_name: str, snapshot: str, reason: str, *, store: s
 @store_option
 @json_option
 def run_snapshots_unpin(cluster_name: str, snapshot: str, reason: str, *, store: str, as_json: bool) -> int:
-    """Unpin a snapshot, so that retention may remove it."""
+    """Unpin a snapshot, so that retention may remove it.
+
+    This also ends the warning that the backup is damaged, or that its age key is missing.
+    """
     cluster = load_cluster_with_secrets(cluster_name)
     with open_repository(cluster, store) as repository:
         key = ensure_signing_key(cluster)
-        copies = [copy for copy in _find_all_copies(repository, snapshot) if copy.pinned]
+        copies = [copy for copy in _find_all_copies(repository, snapshot) if copy.pinned or list_warning_ids(copy)]
         if not copies:
             raise Refused(
                 f"snapshot {snapshot[:60]} is not pinned",
                 remedy=Message(Command("snapshots list", "--pinned").in_backticks, " lists the pinned ones"),
             )
         for copy in copies:
-            sidecar = make_unpin_sidecar(copy.manifest, datetime.now(UTC), copy.verification.pins, reason)
+            ended_ids = (*copy.verification.pins, *list_warning_ids(copy))
+            sidecar = make_unpin_sidecar(copy.manifest, datetime.now(UTC), ended_ids, reason)
             write_sidecar(repository.stores[copy.store], sidecar, key)
-    report = UnpinReport(snapshot=copies[0].id, unpinned=[copy.store for copy in copies], cluster_name=cluster.name)
+    report = UnpinReport(
+        snapshot=copies[0].id,
+        unpinned=[copy.store for copy in copies if copy.pinned],
+        accepted=[copy.store for copy in copies if list_warning_ids(copy)],
+        cluster_name=cluster.name,
+    )
     return print_report(report, as_json=as_json)
 
 

@@ -50,6 +50,8 @@ class ClusterStatus(ReportPart):
     """Age of the newest backup."""
     backup_level: VerificationLevel | None
     """How far that backup was verified."""
+    verified_seconds_ago: Seconds | None
+    """Since that backup was last found valid; null unless it was opened or restored."""
     lost_seconds: Seconds | None
     """Changes that would be lost if all members were lost now."""
     drill_seconds_ago: Seconds | None
@@ -76,6 +78,7 @@ class ClusterStatus(ReportPart):
             quota_bytes=overview.quota_bytes,
             backup_seconds=overview.backup_seconds,
             backup_level=overview.backup_level,
+            verified_seconds_ago=overview.verified_seconds_ago,
             lost_seconds=overview.lost_seconds,
             drill_seconds_ago=overview.drill_seconds_ago,
             drill_seconds=overview.drill_seconds,

@@ -11,7 +11,8 @@ from tasks.config.current_cluster import get_current_cluster
 from tasks.errors import InputError, Refused
 from tasks.messages import NO_COMMAND, Command, Message, join_messages
 from tasks.output.blocks import Table
-from tasks.output.units import format_age, format_size, format_time, plural, replace_unprintable
+from tasks.output.units import format_age, format_date, format_size, format_time, plural, replace_unprintable
+from tasks.snapshots.catalog.damage import list_unrepaired_records
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import (
     RECOVERY_TARGET_PREFIXES,
@@ -112,10 +113,19 @@ def describe_snapshot(copies: SnapshotCopies) -> str:
         "OUTVOTED" if any(copy.is_outvoted for copy in copies) else "",
         _shorten_note(manifest.reason),
         CORRUPT_ALARM_NOTE if manifest.alarm else "",
-        join_by_store([(copy.store, _shorten_note(copy.invalid_reason)) for copy in copies]),
+        join_by_store([(copy.store, _describe_problems(copy)) for copy in copies]),
         "pinned" if any(copy.pinned for copy in copies) else "",
     ]
     return "; ".join(note for note in notes if note)
+
+
+def _describe_problems(copy: CatalogEntry) -> str:
+    if copy.invalid_reason:
+        return _shorten_note(copy.invalid_reason)
+    problems = sorted({record.kind.replace("-", " ") for record in list_unrepaired_records(copy)})
+    if copy.is_key_missing:
+        problems.append("age key missing")
+    return ", ".join(problems)
 
 
 def _shorten_note(text: str) -> str:
@@ -140,17 +150,26 @@ def _describe_verification_of_copies(copies: SnapshotCopies, now: datetime) -> s
 def summarize_catalog(catalog: Catalog) -> Message:
     """Summarize one store in one line: its snapshots, their size, the newest one, recovery windows and losses."""
     stored_bytes = sum(entry.bytes for entries in catalog.objects.values() for entry in entries)
-    verified = sum(entry.verified and not entry.invalid_reason for entry in catalog.entries)
     newest = "no valid backup"
     if catalog.newest_backup:
         newest = f"the newest backup is from {format_time(catalog.newest_backup.taken_at)}"
     summary = (
         f"{catalog.store} ({catalog.where}): {plural(len(catalog.entries), 'snapshot')}, {format_size(stored_bytes)}, "
-        f"{verified} verified; {newest}"
+        f"{_describe_verified_snapshots(catalog)}; {newest}"
     )
     return join_messages(
         "; ", (part for part in (summary, describe_recovery_windows(catalog), describe_lost_snapshots(catalog)) if part)
     )
+
+
+def _describe_verified_snapshots(catalog: Catalog) -> str:
+    verified_count = sum(entry.verified and not entry.invalid_reason for entry in catalog.entries)
+    text = f"{verified_count} verified"
+    if catalog.verified_since:
+        text += f" on or after {format_date(catalog.verified_since)}"
+    if keyless_count := sum(entry.is_key_missing for entry in catalog.entries):
+        text += f", {keyless_count} whose age key is missing"
+    return text
 
 
 def describe_recovery_windows(catalog: Catalog) -> str:

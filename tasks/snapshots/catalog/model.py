@@ -14,6 +14,7 @@ from tasks.snapshots.catalog.segment_listing import IgnoredSegment
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.catalog.sidecars import (
     VERIFICATION_LEVELS,
+    Sidecar,
     StoredSidecar,
     VerificationLevel,
     VerificationStatus,
@@ -36,6 +37,7 @@ class CatalogEntry:
     verification: VerificationStatus
     problem: str = ""  # what is wrong with its data according to the listing; empty if nothing
     bundle: bool = False  # whether it has a recovery bundle
+    is_key_missing: bool = False  # see tasks.snapshots.catalog.missing_keys; only a repository knows that
     recovery_target: RecoveryTarget | None = None  # the requested state, if it is not the snapshot's own
     # The changes that lead to the requested state, if it is later than the snapshot
     segment_chain: SegmentChain | None = field(default=None, repr=False, compare=False)
@@ -110,7 +112,9 @@ class CatalogEntry:
 
     @property
     def level(self) -> VerificationLevel:
-        """The verification level that it has reached."""
+        """The verification level that it has reached; that it was opened does not count once its key is missing."""
+        if self.is_key_missing:
+            return min(self.verification.level, "stored", key=VERIFICATION_LEVELS.index)
         return self.verification.level
 
     @property
@@ -122,6 +126,11 @@ class CatalogEntry:
     def verified_at(self) -> float | None:
         """Unix time of the latest successful verification."""
         return self.verification.verified_at
+
+    @property
+    def passed_verifications(self) -> list[Sidecar]:
+        """The records of the verifications that it has passed."""
+        return [record for record in list_valid_records(self.sidecars) if record.kind == "verification" and record.ok]
 
     @property
     def pinned(self) -> bool:
@@ -194,6 +203,12 @@ class Catalog:
     def newest_backup(self) -> CatalogEntry | None:
         """The newest valid backup of the cluster itself, by which freshness is judged (rule 22)."""
         return next((entry for entry in self.entries if entry.is_regular_backup), None)
+
+    @property
+    def verified_since(self) -> float | None:
+        """Unix time at or after which each verified snapshot was last read; None if none is verified."""
+        times = (entry.verified_at for entry in self.entries if entry.verified and not entry.invalid_reason)
+        return min(filter(None, times), default=None)
 
     @property
     def state(self) -> CatalogState:

@@ -27,7 +27,7 @@ import io
 import json
 import os
 import tarfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -38,14 +38,26 @@ from urllib.parse import urlsplit
 from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, find_secret_references
-from tasks.errors import InputError, ManifestError, Refused, SnapshotError, StoreMissing
+from tasks.errors import (
+    EtcdFlowsError,
+    InputError,
+    ManifestError,
+    Refused,
+    SnapshotError,
+    StoreError,
+    StoreMissing,
+    StoreUnavailable,
+)
 from tasks.hosts.control_plane_files import ControlPlaneFiles
 from tasks.local import state_dir
-from tasks.messages import Command
+from tasks.messages import Command, Message
+from tasks.output.progress import emit
+from tasks.output.units import plural
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt, decrypt_and_decompress
+from tasks.snapshots.stores.base import SnapshotStore
 
 BUNDLE_FACTS_FILE = "bundle.json"
 BUNDLE_README_FILE = "README.txt"
@@ -273,6 +285,77 @@ What is NOT in this bundle and must come from elsewhere:
 
 
 RECOVERED_STATE_DIR = "state"
+
+
+def _read_intact_bundle(entry: CatalogEntry, store: SnapshotStore) -> bytes:
+    """Read a snapshot's bundle, still encrypted, and compare it with the signed manifest.
+
+    Raises:
+        ManifestError: It is missing, or differs from the manifest.
+        StoreError: It can't be read.
+    """
+    try:
+        data = store.get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
+    except StoreMissing:
+        raise ManifestError("the recovery bundle is missing", remedy="use another store, or another snapshot") from None
+    check_bundle_checksum(data, entry.manifest.bundle_sha256)
+    return data
+
+
+def describe_bundle_damage(entry: CatalogEntry, store: SnapshotStore) -> str:
+    """Read a snapshot's bundle, and say why it can't be used; empty if it is intact, or if none was stored.
+
+    Raises:
+        StoreUnavailable: The store does not respond.
+    """
+    if not entry.manifest.bundle_sha256:
+        return ""
+    try:
+        _read_intact_bundle(entry, store)
+    except StoreUnavailable:
+        raise
+    except (ManifestError, StoreError) as error:
+        return str(error.message)
+    return ""
+
+
+def open_intact_bundle(
+    repository: SnapshotRepository, keys: DecryptionKeys | None, entries: Sequence[CatalogEntry]
+) -> tuple[CatalogEntry, RecoveryBundle]:
+    """Open the first of these snapshots' bundles that can be opened, and warn of those before it.
+
+    Args:
+        entries: At least one. The caller has made sure that each of their bundles will do.
+
+    Raises:
+        SnapshotError: None can be opened.
+        StoreUnavailable: None can be opened, and the store of the first does not respond.
+    """
+    errors, unavailable_stores = list[EtcdFlowsError](), set[str]()
+    for index, entry in enumerate(entries):
+        if entry.store in unavailable_stores:
+            continue
+        try:
+            data = _read_intact_bundle(entry, repository.stores[entry.store])
+            bundle = open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
+        except (SnapshotError, StoreError) as error:
+            errors.append(error)
+            if isinstance(error, StoreUnavailable):
+                unavailable_stores.add(entry.store)
+            continue
+        if errors:
+            skipped = Message(_describe_unusable_bundles(entries[:index]), ": ", errors[0].message)
+            emit("warning", Message(skipped, f"; that of {entry.id} in {entry.store} is used instead"))
+        return entry, bundle
+    if isinstance(errors[0], StoreUnavailable):
+        raise errors[0]
+    raise SnapshotError(_describe_unusable_bundles(entries)).caused_by(errors[0])
+
+
+def _describe_unusable_bundles(entries: Sequence[CatalogEntry]) -> str:
+    first, *others = entries
+    other_count = f" (and {plural(len(others), 'other')})" if others else ""
+    return f"the bundle of {first.id} in {first.store}{other_count} can't be used"
 
 
 def open_first_bundle(

@@ -17,6 +17,7 @@ from tasks.local.state_dir import cluster_state_dir
 from tasks.messages import Message, Options
 from tasks.parallel import start_in_daemon_thread
 from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.missing_keys import note_missing_keys
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.format.signing import (
@@ -154,7 +155,7 @@ def read_repository(
         return _check_directory_on_this_machine(cluster, read_catalog(store, cluster.name, trusted))
 
     catalogs, failed = run_on_stores(stores, read, patience)
-    return SnapshotRepository(cluster, stores, tuple(catalogs.values()), failed)
+    return SnapshotRepository(cluster, stores, note_missing_keys(list(catalogs.values()), cluster.snapshots), failed)
 
 
 def run_on_stores(

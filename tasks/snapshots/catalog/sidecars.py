@@ -1,8 +1,8 @@
 """Small signed notes next to a snapshot, added after its manifest was written: verifications and pins (rule 19).
 
-Sidecars are only ever added, each with its own name (``marks/ID/pin-20261124T143000Z-5d1c.json``), so that none is lost
+Sidecars are never changed. Each has its own name (``marks/ID/pin-20261124T143000Z-5d1c.json``), so that none is lost
 if two people work at the same time, buckets with object lock accept them, and there is a record of who did what. A pin
-is ended by an unpin that names it, not by a time.
+is ended by an unpin that names it, not by a time. Only verify-snapshots removes any: its own, when it has repeated one.
 
 Whether a sidecar counts depends on who signed it:
 
@@ -14,7 +14,8 @@ Whether a sidecar counts depends on who signed it:
 
 A `split` says that the cluster was seen to lack data of the snapshot, and an `equal` that a cluster was seen to have
 all of it (:mod:`tasks.copies.marks`); release 0.1.0 called the latter `continued`. A `failed-drill` records a drill
-whose failure says nothing about the snapshot. They have to be signed, too.
+whose failure says nothing about the snapshot. Nor do a `damaged-bundle` and a `damaged-changes`
+(:mod:`tasks.snapshots.catalog.damage`). They have to be signed, too.
 
 A sidecar contains the SHA-256 of the stored bytes: it does not count for other data.
 """
@@ -26,7 +27,7 @@ import math
 import socket
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from importlib.metadata import version as installed_version
 from typing import Annotated, Any, Literal
 
@@ -35,6 +36,7 @@ from pydantic import Field
 from tasks.errors import ManifestError
 from tasks.hosts.json_records import JsonRecordFormat
 from tasks.messages import Message
+from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.snapshots.format.signing import SigningKey, read_claimed_signer, sign_json, verify_signed_json
 from tasks.snapshots.stores.base import SnapshotStore
@@ -45,7 +47,11 @@ from tasks.untrusted_input import to_printable_text
 VerificationLevel = Literal["stream", "stored", "opened", "restored"]
 VERIFICATION_LEVELS: tuple[VerificationLevel, ...] = ("stream", "stored", "opened", "restored")
 
-SidecarKind = Literal["verification", "failed-drill", "pin", "unpin", "split", "equal", "continued"]
+SidecarKind = Literal[
+    "verification", "failed-drill", "damaged-bundle", "damaged-changes", "pin", "unpin", "split", "equal", "continued"
+]
+#: The kinds that record damage of another part of a backup than its snapshot. Release 0.1.0 ignores them.
+DAMAGE_KINDS: tuple[SidecarKind, ...] = ("damaged-bundle", "damaged-changes")
 #: The kinds that record the result of a comparison with the cluster.
 COMPARISON_KINDS: tuple[SidecarKind, ...] = ("split", "equal", "continued")
 #: The proof in a `split`; see :class:`tasks.copies.data_copy.Difference`.
@@ -80,7 +86,10 @@ class Sidecar:
     contents: VerifiedContents | None = None
     seconds: float = 0.0
     is_for_copy: bool = False  # of a verification: whether it only passes on the level of the original
-    ends: tuple[str, ...] = ()  # of an unpin or an `equal`: ids of the pins, or of the `split`s, that it ends
+    reader: str = ""  # of a verification that has passed in verify-snapshots: the public key that signs it
+    has_key: bool = False  # of such a verification: whether that machine could decrypt the snapshot
+    # Ids of what it ends. Of an unpin: pins and warnings; of an `equal`: `split`s; of a verification: repaired damage.
+    ends: tuple[str, ...] = ()
     is_for_lost_keys: bool = False  # of a pin: whether a backup has set it, see tasks.snapshots.catalog.lost_keys
     is_for_uncompared_data: bool = False  # of a pin: whether it is that of a rebuilt member whose writes may be lost
     cluster_id: str = ""  # of an `equal`: the etcd cluster that has the data
@@ -89,6 +98,11 @@ class Sidecar:
     difference: RecordedDifferenceKind = "hash"  # of a `split`
     since: Annotated[float, Field(allow_inf_nan=False)] = 0.0  # of a `split`: earlier copies may contain the snapshot
     tool_version: str = ""
+
+    @property
+    def is_opening(self) -> bool:
+        """Of a verification: whether it has decrypted the snapshot, and opened its database."""
+        return self.level in ("opened", "restored")
 
 
 _SIDECAR_FORMAT = JsonRecordFormat("etcd-flows-mark/1", Sidecar, strict=True)
@@ -141,6 +155,11 @@ def make_verification_sidecar(
 def make_failed_drill_sidecar(manifest: Manifest, now: datetime, failure: str) -> Sidecar:
     """Create the sidecar that records a failed drill, and leaves the snapshot valid."""
     return replace(_make_sidecar("failed-drill", manifest, now, failure), level="restored", ok=False)
+
+
+def make_damage_sidecar(kind: SidecarKind, manifest: Manifest, now: datetime, reason: str) -> Sidecar:
+    """Create a sidecar of one of the :data:`DAMAGE_KINDS`; it leaves the snapshot valid."""
+    return replace(_make_sidecar(kind, manifest, now, reason), ok=False)
 
 
 def make_pin_sidecar(manifest: Manifest, now: datetime, reason: str, *, is_for_lost_keys: bool = False) -> Sidecar:
@@ -270,10 +289,7 @@ def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSide
     valid_sidecars = list_valid_records(sidecars)
     level: VerificationLevel = "stored" if manifest.proof in ("checksum", "read back") else "stream"
     verified_at, failure, failed_level = None, "", level
-    for sidecar in sorted(
-        (sidecar for sidecar in valid_sidecars if sidecar.kind == "verification"),
-        key=lambda sidecar: (sidecar.at, sidecar.id),
-    ):
+    for sidecar in _sort_verifications(valid_sidecars):
         if not sidecar.ok:
             failure, failed_level = sidecar.reason or "it failed verification", sidecar.level
             continue
@@ -286,6 +302,17 @@ def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSide
     return VerificationStatus(
         "stream" if failure else level, None if failure else verified_at, failure, tuple(sorted(pins))
     )
+
+
+def _sort_verifications(records: Iterable[Sidecar]) -> list[Sidecar]:
+    """Oldest first. One that has passed "in the future" comes first, or it would hide all damage until then."""
+    now = datetime.now(UTC)
+
+    def get_sort_key(record: Sidecar) -> tuple[float, str]:
+        is_misdated = record.ok and is_future_dated(datetime.fromtimestamp(record.at, UTC), now)
+        return 0.0 if is_misdated else record.at, record.id
+
+    return sorted((record for record in records if record.kind == "verification"), key=get_sort_key)
 
 
 def current_user_at_host() -> str:

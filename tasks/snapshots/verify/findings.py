@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
-from tasks.findings import Finding
+from tasks.findings import Finding, FindingLevel
 from tasks.messages import Command, Message
-from tasks.output.units import format_time
+from tasks.output.units import format_time, plural
+from tasks.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted, list_unaccepted_damage
 from tasks.snapshots.catalog.drills import list_recorded_drills
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
+from tasks.snapshots.format.manifest import shorten_snapshot_id
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
+from tasks.snapshots.verify.rotation import MAX_UNREAD_DAYS, list_overdue_copies
 
 #: Name of the check whose findings say whether a restore would work.
 RESTORE_CHECK = "restore"
 
 
 def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
-    """Yield a store that lacks the newest backup, a drill that has failed, and whether anyone can decrypt backups."""
+    """Yield what is known against the backups, and whether anyone can decrypt them. Reads nothing from a store."""
     backup_command = Command("snapshot-backup", cluster=cluster)
     if store_names := _find_stores_without_newest_backup(catalogs):
         text = f"the newest backup is not in {', '.join(store_names)}"
@@ -39,6 +43,9 @@ def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Ite
         )
         yield Finding("error", RESTORE_CHECK, text, None, remedy)
     yield from decryption_findings(cluster, catalogs)
+    yield from _missing_key_findings(cluster, catalogs)
+    yield from damage_findings(cluster, catalogs)
+    yield from _overdue_findings(cluster, catalogs, datetime.now(UTC))
 
 
 def _find_stores_without_newest_backup(catalogs: Sequence[Catalog]) -> list[str]:
@@ -87,7 +94,8 @@ def _report_last_opened(
         for entry in catalog.entries
         if entry.manifest.recipients and recipients.issuperset(entry.manifest.recipients)
     ]
-    opened_times = [entry.verified_at for entry in comparable if entry.verified and entry.verified_at]
+    verifications = (record for entry in comparable for record in entry.passed_verifications)
+    opened_times = [record.at for record in verifications if record.is_opening]
     limit = Message("this machine can neither open nor restore them (", why, ")")
     remedy = Message("on a machine that has the age key, run: ", Command("verify-snapshots", cluster=cluster))
     if opened_times:
@@ -98,3 +106,97 @@ def _report_last_opened(
         f"nobody has opened any of the encrypted backups since {first_time}, so their key may not exist; ", limit
     )
     return Finding("warning", RESTORE_CHECK, text, None, remedy)
+
+
+def _missing_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
+    """Yield the backups whose age key is missing: one finding for each key."""
+    entries = [entry for catalog in catalogs for entry in catalog.entries if entry.is_key_missing]
+    entries.sort(key=lambda entry: entry.id, reverse=True)
+    for recipients in dict.fromkeys(entry.manifest.recipients for entry in entries):
+        copies = [entry for entry in entries if entry.manifest.recipients == recipients]
+        if any(is_accepted(copy, MISSING_KEY_ID) for copy in copies):
+            continue
+        text = (
+            f"no known age key decrypts {_name_backups(copies)}: {' or '.join(recipients)} is not among "
+            "snapshots.encryption.recipients, and this machine lacks its secret key"
+        )
+        verify = Command("verify-snapshots", "--snapshot", copies[0].id, cluster=cluster)
+        target = next((copy for copy in copies if not copy.pinned), copies[0])
+        remedy = Message(
+            f"on the machine that has the age keys, {missing_age_key_remedy(recipients)}, and run ",
+            verify.in_backticks,
+            "; if that key is lost, end this warning: ",
+            Command("snapshots unpin", target.id, cluster=cluster),
+        )
+        yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+
+
+def damage_findings(
+    cluster: Cluster, catalogs: Sequence[Catalog], snapshot_ids: Collection[str] | None = None
+) -> Iterator[Finding]:
+    """Yield the damage that the operator has not accepted: for each store, that of snapshots, and of their parts.
+
+    Args:
+        snapshot_ids: The backups to consider; None for all.
+    """
+    for catalog in catalogs:
+        entries = (entry for entry in catalog.entries if snapshot_ids is None or entry.id in snapshot_ids)
+        damaged = [entry for entry in entries if list_unaccepted_damage(entry)]
+        if invalid := [entry for entry in damaged if entry.invalid_reason]:
+            remedy = _advise_on_damaged_snapshots(cluster, catalog, catalogs, invalid)
+            yield _report_damage(cluster, catalog, invalid, "can't be restored", remedy)
+        if valid := [entry for entry in damaged if not entry.invalid_reason]:
+            remedy = Message("the snapshots themselves are valid; ", _advise_acceptance(cluster, valid[0]))
+            yield _report_damage(cluster, catalog, valid, "can be restored only in part", remedy)
+
+
+def _report_damage(
+    cluster: Cluster, catalog: Catalog, copies: Sequence[CatalogEntry], consequence: str, remedy: Message
+) -> Finding:
+    reasons = "; ".join(damage.reason for damage in list_unaccepted_damage(copies[0]))
+    text = f"damaged in {catalog.store}: {_name_backups(copies)} {consequence}. {copies[0].id}: {reasons}"
+    newest = catalog.newest_backup
+    if newest is None or newest.taken_at <= copies[0].taken_at:
+        remedy = Message("run ", Command("snapshot-backup", cluster=cluster).in_backticks, " now; ", remedy)
+    return Finding("warning", RESTORE_CHECK, text, None, remedy)
+
+
+def _advise_on_damaged_snapshots(
+    cluster: Cluster, catalog: Catalog, catalogs: Sequence[Catalog], copies: Sequence[CatalogEntry]
+) -> Message:
+    """Repair what can be repaired; only the rest is given up."""
+    damaged_ids = {copy.id for copy in copies}
+    if any(entry.id in damaged_ids for entry in catalog.deleted):
+        return Message("recover their first versions: ", Command("snapshots undelete", "--plan", cluster=cluster))
+    for other in catalogs:
+        if valid_ids := [entry.id for entry in other.entries if entry.id in damaged_ids and not entry.invalid_reason]:
+            stores = ("--from", other.store, "--to", catalog.store)
+            replacement = Command("snapshots copy", *map(shorten_snapshot_id, valid_ids), *stores, cluster=cluster)
+            repair = Message("replace them with ", replacement.in_backticks)
+            return Message(repair, "; if the store refuses that, ", _advise_acceptance(cluster, copies[0]))
+    options = [word for copy in copies for word in ("--remove", shorten_snapshot_id(copy.id))]
+    removal = Command("prune-snapshots", "--store", catalog.store, *options, "--plan", cluster=cluster)
+    give_up = Message("find out what has damaged them, and remove them with ", removal.in_backticks)
+    return Message(give_up, "; if they are locked or pinned, ", _advise_acceptance(cluster, copies[0]))
+
+
+def _advise_acceptance(cluster: Cluster, copy: CatalogEntry) -> Message:
+    side_effect = ", and its pin" if copy.pinned else ""
+    unpin = Command("snapshots unpin", copy.id, "--store", copy.store, cluster=cluster)
+    return Message(f"to end the warning about {copy.id}{side_effect}: ", unpin)
+
+
+def _overdue_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: datetime) -> Iterator[Finding]:
+    """An operator who has turned the schedule off has chosen not to know, and is only reminded of that."""
+    level: FindingLevel = "warning" if cluster.snapshots.verify_schedule else "skipped"
+    for catalog in catalogs:
+        if copies := list_overdue_copies(catalog, now):
+            text = f"not read for more than {MAX_UNREAD_DAYS} days in {catalog.store}: {_name_backups(copies)}"
+            yield Finding(level, RESTORE_CHECK, text, None, Command("verify-snapshots", cluster=cluster))
+
+
+def _name_backups(copies: Sequence[CatalogEntry]) -> str:
+    """Their number, with the first and the last id."""
+    ids = sorted({copy.id for copy in copies})
+    span = f"{ids[0]} to {ids[-1]}" if len(ids) > 1 else ids[0]
+    return f"{plural(len(ids), 'backup')} ({span})"

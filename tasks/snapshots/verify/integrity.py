@@ -9,19 +9,18 @@ says nothing about the snapshot, so no mark is written then.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
-from tasks.errors import InputError, SnapshotDamaged, StoreCorrupt
+from tasks.errors import SnapshotDamaged, StoreCorrupt
 from tasks.messages import Message
-from tasks.output.units import plural
 from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.run import task
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
 from tasks.snapshots.catalog.sidecars import (
     VerificationLevel,
@@ -42,29 +41,6 @@ from tasks.snapshots.verify.temporary_member import (
 )
 
 
-@dataclass(frozen=True)
-class VerificationQueue:
-    """Valid copies that were never opened, the newest first."""
-
-    chosen: tuple[CatalogEntry, ...]  # to open
-    undecryptable: tuple[CatalogEntry, ...]  # that no available key decrypts
-    # Whether the newest snapshot is among those; keys of old ones may be lost
-    lacks_newest_key: bool
-
-    def check_key_available(self) -> None:
-        """Check that a key is available for the snapshots to open.
-
-        Raises:
-            InputError: No available key decrypts any of them, nor the newest snapshot.
-        """
-        if self.lacks_newest_key and not self.chosen:
-            raise InputError(
-                f"no available key decrypts {plural(len(self.undecryptable), 'unverified snapshot')}; the newest "
-                f"is {self.undecryptable[0].id}",
-                remedy="set snapshots.encryption.identity to the secret key, or verify them on the machine that has it",
-            )
-
-
 @task("read-stores")
 def read_stores(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> SnapshotRepository:
     """Read the catalogs of the stores in parallel, as one task.
@@ -75,21 +51,6 @@ def read_stores(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> Snapsh
     repository = read_repository(cluster, stores, load_trusted_public_keys(cluster))
     repository.check_any_store_readable()
     return repository
-
-
-def select_unverified_copies(catalogs: Iterable[Catalog], keys: DecryptionKeys | None) -> VerificationQueue:
-    """Select the copies to open.
-
-    Each store's copy counts, since each may be damaged separately. Invalid copies are left out: they are known to be
-    damaged, or anyone could have created them.
-    """
-    valid = [entry for catalog in catalogs for entry in catalog.entries if not entry.invalid_reason]
-    valid.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
-    entries = [entry for entry in valid if not entry.verified]
-    decryptable = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
-    undecryptable = tuple(entry for entry in entries if not can_decrypt_snapshot(entry.manifest, keys))
-    lacks_newest_key = bool(undecryptable) and undecryptable[0].id == valid[0].id
-    return VerificationQueue(decryptable, undecryptable, lacks_newest_key)
 
 
 def can_decrypt_snapshot(manifest: Manifest, keys: DecryptionKeys | None) -> bool:

@@ -128,7 +128,7 @@ def test_all_stored_copies_are_opened_and_the_damaged_one_is_reported(
     content[-20] ^= 1
     data.write_bytes(content)
 
-    (plan_run, first_run, idle_run, named_run) = site.verify("--plan", "", "", f"--snapshot {ids[1]}")
+    (plan_run, first_run, second_run, named_run) = site.verify("--plan", "", "", f"--snapshot {ids[1]}")
     assert plan_run[0] == 0
     assert plan_run[1]["chosen"] == [
         {"snapshot": copy, "store": name} for copy in ids for name in ("local", offsite.name)
@@ -140,11 +140,16 @@ def test_all_stored_copies_are_opened_and_the_damaged_one_is_reported(
     assert (damaged_copy["snapshot"], damaged_copy["store"]) == (ids[2], "local")
     assert "modified" in damaged_copy["why_failed"]
     assert damaged_copy["remedy"]
-    assert (idle_run[0], idle_run[1]["chosen"], idle_run[1]["left"]) == (0, [], 0)
+    assert [(copy["snapshot"], copy["store"], copy["ok"]) for copy in second_run[1]["verified"]] == [
+        (ids[2], offsite.name, True),
+        (ids[1], "local", True),
+    ]
+    assert second_run[0] == 1
+    assert ids[2] in second_run[1]["damage"][0]["text"]
     assert [(copy["snapshot"], copy["ok"]) for copy in named_run[1]["verified"]] == [(ids[1], True)] * 2
     assert verification_levels(local, offsite) == [["opened", "opened", "BAD"], ["opened"] * 3]
     event_names = [line.rpartition(".")[2] for line in site.stderr.splitlines() if line.startswith("event ")]
-    assert event_names == ["failed", "completed", "completed"]
+    assert event_names == ["failed", "failed", "completed"]
 
 
 def test_the_run_fails_if_copies_could_not_be_verified(
@@ -164,12 +169,12 @@ def test_the_run_fails_if_copies_could_not_be_verified(
     assert (held, answer["error"]) == (3, "LockHeld")
     assert "event" not in site.stderr
     ((locked, answer),) = site.verify("--store local")
-    assert locked == 2
-    assert "no available key decrypts 1 unverified snapshot" in answer["errors"][0]["message"]
+    assert (locked, answer["locked"]) == (1, 1)
+    assert [(copy["ok"], copy["contents"]) for copy in answer["verified"]] == [(True, None)]
     assert "event etcd-flows.verification.failed" in site.stderr
     run_backup([member], local)
     ((partly, answer),) = site.verify("")
     assert partly == 1
-    assert [copy["ok"] for copy in answer["verified"]] == [True]
+    assert [copy["ok"] for copy in answer["verified"]] == [True, True]
     assert list(answer["failed"]) == ["gone"]
     assert answer["locked"] == 1

@@ -228,8 +228,18 @@ def unmount_store(site: Site, hosts: list[LabHost]) -> None:
 
 def damage_snapshot(site: Site, hosts: list[LabHost]) -> None:
     """Flip one byte of the newest snapshot, unless it is damaged already."""
-    snapshot_id, file = [*site.list_snapshots().items()][-1]
+    _flip_byte_of_snapshot(site, max(site.list_snapshots()))
+
+
+def damage_all_snapshots(site: Site) -> None:
+    """Flip one byte of each snapshot that is intact."""
+    for snapshot_id in site.list_snapshots():
+        _flip_byte_of_snapshot(site, snapshot_id)
+
+
+def _flip_byte_of_snapshot(site: Site, snapshot_id: str) -> None:
     if site.unpack_snapshot(snapshot_id):
+        file = site.list_snapshots()[snapshot_id]
         data = bytearray(file.read_bytes())
         data[len(data) // 2] ^= 0xFF
         file.write_bytes(data)

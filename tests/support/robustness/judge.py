@@ -292,6 +292,8 @@ class Judge:
             self._reminded = collect_writes(truth.start.copies[snapshot_id] for snapshot_id in reminded_ids)
         elif command[0] == "snapshot-backup":
             statements.check_backup(report, truth)
+        elif command[0] == "verify-snapshots":
+            statements.check_verification(report, truth, has_fault_in_run=self._has_fault_in_run)
         elif command[0] in ("add-member", "replace-member"):
             statements.check_rebuilt_member(report, truth)
             self._announced |= statements.list_uncompared_writes(report, truth)

@@ -1,4 +1,4 @@
-"""Runs one history: its events while a client writes, then the advice, then the judge."""
+"""Runs one history: its events while a client writes, then the advice, then the judge; last, the backups rot."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from functools import partial
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
 from tests.support.robustness.client import RecordingClient
+from tests.support.robustness.faults import damage_all_snapshots
 from tests.support.robustness.histories import EVENT_KINDS, Condition, Event, EventHistory, FaultKind, FlowKind
 from tests.support.robustness.judge import OutsideChange
 from tests.support.robustness.operator import REFUSED, Operator
@@ -46,9 +47,22 @@ def replay_history(site: Site, history: EventHistory, seed: int) -> Violation | 
                 operator.expect_fault(Pause(late_event.point, partial(_apply_fault, site, recorder, late_event)))
             operator.follow_advice()
         recorder.check_cluster()
+        _verify_damaged_backups(site, recorder, operator)
     except Violation as violation:
         return violation
     return None
+
+
+def _verify_damaged_backups(site: Site, recorder: Recorder, operator: Operator) -> None:
+    """Few histories verify a backup after it was damaged, so each ends with that.
+
+    One backup is verified before, so that the last run has both to open snapshots and to read one again.
+    """
+    command = ("verify-snapshots", str(site.product.file))
+    operator.run((*command, "--snapshot", min(site.list_snapshots())))
+    site.note("EVENT all snapshots are damaged")
+    recorder.apply_fault(OutsideChange(), partial(damage_all_snapshots, site))
+    operator.run(command)
 
 
 def _apply_fault(site: Site, recorder: Recorder, event: Event) -> None:

@@ -44,8 +44,9 @@ class Rule(StrEnum):
     UNKNOWN_IS_TRUE = "a copy that is called unknown or not compared can't be compared, for the reason that is given"
     OUTVOTED_IS_NAMED = "data that a majority has outvoted is called that until a decision, and is never the default"
 
-    # README: "Snapshots are signed and verified". Rules 22 and 62.
+    # README: "Snapshots are signed and verified". Rules 16, 22 and 62.
     STORED_IS_TRUE = "a snapshot has the data that is said to be stored in it"
+    VERIFIED_IS_TRUE = "verify-snapshots reads backups, and calls exactly the damaged ones damaged"
     BACKUP_IS_CURRENT = "a backup of a cluster that serves has all writes that most members had before it"
 
     # Rules 2, 7, 9, 36, 48 and 62: what a restore restores.

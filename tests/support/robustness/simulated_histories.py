@@ -102,6 +102,18 @@ def back_up(site: Simulation, *, stored_copy: str = FIRST, reported_id: str = "n
         report.update(snapshot=reported_id, stores={"local": {"source": "etcd-01"}})
 
 
+def verify_backups(
+    site: Simulation, *, passed: Sequence[str] = ("new",), failed: Sequence[str] = ("backup",), is_ok: bool = False
+) -> None:
+    site.store("new", FIRST)
+    with site.fault():
+        site.delete("backup")
+    with site.run("verify-snapshots F") as report:
+        copies = [{"snapshot": name, "ok": True, "why_failed": ""} for name in passed]
+        copies += [{"snapshot": name, "ok": False, "why_failed": "modified"} for name in failed]
+        report.update(ok=is_ok, verified=copies)
+
+
 def roll_back(
     site: Simulation,
     *,

@@ -96,6 +96,20 @@ def check_backup(report: Document, truth: Truth) -> None:
         _require_stored(snapshot, member_copy.applied, member_copy.name)
 
 
+def check_verification(report: Document, truth: Truth, *, has_fault_in_run: bool) -> None:
+    """Check each verdict of verify-snapshots, and that it does not succeed without one."""
+    for copy in report["verified"]:
+        snapshot_id = copy["snapshot"]
+        if copy["ok"] and snapshot_id not in truth.start.copies:
+            raise Violation(Rule.VERIFIED_IS_TRUE, f"{snapshot_id} is damaged, but has passed")
+        if copy["why_failed"] and snapshot_id in truth.copies and not has_fault_in_run:
+            raise Violation(Rule.VERIFIED_IS_TRUE, f"{snapshot_id} is intact, but has failed")
+        if copy["why_failed"] and report["ok"]:
+            raise Violation(Rule.VERIFIED_IS_TRUE, f"it has succeeded although {snapshot_id} has failed")
+    if report["ok"] and not any(copy["ok"] for copy in report["verified"]):
+        raise Violation(Rule.VERIFIED_IS_TRUE, "it has succeeded although no copy has passed")
+
+
 def check_rebuilt_member(report: Document, truth: Truth) -> None:
     """Check that the snapshot of a member's previous data has all of it."""
     if not report["previous_data"]:

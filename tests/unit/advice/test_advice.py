@@ -38,7 +38,7 @@ from tests.support.members.member_facts import (
     make_state_with_versions,
 )
 
-BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
+BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified_at=180, data_position=(1, 1))
 UNREAD, NONE = (
     NewestBackup(problems=(StoreError("store s3 can't be reached"),)),
     NewestBackup(problems=(InputError("no snapshot yet"),), stores_empty=True),

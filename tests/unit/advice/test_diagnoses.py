@@ -33,7 +33,7 @@ from tasks.preflight.probe import ListeningSocket
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_state_with_versions
 from tests.support.restore.restores import make_cluster
 
-BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified=True, data_position=(1, 1))
+BACKUP = NewestBackup("20261222T000000Z-6f3a9c1e", 120, verified_at=180, data_position=(1, 1))
 THIRD = HOSTS[2]
 OLD_PROCESS = ProcessProbe(age_seconds=3600, open_files=30, max_open_files=400)
 HEALTHY_STATE = make_cluster_state("runs", "runs", "runs")

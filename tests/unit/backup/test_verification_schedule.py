@@ -1,105 +1,285 @@
-"""Which stored snapshots are to be opened next."""
+"""Which stored backups verify-snapshots reads, what it records, and how the operator ends its warnings."""
 
 from __future__ import annotations
 
 import time
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
-import pyrage
 import pytest
 
 from tasks.backup.verification import verify_copies
-from tasks.config.secrets import Secret
-from tasks.errors import InputError, StoreError, StoreUnavailable
+from tasks.errors import StoreError, StoreUnavailable
+from tasks.findings import Finding
+from tasks.messages import Command, Message
 from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
 from tasks.snapshots.catalog.repository import read_repository
-from tasks.snapshots.format.age_keys import DecryptionKeys
-from tasks.snapshots.format.manifest import manifest_key
+from tasks.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import VerificationResult, select_unverified_copies, verify_snapshot_copy
+from tasks.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy
+from tasks.snapshots.verify.rotation import assign_segments, list_overdue_copies, select_due_copies
+from tasks.snapshots.verify.scrub import compare_snapshot_copy, record_intact_snapshot
+from tests.support.cli.outputs import invoke
 from tests.support.config import etcd_specs as specs
+from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine
+from tests.support.snapshots.encryption import IDENTITY, KEYS, OTHER_IDENTITY, RECIPIENT
 from tests.support.snapshots.samples import fake_inspector
+from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import (
     KEY,
     NOW,
     TRUSTED,
     UNTRUSTED_KEY,
     add_stored_snapshot,
+    only_snapshot,
     read_store_catalog,
 )
 
-DAY = timedelta(days=1)
+DAY, HOUR = timedelta(days=1), timedelta(hours=1)
+NEW_RECIPIENT = str(OTHER_IDENTITY.to_public())
 
 
 @pytest.fixture
-def stores(tmp_path: Path) -> list[DirectoryStore]:
-    directory_stores = [DirectoryStore(name, tmp_path / name, "prod-a") for name in ("local", "offsite")]
-    for name in ("local", "offsite"):
-        (tmp_path / name).mkdir()
-    return directory_stores
+def machine(tmp_path: Path) -> BackupMachine:
+    return BackupMachine(tmp_path)
 
 
-def test_unverified_copies_of_all_stores_are_selected_newest_first(stores: list[DirectoryStore]) -> None:
-    local, offsite = stores
+def list_read_ids(report: Any) -> list[str]:
+    return [copy["snapshot"] for copy in report["verified"] if copy["store"] == "local"]
+
+
+def follow_remedy(finding: Finding, name: str) -> None:
+    """Run the command with this name in a remedy, and apply its plan."""
+    (command,) = [part for part in Message(finding.remedy).parts if isinstance(part, Command) and part.name == name]
+    result = invoke([word for word in command.argv[1:] if word != "--plan"])
+    assert result.exit_code == 0, result.output
+
+
+def test_unverified_copies_of_all_stores_are_opened_first_and_newest_first(machine: BackupMachine) -> None:
+    local, offsite = stores = machine.local, machine.offsite
     old = add_stored_snapshot(local, NOW - 3 * DAY, level="stored")
-    add_stored_snapshot(local, NOW - 2 * DAY, level="opened")
+    opened = add_stored_snapshot(local, NOW - 2 * DAY, level="opened")
     offsite_copy = add_stored_snapshot(offsite, NOW - 2 * DAY)
     add_stored_snapshot(local, NOW - DAY, level="restored")
     newest = [add_stored_snapshot(store, NOW).id for store in stores]
     for defect in ({"key": None}, {"key": UNTRUSTED_KEY}, {"failure": "page 7"}, {"cluster": "prod-b"}):
         add_stored_snapshot(offsite, NOW + DAY, len(str(defect)), **defect)
-    queue = select_unverified_copies([read_store_catalog(store) for store in stores], None)
+    queue = select_due_copies([read_store_catalog(store) for store in stores], None, NOW)
     assert [(entry.id, entry.store) for entry in queue.chosen] == [
         (newest[0], "local"),
         (newest[1], "offsite"),
         (offsite_copy.id, "offsite"),
         (old.id, "local"),
+        (opened.id, "local"),
     ]
-    assert queue.undecryptable == ()
-
-
-def test_copies_that_no_key_decrypts_are_not_selected(stores: list[DirectoryStore]) -> None:
-    identity, lost_identity = pyrage.x25519.Identity.generate(), pyrage.x25519.Identity.generate()
-    keys = DecryptionKeys(identity=Secret(f"{identity}\n"))
-    undecryptable = add_stored_snapshot(stores[0], NOW, recipients=(str(lost_identity.to_public()),), encryption="age")
-    catalogs = [read_store_catalog(stores[0])]
-    with pytest.raises(InputError, match=undecryptable.id):
-        select_unverified_copies(catalogs, keys).check_key_available()
-    recipients = (str(lost_identity.to_public()), str(identity.to_public()))
-    older = add_stored_snapshot(stores[0], NOW - DAY, recipients=recipients, encryption="age")
-    queue = select_unverified_copies([read_store_catalog(stores[0])], keys)
-    queue.check_key_available()
-    assert [entry.id for entry in queue.chosen] == [older.id]
-    assert [entry.id for entry in queue.undecryptable] == [undecryptable.id]
-    add_stored_snapshot(stores[0], NOW + DAY, recipients=recipients[1:], encryption="age", level="opened")
-    stores[0].delete(manifest_key(older.id))
-    queue = select_unverified_copies([read_store_catalog(stores[0])], keys)
-    queue.check_key_available()  # an earlier key was lost, so its snapshots can't be decrypted
-    assert (queue.chosen, [entry.id for entry in queue.undecryptable]) == ((), [undecryptable.id])
+    assert [entry.id for entry in queue.to_compare] == [opened.id]
 
 
 @pytest.mark.parametrize(("error", "verified"), [(StoreError, 2), (StoreUnavailable, 0)])
 def test_other_copies_are_verified_after_a_read_error_unless_the_store_is_unavailable(
-    stores: list[DirectoryStore], error: type[StoreError], verified: int
+    machine: BackupMachine, error: type[StoreError], verified: int
 ) -> None:
     """A bad sector affects only one copy; a store that does not respond would take a minute for each."""
-    *_, newest = (add_stored_snapshot(stores[0], NOW - age * DAY) for age in (2, 1, 0))
+    *_, newest = (add_stored_snapshot(machine.local, NOW - age * DAY) for age in (2, 1, 0))
 
     def check(entry: CatalogEntry, store: SnapshotStore) -> VerificationResult:
         if entry.id == newest.id:
             raise error("Input/output error")
         return verify_snapshot_copy(entry, store, None, inspector=fake_inspector())
 
-    repository = read_repository(specs.make_cluster(), {"local": stores[0]}, TRUSTED)
-    verification = verify_copies(
-        repository, select_unverified_copies(repository.catalogs, None), check, KEY, time.monotonic() + 60
-    )
+    repository = read_repository(specs.make_cluster(), {"local": machine.local}, TRUSTED)
+    queue = select_due_copies(repository.catalogs, None, NOW)
+    verification = verify_copies(repository, queue, check, KEY, time.monotonic() + 60)
     assert (verification.has_failed, sum(copy.passed for copy in verification.copies)) == (True, verified)
+    assert verify_copies(repository, queue, check, KEY, time.monotonic() - 1).remaining_count == 3
+
+
+@pytest.mark.parametrize("identities", [[IDENTITY], []], ids=["with the age key", "without it"])
+def test_each_run_reads_the_next_seventh_and_no_records_pile_up(machine: BackupMachine, identities: list[str]) -> None:
+    machine.configure(RECIPIENT, identities)
+    ids = [machine.add_backup(hours).id for hours in range(15, 1, -1)]
+    reports = [machine.verify() for _ in range(9)]
+    assert [list_read_ids(report) for report in reports] == [ids[start % 14 :][:2] for start in range(0, 18, 2)]
+    assert all(report["ok"] for report in reports)
+    entries = read_store_catalog(machine.local).entries
+    assert [(entry.level, len(entry.sidecars)) for entry in entries] == [("opened", 2)] * 14
+
+
+def test_the_oldest_copy_has_the_first_turn_although_it_was_opened_last(machine: BackupMachine) -> None:
+    machine.add_backup(2)
+    oldest = machine.add_backup(50, level=None)
+    write_sidecar(machine.local, make_verification_sidecar(oldest, "opened", machine.now), KEY)
+    assert list_read_ids(machine.verify("--store", "local")) == [oldest.id]
+
+
+def test_a_worker_without_the_key_compares_new_backups_and_does_not_call_them_opened(machine: BackupMachine) -> None:
+    machine.configure(RECIPIENT, [])
+    ids = [machine.add_backup(hours, level=None).id for hours in (3, 2)]
+    report = machine.verify()
+    assert (report["ok"], list_read_ids(report)) == (True, ids)
+    assert [entry.level for entry in read_store_catalog(machine.local).entries] == ["stored"] * 2
+    (warning,) = machine.list_warnings()
+    assert "nobody has opened any" in warning.text
+
+
+@pytest.mark.parametrize("fault", OBJECT_FAULTS)
+@pytest.mark.parametrize("command", ["snapshots copy", "snapshots unpin", "prune-snapshots"])
+def test_one_run_finds_all_damaged_snapshots_and_the_advice_ends_the_warning(
+    machine: BackupMachine, fault: str, command: str
+) -> None:
+    machine.add_backup(2)
+    old_backups = [machine.add_backup(hours) for hours in (50, 60, 70)]
+    for store in ("local", "offsite") if command == "prune-snapshots" else ("local",):
+        for manifest in old_backups:
+            OBJECT_FAULTS[fault](machine.get_path(manifest.object, store))
+    assert not machine.verify()["ok"]
     assert (
-        verify_copies(
-            repository, select_unverified_copies(repository.catalogs, None), check, KEY, time.monotonic() - 1
-        ).remaining_count
-        == 3
+        f"damaged in local: 3 backups ({old_backups[2].id} to {old_backups[0].id})" in machine.list_warnings()[0].text
     )
+    assert not machine.verify()["ok"]
+
+    for _ in range({"snapshots copy": 1, "snapshots unpin": 3, "prune-snapshots": 2}[command]):
+        follow_remedy(machine.list_warnings()[0], command)
+    assert machine.list_warnings() == []
+    assert machine.verify()["ok"]
+
+
+def test_accepted_damage_is_reported_again_if_it_returns_after_a_repair(machine: BackupMachine) -> None:
+    machine.add_backup(2)
+    manifest = machine.add_backup(50)
+    machine.get_path(manifest.object).unlink()
+    (warning,) = machine.list_warnings()
+    follow_remedy(warning, "snapshots unpin")
+    follow_remedy(warning, "snapshots copy")
+    machine.get_path(manifest.object).unlink()
+    assert len(machine.list_warnings()) == 1
+
+
+@pytest.mark.parametrize("ending", ["repair", "acceptance"])
+@pytest.mark.parametrize(
+    ("part", "fault"), [*(("bundle", fault) for fault in OBJECT_FAULTS), ("changes", "changed"), ("changes", "emptied")]
+)
+def test_a_damaged_part_is_recorded_once_and_leaves_the_snapshot_valid(
+    machine: BackupMachine, part: str, fault: str, ending: str
+) -> None:
+    manifest = machine.add_backup(5)
+    starts = range(1000, 1050, 10)
+    add_segments(machine.local, *(make_changes(start, start + 10, machine.now - 4 * HOUR) for start in starts))
+    segment_key = read_store_catalog(machine.local).segments[2].key
+    path = machine.get_path(recovery_bundle_key(manifest.id) if part == "bundle" else segment_key)
+    content = path.read_bytes()
+    OBJECT_FAULTS[fault](path)
+    for _ in range(2):
+        report = machine.verify("--store", "local")
+        assert (report["ok"], report["verified"][0]["ok"]) == (False, False)
+    entry = only_snapshot(machine.local)
+    assert (entry.invalid_reason, entry.level, len(entry.sidecars)) == ("", "opened", 3)
+    (warning,) = machine.list_warnings()
+    assert part in warning.text
+    assert f"damaged {part}" in machine.run("snapshots list").stdout
+
+    if ending == "repair":
+        path.write_bytes(content)
+    else:
+        follow_remedy(warning, "snapshots unpin")
+    for _ in range(2):
+        assert machine.verify()["ok"]
+        assert machine.list_warnings() == []
+
+
+def test_a_missing_bundle_is_found_before_its_turn(machine: BackupMachine) -> None:
+    machine.add_backup(50)
+    machine.get_path(recovery_bundle_key(machine.add_backup(2).id)).unlink()
+    assert not machine.verify()["ok"]
+
+
+def test_each_segment_is_read_with_exactly_one_valid_snapshot(machine: BackupMachine) -> None:
+    first, _damaged, last = (machine.add_backup(hours, failure="page 7" if hours == 6 else "") for hours in (8, 6, 4))
+    ages = {1000: 9, 1010: 7, 1020: 5, 1030: 3}
+    add_segments(machine.local, *(make_changes(at, at + 10, machine.now - age * HOUR) for at, age in ages.items()))
+    segments_by_id = assign_segments(read_store_catalog(machine.local))
+    revisions = {name: [segment.after for segment in segments] for name, segments in segments_by_id.items()}
+    assert revisions == {first.id: [1000, 1010, 1020], last.id: [1030]}
+
+
+def test_a_record_that_is_dated_in_the_future_hides_neither_age_nor_damage(machine: BackupMachine) -> None:
+    machine.add_backup(2)
+    manifest = machine.add_backup(40 * 24)
+    write_sidecar(machine.local, make_verification_sidecar(manifest, "opened", machine.now + 365 * DAY), KEY)
+    assert "not read for more than 30 days in local" in machine.list_warnings()[0].text
+    OBJECT_FAULTS["changed"](machine.get_path(manifest.object))
+    machine.verify()
+    assert read_store_catalog(machine.local).entries[1].invalid_reason
+
+
+def test_one_run_ends_the_warning_about_backups_that_were_not_read_for_long(machine: BackupMachine) -> None:
+    for days in (1, 29, 31, 40, 50):
+        machine.add_backup(days * 24)
+    warning, _of_other_store = machine.list_warnings()
+    assert "not read for more than 30 days in local: 3 backups" in warning.text
+    follow_remedy(warning, "verify-snapshots")
+    assert machine.list_warnings() == []
+
+
+def test_a_store_that_deletes_nothing_gets_fewer_than_ten_records_a_year_and_no_warning(tmp_path: Path) -> None:
+    class LockedStore(DirectoryStore):
+        def delete(self, key: str) -> None:
+            raise StoreError(f"{key} is locked")
+
+    store, start = LockedStore("local", tmp_path, "prod-a"), datetime.now(UTC) - 400 * DAY
+    add_stored_snapshot(store, start, level="opened")
+    for now in (start + days * DAY for days in range(1, 366)):
+        catalog = read_store_catalog(store)
+        assert list_overdue_copies(catalog, now) == []
+        for entry in select_due_copies([catalog], KEYS, now).chosen:
+            record_intact_snapshot(entry, store, compare_snapshot_copy(entry, store), {}, KEY, now, has_key=True)
+    assert len(only_snapshot(store).sidecars) == 1 + 9
+
+
+def test_a_machine_does_not_remove_the_records_of_another_one(tmp_path: Path) -> None:
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    add_stored_snapshot(store)
+    for key in (KEY, UNTRUSTED_KEY):
+        entry = only_snapshot(store)
+        record_intact_snapshot(entry, store, compare_snapshot_copy(entry, store), {}, key, NOW, has_key=True)
+    assert only_snapshot(store).verified_at == NOW.timestamp()
+
+
+@pytest.mark.parametrize(
+    ("identities", "is_missing"),
+    [([str(OTHER_IDENTITY)], True), ([], True), ([str(OTHER_IDENTITY), IDENTITY], False)],
+    ids=["the old key is dropped", "the machine has no key", "the old key is kept"],
+)
+def test_backups_for_a_replaced_key_are_named_and_not_counted_unless_the_key_is_kept(
+    machine: BackupMachine, identities: list[str], is_missing: bool
+) -> None:
+    oldest, old = machine.add_backup(60), machine.add_backup(50)
+    machine.add_backup(2, NEW_RECIPIENT)
+    machine.configure(NEW_RECIPIENT, identities)
+    machine.verify()
+    listing = machine.run("snapshots list").stdout
+    assert f" {1 if is_missing else 3} verified on or after 20" in listing
+    assert ("2 whose age key is missing" in listing) == is_missing
+    warnings = machine.list_warnings()
+    assert len(warnings) == is_missing
+    for warning in warnings:
+        assert f"2 backups ({oldest.id} to {old.id}): {RECIPIENT}" in warning.text
+        follow_remedy(warning, "snapshots unpin")
+    assert machine.list_warnings() == []
+
+
+def test_a_worker_without_keys_learns_from_another_machine_that_a_replaced_key_exists(machine: BackupMachine) -> None:
+    machine.add_backup(50)
+    machine.add_backup(2, NEW_RECIPIENT)
+    machine.configure(NEW_RECIPIENT, [str(OTHER_IDENTITY), IDENTITY])
+    machine.verify()
+    machine.configure(NEW_RECIPIENT, [])
+    assert machine.list_warnings() == []
+
+
+def test_the_run_fails_if_the_keys_of_this_machine_do_not_decrypt_the_newest_backup(machine: BackupMachine) -> None:
+    machine.add_backup(2, NEW_RECIPIENT)
+    assert not machine.verify()["ok"]

@@ -223,9 +223,9 @@ A_MINUTE_AGO = time.time() - 60
     ("backup", "level", "message"),
     [
         (
-            NewestBackup("2026", A_MINUTE_AGO, verified=True, data_position=(CURRENT_TIMELINE.number, 4000)),
+            NewestBackup("2026", A_MINUTE_AGO, verified_at=A_MINUTE_AGO, data_position=(CURRENT_TIMELINE.number, 4000)),
             "ok",
-            f"the newest is from {format_time(A_MINUTE_AGO)}, verified",
+            f"the newest is from {format_time(A_MINUTE_AGO)}, verified on {format_time(A_MINUTE_AGO)[:10]}",
         ),
         (NewestBackup("2026", 0.0, data_position=(CURRENT_TIMELINE.number, 4000)), "warning", "is overdue"),
         (

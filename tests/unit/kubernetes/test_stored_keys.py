@@ -92,6 +92,14 @@ def test_a_configuration_from_which_no_node_can_be_set_up_fails_backup_and_drill
     assert "kubeadm-config" in backup.problem
 
 
+def test_a_damaged_bundle_is_passed_over_if_another_one_decrypts_the_data(repository: SnapshotRepository) -> None:
+    newest, earlier, *_ = repository.catalogs[0].entries
+    repository.stores["local"].put(recovery_bundle_key(newest.id), b"")
+    keys = find_stored_keys(repository, newest.as_of, [encrypt_secret(b"b" * 32)])
+    assert keys is not None
+    assert keys.snapshot_id == earlier.id
+
+
 def test_a_key_with_the_same_name_is_not_enough(repository: SnapshotRepository) -> None:
     with pytest.raises(SnapshotError, match=r"can't decrypt secrets \(aesgcm one\)"):
         find_stored_keys(repository, NOW.timestamp(), [encrypt_secret(b"z" * 32)])

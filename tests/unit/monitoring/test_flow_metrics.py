@@ -96,6 +96,7 @@ def test_store_metrics_describe_the_newest_valid_backup(store: DirectoryStore) -
         "snapshot_database_bytes": valid_backup.db_bytes,
         "snapshot_stored_bytes": valid_backup.object_bytes,
         "snapshot_level": 1,
+        "snapshots_verified_timestamp_seconds": (NOW - 2 * HOUR).timestamp(),
         "snapshot_verified_taken_timestamp_seconds": (NOW - 3 * HOUR).timestamp(),
     }
 

@@ -136,7 +136,7 @@ def make_restore_run() -> FinishedRun:
 
 def make_check_run(conditions: Sequence[Condition]) -> FinishedRun:
     state = make_cluster_state(*conditions)
-    backup = NewestBackup(SNAPSHOT_ID, BACKUP_TIME.timestamp(), verified=True, data_position=(1, 1))
+    backup = NewestBackup(SNAPSHOT_ID, BACKUP_TIME.timestamp(), BACKUP_TIME.timestamp() + 3600, data_position=(1, 1))
     findings = [
         *host_health_findings(CLUSTER, state.facts, state.host_errors),
         *member_health_findings(CLUSTER, state.views, state.member_errors, {}),

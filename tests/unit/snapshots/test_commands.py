@@ -118,7 +118,8 @@ def test_list_shows_each_snapshot_once_with_all_stores_and_hides_nothing(cli: Sn
         assert f"ignored: {manifest_key(manifest.id)} in {store}: not signed, or damaged" in result.stdout
     assert "local (" in result.stdout
     assert "2 snapshots" in lines["local"]
-    assert f"1 verified; the newest backup is from {new.started_at:%Y-%m-%d %H:%M:%S} UTC" in lines["local"]
+    assert f"1 verified on or after {new.started_at + HOUR:%Y-%m-%d}; " in lines["local"]
+    assert f"the newest backup is from {new.started_at:%Y-%m-%d %H:%M:%S} UTC" in lines["local"]
 
 
 def test_the_ui_offers_what_can_be_restored_and_says_which_store_is_unknown(cli: SnapshotsCli) -> None:

@@ -1,0 +1,156 @@
+"""Which copies a run of verify-snapshots reads, so that all kept backups are read again in rotation (rule 16). Pure.
+
+A snapshot is opened once. Afterwards, comparing its bytes with the signed manifest shows as much, and needs neither
+the age key, nor disk space, nor etcd.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+
+from tasks.snapshots.catalog.backup_age import is_future_dated
+from tasks.snapshots.catalog.damage import list_unrepaired_records
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.segments import ChangeSegment
+from tasks.snapshots.format.age_keys import DecryptionKeys
+from tasks.snapshots.verify.integrity import can_decrypt_snapshot
+
+#: Each copy is read once in this many days. Each run reads a day's share, so that the work is spread evenly.
+ROTATION_DAYS = 7
+#: A copy that was not read for this many days is reported.
+MAX_UNREAD_DAYS = 30
+#: Limits :func:`_compute_pause` to 255 days.
+_MAX_PAUSE_DOUBLINGS = 8
+
+
+@dataclass(frozen=True)
+class VerificationQueue:
+    """The copies that a run reads, in order.
+
+    Args:
+        to_open: Those to open as databases.
+        to_compare: Those whose bytes are only compared with their manifests.
+        reserve: Those that are compared too if another copy in their store fails.
+        undecryptable: All that no available key decrypts, the newest first.
+        lacks_newest_key: Whether this machine has keys, but none for the newest snapshot.
+    """
+
+    to_open: tuple[CatalogEntry, ...]
+    to_compare: tuple[CatalogEntry, ...]
+    reserve: tuple[CatalogEntry, ...] = ()
+    undecryptable: tuple[CatalogEntry, ...] = ()
+    lacks_newest_key: bool = False
+
+    @property
+    def chosen(self) -> tuple[CatalogEntry, ...]:
+        """The copies that are read in any case."""
+        return (*self.to_open, *self.to_compare)
+
+    def with_reserve_of(self, store: str) -> VerificationQueue:
+        """Return the queue in which the reserve of this store is chosen, too."""
+        added = (entry for entry in self.reserve if entry.store == store)
+        reserve = tuple(entry for entry in self.reserve if entry.store != store)
+        return replace(self, to_compare=(*self.to_compare, *added), reserve=reserve)
+
+
+def select_due_copies(catalogs: Sequence[Catalog], keys: DecryptionKeys | None, now: datetime) -> VerificationQueue:
+    """Select the copies that were never opened, the newest first; then those whose turn it is, longest unread first.
+
+    Each store's copy counts, since each may be damaged separately. Invalid copies are left out: they are known to be
+    damaged.
+    """
+    valid = [entry for catalog in catalogs for entry in _list_valid_entries(catalog)]
+    valid.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
+    to_open, in_rotation = list[CatalogEntry](), list[CatalogEntry]()
+    for entry in valid:
+        if not entry.verified and can_decrypt_snapshot(entry.manifest, keys):
+            to_open.append(entry)
+        elif _measure_unread_time(entry, now) >= _compute_pause(entry):
+            in_rotation.append(entry)
+    shares = {catalog.store: math.ceil(len(catalog.entries) / ROTATION_DAYS) for catalog in catalogs}
+    to_compare, reserve = list[CatalogEntry](), list[CatalogEntry]()
+    for entry in sorted(in_rotation, key=lambda entry: _find_last_turn(entry, now)):
+        if shares[entry.store] > 0 or _is_due(entry, now):
+            to_compare.append(entry)
+            shares[entry.store] -= 1
+        else:
+            reserve.append(entry)
+    undecryptable = tuple(entry for entry in valid if not can_decrypt_snapshot(entry.manifest, keys))
+    lacks_newest_key = keys is not None and bool(undecryptable) and undecryptable[0].id == valid[0].id
+    return VerificationQueue(tuple(to_open), tuple(to_compare), tuple(reserve), undecryptable, lacks_newest_key)
+
+
+def select_named_copies(entries: Sequence[CatalogEntry], keys: DecryptionKeys | None) -> VerificationQueue:
+    """Select these copies, whenever they were read: each is opened if a key decrypts it."""
+    decryptable = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
+    undecryptable = tuple(entry for entry in entries if not can_decrypt_snapshot(entry.manifest, keys))
+    return VerificationQueue(decryptable, undecryptable, undecryptable=undecryptable)
+
+
+def list_overdue_copies(catalog: Catalog, now: datetime) -> list[CatalogEntry]:
+    """Return the valid copies that should have been read again long ago."""
+    limit = timedelta(days=MAX_UNREAD_DAYS)
+    entries = _list_valid_entries(catalog)
+    return [entry for entry in entries if _measure_unread_time(entry, now) > limit + _compute_pause(entry)]
+
+
+def assign_segments(catalog: Catalog) -> dict[str, list[ChangeSegment]]:
+    """Return the segments to read with each valid snapshot, by its id: those up to the next one.
+
+    Each segment belongs to exactly one snapshot; the oldest also gets those before it.
+    """
+    oldest_first = _list_valid_entries(catalog)[::-1]
+    start_times = [entry.manifest.started for entry in oldest_first]
+    segments_by_id: dict[str, list[ChangeSegment]] = {entry.id: [] for entry in oldest_first}
+    for segment in catalog.segments if oldest_first else ():
+        index = max(0, bisect_right(start_times, segment.ended) - 1)
+        segments_by_id[oldest_first[index].id].append(segment)
+    return segments_by_id
+
+
+def _list_valid_entries(catalog: Catalog) -> list[CatalogEntry]:
+    return [entry for entry in catalog.entries if not entry.invalid_reason]
+
+
+def _is_due(entry: CatalogEntry, now: datetime) -> bool:
+    """Whether a copy is read even if the run has had its share."""
+    was_never_read = entry.verified_at is None
+    lacks_bundle = bool(entry.manifest.bundle_sha256) and not entry.bundle
+    is_bundle_recorded = any(record.kind == "damaged-bundle" for record in list_unrepaired_records(entry))
+    is_late = _measure_unread_time(entry, now) >= timedelta(days=ROTATION_DAYS)
+    return was_never_read or is_late or (lacks_bundle and not is_bundle_recorded)
+
+
+def _measure_unread_time(entry: CatalogEntry, now: datetime) -> timedelta:
+    """The time since a copy was stored or last read."""
+    times = [entry.manifest.finished, *(record.at for record in entry.passed_verifications)]
+    last_time = _select_latest(times, now, default=now.timestamp())
+    return timedelta(seconds=max(0.0, now.timestamp() - last_time))
+
+
+def _find_last_turn(entry: CatalogEntry, now: datetime) -> float:
+    """Unix time at which a copy was stored or last compared.
+
+    Its opening does not count: a run opens the newest first, so the oldest would then have the last turn.
+    """
+    comparisons = (record for record in entry.passed_verifications if record.reader and not record.is_opening)
+    return _select_latest([entry.manifest.started, *(record.at for record in comparisons)], now, default=0.0)
+
+
+def _select_latest(times: Iterable[float], now: datetime, default: float) -> float:
+    """A time in the future was recorded while a clock was wrong, and must not keep a copy from being read."""
+    return max((time for time in times if not is_future_dated(datetime.fromtimestamp(time, UTC), now)), default=default)
+
+
+def _compute_pause(entry: CatalogEntry) -> timedelta:
+    """How long a copy is left out of the rotation: not at all, unless its store refuses to delete superseded sidecars.
+
+    Every catalog reads all of them. So the pause doubles with each that is left, and a year adds fewer than ten.
+    """
+    sources = [(record.reader, record.level) for record in entry.passed_verifications if record.reader]
+    superseded_count = len(sources) - len(set(sources))
+    return timedelta(days=2 ** min(superseded_count, _MAX_PAUSE_DOUBLINGS) - 1)
