@@ -16,6 +16,7 @@ from tasks.output.progress import emit
 from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.find import find_named_snapshot, no_snapshot_error
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.newer_data import estimate_object_time
 from tasks.snapshots.catalog.recovery_bundle import (
     MAX_BUNDLE_BYTES,
     RecoveryBundle,
@@ -24,7 +25,7 @@ from tasks.snapshots.catalog.recovery_bundle import (
 )
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import DecryptionKeys
-from tasks.snapshots.format.manifest import IMPORTED_KINDS
+from tasks.snapshots.format.manifest import IMPORTED_KINDS, parse_snapshot_id_time
 
 #: The characters at the start of a snapshot's id that are its time, to the second.
 _ID_TIME_CHARS = len("20261124T143000Z")
@@ -91,7 +92,7 @@ def _check_nothing_newer(repository: SnapshotRepository, newest: CatalogEntry, u
         remedy = Message("make the store available; ", choice)
         raise Refused(title, state=_OLDER_FILES_STATE, remedy=remedy).caused_by(*repository.failed.values())
     for catalog in repository.catalogs:
-        for snapshot_id, reason in sorted(_list_snapshot_traces(catalog).items(), reverse=True):
+        for snapshot_id, reason in sorted(_list_snapshot_traces(catalog, newest).items(), reverse=True):
             is_newer = snapshot_id[:_ID_TIME_CHARS] >= newest.id[:_ID_TIME_CHARS]
             # Of a snapshot that is missing, this machine may have recorded only the time.
             if is_newer and not any(usable_id.startswith(snapshot_id) for usable_id in usable_ids):
@@ -108,13 +109,22 @@ def _check_nothing_newer(repository: SnapshotRepository, newest: CatalogEntry, u
             emit("warning", Message(f"it is unknown whether newer bundles were deleted in {catalog.store}: ", problem))
 
 
-def _list_snapshot_traces(catalog: Catalog) -> dict[str, str | Message]:
+def _list_snapshot_traces(catalog: Catalog, newest: CatalogEntry) -> dict[str, str | Message]:
     """Return each id of which a store has any trace, with the reason if its snapshot turns out to be unusable."""
+
+    def may_be_newer(snapshot_id: str, stored_at: datetime) -> bool:
+        time = estimate_object_time(parse_snapshot_id_time(snapshot_id).timestamp(), stored_at.timestamp())
+        return time >= int(newest.manifest.started)
+
     reasons = dict[str, str | Message]()
     if catalog.missing:
         reasons[catalog.missing.id] = "it is missing, although this machine has seen it there"
-    reasons |= dict.fromkeys(catalog.orphans, "its manifest is missing")
-    reasons |= {ignored.id: ignored.reason for ignored in catalog.ignored}
+    for snapshot_id, objects in catalog.orphans.items():
+        if may_be_newer(snapshot_id, max(info.modified for info in objects)):
+            reasons[snapshot_id] = "its manifest is missing"
+    for ignored in catalog.ignored:
+        if ignored.id and may_be_newer(ignored.id, ignored.modified):
+            reasons[ignored.id] = ignored.reason
     reasons |= {entry.id: "it is dated in the future, so its real age is unknown" for entry in catalog.entries}
     for entry in catalog.deleted:
         reasons[entry.id] = "it was deleted or damaged; with a cluster file, `snapshots undelete` recovers it"

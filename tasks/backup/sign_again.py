@@ -213,7 +213,7 @@ def _get_size_limit(key: str) -> int:
 
 
 def _read_if_present(store: SnapshotStore, key: str) -> bytes | None:
-    """Return an object's bytes; None if it was pruned or merged since the listing."""
+    """Return an object's bytes; None if it was pruned or packed since the listing."""
     try:
         return store.get(key, _get_size_limit(key))
     except StoreMissing:

@@ -19,14 +19,19 @@ from tasks.output.units import format_size, plural
 from tasks.run import task
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
-from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.format.signing import SigningKey, load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.findings import damage_findings
 from tasks.snapshots.verify.integrity import VerificationResult, record_verification
-from tasks.snapshots.verify.rotation import VerificationQueue, assign_segments, select_due_copies, select_named_copies
+from tasks.snapshots.verify.rotation import (
+    AssignedChanges,
+    VerificationQueue,
+    assign_segments,
+    select_due_copies,
+    select_named_copies,
+)
 from tasks.snapshots.verify.scrub import DamagedParts, compare_snapshot_copy, find_damaged_parts, record_intact_snapshot
 
 #: Verifies one copy; see :func:`~tasks.snapshots.verify.integrity.verify_snapshot_copy`.
@@ -156,7 +161,7 @@ def verify_copies(
     """
     started = time.monotonic()
     store_errors = dict(repository.failed)
-    segments_by_store = {catalog.store: assign_segments(catalog) for catalog in repository.catalogs}
+    changes_by_store = {catalog.store: assign_segments(catalog) for catalog in repository.catalogs}
     copies: list[CopyVerification] = []
     waiting = deque(queue.chosen)
     while waiting:
@@ -166,11 +171,11 @@ def verify_copies(
         if time.monotonic() > deadline:
             emit("warning", "time limit reached: the next run verifies the others")
             break
-        store, segments = repository.stores[entry.store], segments_by_store[entry.store].get(entry.id, [])
+        store, changes = repository.stores[entry.store], changes_by_store[entry.store].get(entry.id, AssignedChanges())
         verb, verify_copy = ("open", open_copy) if entry in queue.to_open else ("read", compare_snapshot_copy)
         with report_phase(f"{verb} {entry.id} in {entry.store} ({format_size(entry.manifest.db_bytes)})"):
             try:
-                copy = _read_copy(entry, segments, store, verify_copy)
+                copy = _read_copy(entry, changes, store, verify_copy)
                 copies.append(copy)
                 _record_result(copy, store, signing_key, has_key=entry not in queue.undecryptable)
             except StoreError as error:
@@ -185,7 +190,7 @@ def verify_copies(
 
 
 def _read_copy(
-    entry: CatalogEntry, segments: Sequence[ChangeSegment], store: SnapshotStore, verify_copy: CopyVerifier
+    entry: CatalogEntry, changes: AssignedChanges, store: SnapshotStore, verify_copy: CopyVerifier
 ) -> CopyVerification:
     try:
         result = verify_copy(entry, store)
@@ -195,7 +200,7 @@ def _read_copy(
         if isinstance(error, StoreError) and error.transient:  # otherwise, other copies may be readable
             raise
         return CopyVerification(entry, error=error)
-    damaged_parts = {} if result.damage else find_damaged_parts(entry, segments, store)
+    damaged_parts = {} if result.damage else find_damaged_parts(entry, changes, store)
     if damaged_parts and _is_removed(entry, store):
         return CopyVerification(entry)
     return CopyVerification(entry, result, damaged_parts)

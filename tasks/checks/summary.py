@@ -19,7 +19,7 @@ from tasks.errors import EtcdFlowsError, to_single_line
 from tasks.etcd.endpoints import get_quota_bytes
 from tasks.etcd.quota import is_database_nearly_full
 from tasks.messages import Command, Message
-from tasks.monitoring.flow_metrics import last_drill_metrics, max_backup_age_seconds
+from tasks.monitoring.flow_metrics import MetricUpdate, last_drill_metrics, max_backup_age_seconds
 from tasks.output.artifacts import format_artifact
 from tasks.output.blocks import Block, Notes
 from tasks.output.next_steps import render_steps
@@ -28,6 +28,7 @@ from tasks.output.units import format_age, format_duration, format_size
 from tasks.run import current_run
 from tasks.snapshots.catalog.choices import build_snapshot_list
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
+from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.newer_data import newer_data_errors
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.catalog.sidecars import VerificationLevel
@@ -122,17 +123,18 @@ class ClusterOverview:
             if current_run().has_ui and repository.catalogs:  # without any, the previous list is the best there is
                 current_run().publish_snapshots(build_snapshot_list(repository, datetime.fromtimestamp(now, UTC)))
             self.attention += [lost_keys.text for lost_keys in list_reported_lost_keys(repository.catalogs)]
-            for finding in stored_backup_findings(cluster, repository.catalogs):
+            catalogs = repository.catalogs
+            for finding in (*stored_backup_findings(cluster, catalogs), *retention_findings(cluster, catalogs)):
                 if finding.level == "skipped":
                     self.attention.append(finding.text)
                 elif finding.level != "ok":
                     self._add_backup_problem(_describe_with_remedy(finding.text, finding.remedy))
-            for finding in retention_findings(cluster, repository.catalogs):
-                self._add_backup_problem(_describe_with_remedy(finding.text, finding.remedy))
-            latest = find_latest_stored_state(repository.catalogs)
-            for newer_data in newer_data_errors(repository.catalogs, latest):
+            latest = find_latest_stored_state(catalogs)
+            for newer_data in newer_data_errors(catalogs, latest):
                 self._add_backup_problem(_describe_with_remedy(newer_data.message, newer_data.remedy))
-            drill = last_drill_metrics(repository.catalogs)
+        self._add_ages(cluster, latest, last_drill_metrics(catalogs), now)
+
+    def _add_ages(self, cluster: Cluster, latest: CatalogEntry, drill: MetricUpdate | None, now: float) -> None:
         self.backup_seconds, self.backup_level = now - latest.taken_at.timestamp(), latest.level
         if latest.verified and latest.verified_at:
             self.verified_seconds_ago = now - latest.verified_at

@@ -1,4 +1,4 @@
-"""Whether retention would remove most of what a store has, so that it has to stop and ask (rule 81). Pure.
+"""Whether retention would remove most of what a store has, so that it has to stop and ask (rule 79). Pure.
 
 The rules trust the clock and the cluster file. In daily use, they give up about as many snapshots as are added, so
 a result that gives up most of a store says more about those two than about the snapshots.

@@ -56,7 +56,7 @@ def newer_data_errors(catalogs: Sequence[Catalog], latest: CatalogEntry | None) 
     return errors
 
 
-def list_newer_ignored_manifests(catalogs: Sequence[Catalog], latest: CatalogEntry | None) -> list[IgnoredManifest]:
+def _list_newer_ignored_manifests(catalogs: Sequence[Catalog], latest: CatalogEntry | None) -> list[IgnoredManifest]:
     """Return the unusable manifests that may be of backups after a state, the newest first."""
     usable_ids = _list_usable_ids(catalogs)
     manifests = [
@@ -73,14 +73,17 @@ def _list_usable_ids(catalogs: Sequence[Catalog]) -> set[str]:
     return {entry.id for catalog in catalogs for entry in catalog.entries}
 
 
-def _is_after(claimed_time: float, stored_at: float, latest: CatalogEntry | None, lead: float = 0.0) -> bool:
-    """Whether the time in an object's name is after a state; all are Unix times.
+def estimate_object_time(claimed_time: float, stored_at: float) -> float:
+    """Return the Unix time that counts for an unverified object, from those in its name and in the store's listing.
 
-    A name from the future counts from its upload: otherwise, no backup would end the warning until then.
+    A name from the future counts from its upload: otherwise, no backup would end a warning about it until then.
     """
     is_in_future = claimed_time > datetime.now(UTC).timestamp()
-    time = min(claimed_time, stored_at) if is_in_future else claimed_time
-    return latest is None or time > latest.as_of + lead
+    return min(claimed_time, stored_at) if is_in_future else claimed_time
+
+
+def _is_after(claimed_time: float, stored_at: float, latest: CatalogEntry | None, lead: float = 0.0) -> bool:
+    return latest is None or estimate_object_time(claimed_time, stored_at) > latest.as_of + lead
 
 
 def _may_have_later_changes(segment: ChangeSegment, latest: CatalogEntry | None, lead: float = 0.0) -> bool:
@@ -97,7 +100,7 @@ def _describe_ignored_manifests(
     catalog: Catalog, catalogs: Sequence[Catalog], latest: CatalogEntry | None
 ) -> Iterator[UnusableNewerData]:
     manifests = [
-        manifest for manifest in list_newer_ignored_manifests(catalogs, latest) if manifest.store == catalog.store
+        manifest for manifest in _list_newer_ignored_manifests(catalogs, latest) if manifest.store == catalog.store
     ]
     if not manifests:
         return

@@ -27,7 +27,7 @@ import io
 import json
 import os
 import tarfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -356,22 +356,6 @@ def _describe_unusable_bundles(entries: Sequence[CatalogEntry]) -> str:
     first, *others = entries
     other_count = f" (and {plural(len(others), 'other')})" if others else ""
     return f"the bundle of {first.id} in {first.store}{other_count} can't be used"
-
-
-def open_first_bundle(
-    repository: SnapshotRepository, keys: DecryptionKeys | None, entries: Iterable[CatalogEntry]
-) -> tuple[CatalogEntry, RecoveryBundle] | None:
-    """Open the bundle of the first of these snapshots that has one; None if none has.
-
-    Raises:
-        DecryptionError, ManifestError: See :func:`open_recovery_bundle`.
-    """
-    for entry in entries:
-        if entry.manifest.bundle_sha256:
-            with suppress(StoreMissing):
-                data = repository.stores[entry.store].get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
-                return entry, open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
-    return None
 
 
 def extract_recovery_bundle(bundle: RecoveryBundle, directory: Path, cluster_file: bytes) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from datetime import UTC, datetime, timedelta
 from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.damage import list_unrepaired_records
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.segment_chains import SegmentIndex
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
@@ -98,8 +99,20 @@ def list_overdue_copies(catalog: Catalog, now: datetime) -> list[CatalogEntry]:
     return [entry for entry in entries if _measure_unread_time(entry, now) > limit + _compute_pause(entry)]
 
 
-def assign_segments(catalog: Catalog) -> dict[str, list[ChangeSegment]]:
-    """Return the segments to read with each valid snapshot, by its id: those up to the next one.
+@dataclass(frozen=True)
+class AssignedChanges:
+    """The stored changes that are read with one snapshot.
+
+    Args:
+        gaps: The first and the last revision of each range that is missing before one of these segments.
+    """
+
+    segments: tuple[ChangeSegment, ...] = ()
+    gaps: tuple[tuple[int, int], ...] = ()
+
+
+def assign_segments(catalog: Catalog) -> dict[str, AssignedChanges]:
+    """Return the changes to read with each valid snapshot, by its id: those up to the next one.
 
     Each segment belongs to exactly one snapshot; the oldest also gets those before it.
     """
@@ -109,7 +122,13 @@ def assign_segments(catalog: Catalog) -> dict[str, list[ChangeSegment]]:
     for segment in catalog.segments if oldest_first else ():
         index = max(0, bisect_right(start_times, segment.ended) - 1)
         segments_by_id[oldest_first[index].id].append(segment)
-    return segments_by_id
+    revisions_before_gaps = SegmentIndex(catalog.segments).find_gaps()
+    changes_by_id = {}
+    for snapshot_id, segments in segments_by_id.items():
+        after_gaps = [segment for segment in segments if segment in revisions_before_gaps]
+        gaps = tuple((revisions_before_gaps[segment] + 1, segment.after) for segment in after_gaps)
+        changes_by_id[snapshot_id] = AssignedChanges(tuple(segments), gaps)
+    return changes_by_id
 
 
 def _list_valid_entries(catalog: Catalog) -> list[CatalogEntry]:

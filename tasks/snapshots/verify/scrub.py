@@ -11,7 +11,7 @@ from functools import partial
 
 from tasks.errors import ManifestError, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
 from tasks.output.progress import ProgressMeter
-from tasks.output.units import format_time, plural
+from tasks.output.units import describe_revisions, format_time, plural
 from tasks.parallel import ContextThreadPool
 from tasks.snapshots.catalog.damage import list_damage_records, list_unrepaired_records
 from tasks.snapshots.catalog.listing import PARALLEL_STORE_READS
@@ -29,6 +29,9 @@ from tasks.snapshots.download.fetch import VerifyingSnapshotReader
 from tasks.snapshots.format.signing import SigningKey, format_public_key
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.integrity import VerificationResult
+from tasks.snapshots.verify.rotation import AssignedChanges
+
+_MAX_LISTED_GAPS = 3
 
 #: What is wrong with a snapshot's bundle and changes, by the kind of sidecar that records it.
 DamagedParts = Mapping[SidecarKind, str]
@@ -51,17 +54,22 @@ def compare_snapshot_copy(entry: CatalogEntry, store: SnapshotStore) -> Verifica
     return VerificationResult(entry.id, entry.store, "stored", damage, remedy, None, time.monotonic() - started)
 
 
-def find_damaged_parts(entry: CatalogEntry, segments: Sequence[ChangeSegment], store: SnapshotStore) -> DamagedParts:
-    """Read a snapshot's bundle and these stored changes, and return what is wrong with them.
+def find_damaged_parts(entry: CatalogEntry, changes: AssignedChanges, store: SnapshotStore) -> DamagedParts:
+    """Read a snapshot's bundle and its stored changes, and return what is wrong with them.
 
     Raises:
         StoreUnavailable: The store does not respond.
     """
     reasons: DamagedParts = {
         "damaged-bundle": describe_bundle_damage(entry, store),
-        "damaged-changes": _describe_damage_of_changes(segments, store),
+        "damaged-changes": _describe_damage_of_changes(changes.segments, store) or _describe_gaps(changes.gaps),
     }
     return {kind: reason for kind, reason in reasons.items() if reason}
+
+
+def _describe_gaps(gaps: Sequence[tuple[int, int]]) -> str:
+    ranges = ", ".join(describe_revisions(first, last) for first, last in gaps[:_MAX_LISTED_GAPS])
+    return f"files with changes are missing or damaged: {ranges}" if gaps else ""
 
 
 def _describe_damage_of_changes(segments: Sequence[ChangeSegment], store: SnapshotStore) -> str:
@@ -80,7 +88,7 @@ def _describe_damage_of_changes(segments: Sequence[ChangeSegment], store: Snapsh
 def _describe_segment_damage(segment: ChangeSegment, store: SnapshotStore) -> str:
     try:
         read_signed_segment_bytes(segment, store)
-    except StoreMissing:  # it was merged, or has expired, since the listing
+    except StoreMissing:  # it was packed, or has expired, since the listing
         return ""
     except StoreUnavailable:
         raise

@@ -23,7 +23,7 @@ import yaml
 
 from tasks.config.release import RELEASES_VARIABLE
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
-from tasks.snapshots.catalog.segments import list_segments
+from tasks.snapshots.catalog.segments import parse_segment_listing
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.lab.system import wait_until
@@ -97,7 +97,7 @@ def record_one_change(team: Team) -> None:
 
 
 def has_revision(store: SnapshotStore, revision: int) -> bool:
-    return any(segment.until == revision for segment in list_segments(store, None))
+    return any(segment.until == revision for segment in parse_segment_listing(store.name, store.list("changes/"), None))
 
 
 @pytest.fixture(scope="module")

@@ -108,8 +108,9 @@ class RealStore:
 
 def _list_removed_keys(repository: SnapshotRepository) -> frozenset[str]:
     (catalog,) = repository.catalogs
-    review = review_retention(repository.stores[catalog.store], catalog, KEEP_ONLY_THE_LAST, datetime.now(UTC))
-    plan = plan_prune(catalog.cluster, [review], repository.cluster.snapshots.continuous)
+    store, changes = repository.stores[catalog.store], repository.cluster.snapshots.continuous
+    review = review_retention(store, catalog, KEEP_ONLY_THE_LAST, datetime.now(UTC), changes=changes)
+    plan = plan_prune(catalog.cluster, [review])
     actions = [step.action for step in plan.steps if isinstance(step.action, RemoveStoreObjects)]
     return frozenset(key for action in actions for key in action.keys)
 
@@ -281,5 +282,7 @@ def test_the_operator_ends_all_warnings_without_deleting_anything(store: RealSto
     for snapshot in run("list", "--pinned", program=SNAPSHOTS)["snapshots"]:
         run("unpin", snapshot["id"], program=SNAPSHOTS)
 
-    assert store.read().problems == frozenset()
+    reading = store.read()
+    assert reading.problems == frozenset()
+    assert NAMED not in (reading.restored_revision, reading.recovered_bundle)
     assert added_keys <= set(tampering.list_object_keys(store.folder))

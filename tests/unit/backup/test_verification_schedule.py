@@ -160,14 +160,15 @@ def test_accepted_damage_is_reported_again_if_it_returns_after_a_repair(machine:
 
 @pytest.mark.parametrize("ending", ["repair", "acceptance"])
 @pytest.mark.parametrize(
-    ("part", "fault"), [*(("bundle", fault) for fault in OBJECT_FAULTS), ("changes", "changed"), ("changes", "emptied")]
+    ("part", "fault"), [(part, fault) for part in ("bundle", "changes") for fault in OBJECT_FAULTS]
 )
 def test_a_damaged_part_is_recorded_once_and_leaves_the_snapshot_valid(
     machine: BackupMachine, part: str, fault: str, ending: str
 ) -> None:
     manifest = machine.add_backup(5)
     starts = range(1000, 1050, 10)
-    add_segments(machine.local, *(make_changes(start, start + 10, machine.now - 4 * HOUR) for start in starts))
+    times = {start: machine.now - 6 * HOUR + timedelta(minutes=number) for number, start in enumerate(starts)}
+    add_segments(machine.local, *(make_changes(start, start + 10, began) for start, began in times.items()))
     segment_key = read_store_catalog(machine.local).segments[2].key
     path = machine.get_path(recovery_bundle_key(manifest.id) if part == "bundle" else segment_key)
     content = path.read_bytes()
@@ -201,7 +202,7 @@ def test_each_segment_is_read_with_exactly_one_valid_snapshot(machine: BackupMac
     ages = {1000: 9, 1010: 7, 1020: 5, 1030: 3}
     add_segments(machine.local, *(make_changes(at, at + 10, machine.now - age * HOUR) for at, age in ages.items()))
     segments_by_id = assign_segments(read_store_catalog(machine.local))
-    revisions = {name: [segment.after for segment in segments] for name, segments in segments_by_id.items()}
+    revisions = {name: [segment.after for segment in changes.segments] for name, changes in segments_by_id.items()}
     assert revisions == {first.id: [1000, 1010, 1020], last.id: [1030]}
 
 
