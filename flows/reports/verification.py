@@ -111,7 +111,7 @@ class VerificationReport(Report):
         yield Notes(store_errors, label="FAILED", tone="error")
         if self.verification.queue.lacks_newest_key:
             newest = self.verification.queue.undecryptable[0].manifest
-            problem = f"no available key decrypts the newest snapshot, {newest.id}"
+            problem = f"no available key decrypts snapshot {newest.id}"
             yield Notes([f"{problem}: {missing_age_key_remedy(newest.recipients)}"], label="FAILED", tone="error")
         elif self.locked:
             note = f"no available key decrypts {_count_copies(self.locked)}, so only their checksums are compared"

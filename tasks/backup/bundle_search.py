@@ -16,7 +16,6 @@ from tasks.output.progress import emit
 from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.find import find_named_snapshot, no_snapshot_error
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.newer_data import estimate_object_time
 from tasks.snapshots.catalog.recovery_bundle import (
     MAX_BUNDLE_BYTES,
     RecoveryBundle,
@@ -113,7 +112,7 @@ def _list_snapshot_traces(catalog: Catalog, newest: CatalogEntry) -> dict[str, s
     """Return each id of which a store has any trace, with the reason if its snapshot turns out to be unusable."""
 
     def may_be_newer(snapshot_id: str, stored_at: datetime) -> bool:
-        time = estimate_object_time(parse_snapshot_id_time(snapshot_id).timestamp(), stored_at.timestamp())
+        time = catalog.estimate_object_time(parse_snapshot_id_time(snapshot_id).timestamp(), stored_at.timestamp())
         return time >= int(newest.manifest.started)
 
     reasons = dict[str, str | Message]()

@@ -482,7 +482,10 @@ def pack_changes(cluster: Cluster) -> str:
             if result.packed:
                 emit("info", f"{catalog.store}: {plural(result.packed, 'change file')} packed")
             if result.problems:
-                emit("warning", Message(f"{catalog.store}: some stored changes can't be used: ", result.problems[0]))
+                emit(
+                    "warning",
+                    Message(f"{catalog.store}: some stored changes can't be read or packed: ", result.problems[0]),
+                )
             if result.damaged:
                 damage = f"changes in {catalog.store} are damaged"
     return damage

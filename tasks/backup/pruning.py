@@ -32,6 +32,7 @@ from tasks.plans.model import Plan
 from tasks.plans.render import publish_plan
 from tasks.run import task
 from tasks.snapshots.catalog.listing import read_catalog
+from tasks.snapshots.catalog.missing_keys import note_missing_keys
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.snapshots.stores.base import SnapshotStore
@@ -91,6 +92,7 @@ def review_stores(
     catalogs, errors = collect_results(
         {name: _read_catalog.submit(store, cluster.name, trusted_keys) for name, store in stores.items()}
     )
+    catalogs = {catalog.store: catalog for catalog in note_missing_keys(list(catalogs.values()), cluster.snapshots)}
     ids_to_remove = _select_named_copies(catalogs, named_ids)
     reviews_by_store, review_errors = collect_results(
         {

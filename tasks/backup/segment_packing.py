@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from itertools import groupby
 
-from tasks.errors import ManifestError, SnapshotDamaged, StoreCorrupt
+from tasks.errors import SnapshotDamaged, SnapshotError, StoreError, StoreMissing
 from tasks.messages import Message
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
@@ -28,7 +30,7 @@ MAX_PACK_REVISIONS = 10_000
 
 @dataclass(frozen=True)
 class PackingResult:
-    """How many segments of a store were packed, and why others can't be used."""
+    """How many segments of a store were packed, and why others could not be read or packed."""
 
     packed: int = 0
     problems: tuple[str | Message, ...] = ()
@@ -40,32 +42,44 @@ def pack_and_verify_segments(
 ) -> PackingResult:
     """Pack the segments of past hours, and verify those of them that are needed to restore the newest state.
 
-    Segments are removed after their pack was read back. A damaged one stays where it is.
+    Segments are removed after their pack was read back. What fails for one hour does not affect the others.
 
     Args:
-        deadline: By the monotonic clock; the next run packs the hours that were not started by then.
+        deadline: By the monotonic clock; the next run packs the older hours that were not started by then.
 
     Raises:
-        StoreError, SnapshotDamaged: The store failed. Nothing is lost: segments may overlap.
+        StoreError: The store does not respond. Nothing is lost: segments may overlap.
     """
     needed, current_hour = _list_segments_after_newest_snapshot(catalog), now.timestamp() // 3600
-    packed_count, problems = 0, dict[ChangeSegment, str | Message]()
-    for parts in _group_by_hour(catalog.segments, current_hour):
+    packed_count, read_problems, write_problems = 0, dict[ChangeSegment, str | Message](), list[str | Message]()
+    for parts in sorted(_group_by_hour(catalog.segments, current_hour), key=lambda parts: -parts[0].began):
         if time.monotonic() > deadline:
             break
         if len(parts) == 1 and parts[0] not in needed:
             continue
         contents = dict[ChangeSegment, bytes]()
         for part in parts:
-            try:
+            # One that is missing was packed by another run, or has expired.
+            with _note_problem(partial(read_problems.setdefault, part)), suppress(StoreMissing):
                 contents[part] = read_signed_segment_bytes(part, store)
-            except (ManifestError, StoreCorrupt) as error:
-                problems[part] = Message(f"{part.key}: ", error.message)
         for intact_parts in _group_by_hour(contents, current_hour):
             if len(intact_parts) > 1:
-                _replace_with_pack(store, {part: contents[part] for part in intact_parts}, key)
-                packed_count += len(intact_parts)
-    return PackingResult(packed_count, tuple(problems.values()), damaged=not needed.isdisjoint(problems))
+                with _note_problem(write_problems.append):
+                    _replace_with_pack(store, {part: contents[part] for part in intact_parts}, key)
+                    packed_count += len(intact_parts)
+    problems = (*(Message(f"{part.key}: ", problem) for part, problem in read_problems.items()), *write_problems)
+    return PackingResult(packed_count, problems, damaged=not needed.isdisjoint(read_problems))
+
+
+@contextmanager
+def _note_problem(note: Callable[[str | Message], object]) -> Iterator[None]:
+    """Pass on the message of an error about one object, instead of raising it."""
+    try:
+        yield
+    except (SnapshotError, StoreError) as error:
+        if isinstance(error, StoreError) and error.transient:
+            raise
+        note(error.message)
 
 
 def _list_segments_after_newest_snapshot(catalog: Catalog) -> set[ChangeSegment]:

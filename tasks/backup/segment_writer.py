@@ -242,6 +242,8 @@ def find_resume_point(
             if (entry.id == snapshot_id if snapshot_id else not is_future_dated(entry.taken_at, now))
         }
         snapshot_points += usable.values()
+        if not catalog.has_all_segments:  # the last one that is listed is not the newest
+            continue
         segments = (*catalog.segments, *(segment for segment in backlog if segment.store == catalog.store))
         for last, entries in () if snapshot_id else find_restorable_chains(replace(catalog, segments=segments)):
             if any(entry.id in usable for entry in entries):

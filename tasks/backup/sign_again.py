@@ -17,7 +17,7 @@ from hashlib import sha256
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, StoreMissing
 from tasks.messages import Command, Message
-from tasks.output.progress import report_if_slow
+from tasks.output.progress import emit, report_if_slow
 from tasks.output.units import format_time, plural
 from tasks.parallel import ContextThreadPool
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
@@ -100,11 +100,18 @@ def find_signed_objects(store: SnapshotStore, public_key: str) -> list[SignedObj
     """Return all objects of a store that a key has signed, of whatever kind.
 
     Raises:
-        StoreError: The store failed, or an object can't be read.
+        StoreError: The store failed.
     """
 
     def verify(info: ObjectInfo) -> SignedObject | None:
-        data = _read_if_present(store, info.key)
+        try:
+            data = _read_if_present(store, info.key)
+        except StoreError as error:
+            if error.transient:
+                raise
+            # Otherwise, one such object would be enough to keep a key from being removed.
+            emit("warning", Message(f"{info.key} can't be read, and keeps its signature: ", error.message))
+            return None
         if data is None or not is_signed_by(info.key, data, public_key):
             return None
         return SignedObject(info.key, sha256(data).hexdigest(), info.modified)

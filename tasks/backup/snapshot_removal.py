@@ -316,6 +316,10 @@ def _find_old_orphans(store: SnapshotStore, catalog: Catalog, now: datetime) -> 
     if not catalog.entries or catalog.deleted or catalog.missing:
         return old_orphans
     for snapshot_id, entries in catalog.orphans.items():
+        names = [entry.key.removeprefix(sidecar_key_prefix(snapshot_id)) for entry in entries]
+        pin_count, unpin_count = (sum(name.startswith(kind) for name in names) for kind in ("pin-", "unpin-"))
+        if pin_count > unpin_count:  # retention has not removed its manifest
+            continue
         if max(entry.modified for entry in entries) >= now - MAX_CAPTURE_DURATION:
             continue
         heads = [store.head(entry.key) for entry in entries]

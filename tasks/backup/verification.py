@@ -17,8 +17,10 @@ from tasks.output.events import publish_event
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size, plural
 from tasks.run import task
+from tasks.snapshots.catalog.damage import list_unrepaired_records
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
+from tasks.snapshots.catalog.sidecars import SidecarKind, make_damage_sidecar, write_sidecar
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.format.signing import SigningKey, load_trusted_public_keys
@@ -44,7 +46,7 @@ class CopyVerification:
 
     Args:
         result: For its snapshot; None if that was not read.
-        damaged_parts: What is wrong with its bundle and its changes; they are read only if the snapshot is intact.
+        damaged_parts: What is wrong with its bundle and its changes, or that the store does not return its snapshot.
         error: Why it could not be read; None if it could, or if it was removed.
     """
 
@@ -75,8 +77,14 @@ class CopyVerification:
         return bool(self.damage or self.error)
 
     @property
+    def new_damage_kinds(self) -> list[SidecarKind]:
+        """The kinds in ``damaged_parts`` that no earlier run has recorded."""
+        known_kinds = {record.kind for record in list_unrepaired_records(self.entry)}
+        return [kind for kind in self.damaged_parts if kind not in known_kinds]
+
+    @property
     def is_unusable(self) -> bool:
-        """Whether the snapshot itself is damaged, or could not be read."""
+        """Whether the snapshot itself is damaged, or this machine has failed; the operator can't accept that."""
         return self.has_failed and not self.damaged_parts
 
     @property
@@ -154,7 +162,7 @@ def verify_copies(
 ) -> VerificationRun:
     """Verify the chosen copies one after the other, and record each result.
 
-    After a copy has failed, all others in its store are read too. A store that fails is skipped afterwards.
+    After new damage was found, all others in its store are read too. A store that fails is skipped afterwards.
 
     Args:
         deadline: By the monotonic clock; no further copy is started after it.
@@ -183,7 +191,7 @@ def verify_copies(
                 emit("failed", error.message, host=entry.store)
                 continue
             emit("failed" if copy.has_failed else "done", copy.summary, host=entry.store)
-        if copy.has_failed:
+        if copy.new_damage_kinds or (copy.result and copy.result.damage):
             waiting += [other for other in queue.reserve if other.store == entry.store]
             queue = queue.with_reserve_of(entry.store)
     return VerificationRun(queue, tuple(copies), store_errors, time.monotonic() - started)
@@ -199,7 +207,8 @@ def _read_copy(
             return CopyVerification(entry)
         if isinstance(error, StoreError) and error.transient:  # otherwise, other copies may be readable
             raise
-        return CopyVerification(entry, error=error)
+        is_unreadable = isinstance(error, StoreError)  # as after a bad sector; other errors are this machine's
+        return CopyVerification(entry, None, {"unreadable": str(error.message)} if is_unreadable else {}, error)
     damaged_parts = {} if result.damage else find_damaged_parts(entry, changes, store)
     if damaged_parts and _is_removed(entry, store):
         return CopyVerification(entry)
@@ -212,10 +221,13 @@ def _is_removed(entry: CatalogEntry, store: SnapshotStore) -> bool:
 
 
 def _record_result(copy: CopyVerification, store: SnapshotStore, signing_key: SigningKey, *, has_key: bool) -> None:
-    if copy.result is None:
-        return
     now = datetime.now(UTC)
-    if copy.result.damage:
+    if copy.result is None:
+        for kind in copy.new_damage_kinds:
+            write_sidecar(
+                store, make_damage_sidecar(kind, copy.entry.manifest, now, copy.damaged_parts[kind]), signing_key
+            )
+    elif copy.result.damage:
         record_verification(copy.entry, store, copy.result, signing_key, now)
     else:
         record_intact_snapshot(copy.entry, store, copy.result, copy.damaged_parts, signing_key, now, has_key=has_key)

@@ -31,7 +31,7 @@ from tasks.copies.inventory import Inventory
 from tasks.copies.retention_rules import RetentionCandidate, decide_retention
 from tasks.copies.stored_copies import list_stored_copies
 from tasks.snapshots.catalog.model import Catalog, IgnoredManifest
-from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids
+from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
 from tasks.snapshots.catalog.sidecars import sidecar_key_prefix
 from tasks.snapshots.format.manifest import parse_snapshot_id_time
 
@@ -80,7 +80,7 @@ def may_expire_changes(catalog: Catalog, other_catalogs: Sequence[Catalog], now:
 
 def list_retention_candidates(catalog: Catalog) -> list[RetentionCandidate]:
     """Return the snapshots of a store, also those whose manifests are ignored, without comparing them."""
-    base_ids = find_base_snapshot_ids(catalog)
+    base_ids = find_possible_base_snapshot_ids(catalog)
     candidates = [
         RetentionCandidate(
             entry.id,

@@ -44,6 +44,11 @@ def list_unrepaired_records(entry: CatalogEntry) -> list[Sidecar]:
     return [record for record in list_damage_records(entry) if record.id not in repaired_ids]
 
 
+def is_unreadable(entry: CatalogEntry) -> bool:
+    """Whether the store has refused to return the snapshot when it was last asked for it."""
+    return any(record.kind == "unreadable" for record in list_unrepaired_records(entry))
+
+
 def list_damage_records(entry: CatalogEntry) -> list[Sidecar]:
     """Return all records of damage to a snapshot's bundle and changes, also of damage that was repaired."""
     return [record for record in list_valid_records(entry.sidecars) if record.kind in DAMAGE_KINDS]
@@ -52,8 +57,8 @@ def list_damage_records(entry: CatalogEntry) -> list[Sidecar]:
 def list_warning_ids(entry: CatalogEntry) -> list[str]:
     """Return what an unpin has to end to accept a copy's damage, and that its key is missing."""
     warning_ids = [damage.id for damage in list_unaccepted_damage(entry)]
-    # Whoever only removes a pin must not end the warning about all backups with that key.
-    if entry.is_key_missing and not entry.pinned and not is_accepted(entry, MISSING_KEY_ID):
+    # Whoever only removes a pin, or accepts damage, must not end the warning about all backups with that key.
+    if entry.is_key_missing and not entry.pinned and not warning_ids and not is_accepted(entry, MISSING_KEY_ID):
         warning_ids.append(MISSING_KEY_ID)
     return warning_ids
 

@@ -32,6 +32,7 @@ from tasks.snapshots.format.manifest import (
     Manifest,
     check_name_unambiguous,
     is_name_of_snapshot,
+    parse_snapshot_id_time,
     shorten_snapshot_id,
 )
 
@@ -355,6 +356,15 @@ def _find_before(catalogs: Sequence[Catalog], until: datetime) -> CatalogEntry:
         raise no_snapshot_error(catalogs, f" that was complete before {until:%Y-%m-%d %H:%M:%S} UTC", regular)
     newest = max(candidates, key=_time_sort_key)
     check_nothing_newer_deleted(catalogs, newest, until)
+    usable_ids = {entry.id for entry in _all_entries(catalogs)}
+    for ignored in (manifest for catalog in catalogs for manifest in catalog.unaccepted_manifests):
+        if ignored.id not in usable_ids and newest.taken_at < parse_snapshot_id_time(ignored.id) < until:
+            raise Refused(
+                Message(f"{ignored.id} in {ignored.store} is nearer to that time, but can't be used: ", ignored.reason),
+                remedy=Message(
+                    ignored.remedy or "find out who wrote it", f"; to use the one before it, give {newest.id}"
+                ),
+            )
     return _best_copy([entry for entry in candidates if entry.id == newest.id])
 
 

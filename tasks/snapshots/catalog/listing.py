@@ -27,6 +27,7 @@ from tasks.snapshots.catalog.sidecars import (
     StoredSidecar,
     derive_verification_status,
     describe_unreadable_sidecar,
+    list_valid_records,
     match_sidecar_to_manifest,
     read_sidecar,
 )
@@ -201,30 +202,23 @@ def _read_snapshots(store: SnapshotStore | VersionHistory, cluster_name: str, tr
     ]
     if read_errors and len(read_errors) == len(manifests):
         raise read_errors[0]
-    # Of ignored manifests, nothing more is read.
+    # Next to an ignored manifest, only an unpin is read, with which the operator may have accepted it.
     valid_ids = {_snapshot_id_of(key) for key, parsed in manifests.items() if isinstance(parsed, Manifest)}
     sidecar_objects = [
         info
-        for snapshot_id in valid_ids
+        for snapshot_id in map(_snapshot_id_of, manifests)
         for info in objects_by_id.get(snapshot_id, ())
-        if info.key.startswith("marks/")
+        if info.key.startswith("marks/" if snapshot_id in valid_ids else f"marks/{snapshot_id}/unpin-")
     ]
     sidecars = _read_small_objects(store, sidecar_objects, lambda key, data: read_sidecar(key, data, trusted))
+    records = list_valid_records(sidecar for sidecar in sidecars.values() if isinstance(sidecar, StoredSidecar))
+    accepted_keys = {ended for record in records if record.kind == "unpin" for ended in record.ends}
     entries, ignored = list[CatalogEntry](), list[IgnoredManifest]()
     for manifest_object in listed:
         snapshot_id, parsed = _snapshot_id_of(manifest_object.key), manifests.get(manifest_object.key)
         own_sidecars = {
             info.key: sidecars[info.key] for info in objects_by_id.get(snapshot_id, ()) if info.key in sidecars
         }
-        # An unreadable sidecar may be that of a failed verification.
-        parsed = next(
-            (
-                sidecar
-                for sidecar in own_sidecars.values()
-                if isinstance(sidecar, _UnusableObject) and sidecar.read_error
-            ),
-            parsed,
-        )
         if isinstance(parsed, Manifest):
             entries.append(_make_entry(store.name, parsed, objects_by_id.get(snapshot_id, ()), own_sidecars))
         elif parsed:  # otherwise it was removed after the listing
@@ -238,6 +232,7 @@ def _read_snapshots(store: SnapshotStore | VersionHistory, cluster_name: str, tr
                     parsed.remedy,
                     manifest_object.bytes,
                     manifest_object.modified,
+                    is_accepted=manifest_object.key in accepted_keys,
                 )
             )
     entries.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)

@@ -1,14 +1,16 @@
 """Backups that are encrypted only for age keys which we may no longer have. Their manifests show that (rule 76).
 
 A key is *retired* if the cluster file no longer lists it as a recipient. A machine with the identity knows whether it
-still has that key. A machine without one knows only whether another machine was seen to have it since it was retired.
+still has that key. A machine without one knows only whether another machine was seen to have it since the recipients
+changed. The same evidence is needed for a key that is still listed, but is not in this machine's identity.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 
 from tasks.config.snapshots import SnapshotSettings
 from tasks.errors import InputError
@@ -32,23 +34,38 @@ def note_missing_keys(catalogs: Sequence[Catalog], settings: SnapshotSettings) -
 def _find_missing_recipients(entries: Sequence[CatalogEntry], settings: SnapshotSettings) -> set[Recipients]:
     used_recipients = {entry.manifest.recipients for entry in entries if entry.manifest.recipients}
     retired = _select_without(used_recipients, settings.encryption.recipients)
-    if not retired:
-        return retired
+    newest = max(entries, key=lambda entry: entry.taken_at, default=None)
+    earlier = used_recipients - {newest.manifest.recipients} if newest else set()  # the newest has a check of its own
+    if not retired and not earlier:
+        return set()
+    missing, doubtful = set[Recipients](), retired
     with suppress(InputError):  # the check of the newest backup reports an invalid identity
         if keys := find_decryption_keys(settings):
-            return _select_without(retired, keys.public_keys)
-    return {recipients for recipients in retired if not _was_key_seen_since_retirement(recipients, entries)}
+            missing, doubtful = _select_without(retired, keys.public_keys), _select_without(earlier, keys.public_keys)
+    return missing | {recipients for recipients in doubtful if not _was_key_seen_since_change(recipients, entries)}
 
 
 def _select_without(all_recipients: Collection[Recipients], public_keys: Collection[str]) -> set[Recipients]:
     return {recipients for recipients in all_recipients if set(recipients).isdisjoint(public_keys)}
 
 
-def _was_key_seen_since_retirement(recipients: Recipients, entries: Sequence[CatalogEntry]) -> bool:
-    """Whether a machine with one of these keys has verified a snapshot since the first backup for other keys."""
+def _was_key_seen_since_change(recipients: Recipients, entries: Sequence[CatalogEntry]) -> bool:
     own_entries = [entry for entry in entries if entry.manifest.recipients == recipients]
-    last_used_at = max(entry.manifest.started for entry in own_entries)
-    later_times = (entry.manifest.started for entry in entries if entry.manifest.started > last_used_at)
-    retired_at = min(later_times, default=last_used_at)
-    records = (record for entry in own_entries for record in entry.passed_verifications)
-    return any(record.at > retired_at and (record.has_key or record.is_opening) for record in records)
+    changed_at = find_times_of_key_changes(entries).get(recipients)
+    if changed_at is None:  # no backup was taken since
+        changed_at = max(entry.manifest.started for entry in own_entries)
+    return any(was_key_seen_since(entry, changed_at) for entry in own_entries)
+
+
+def find_times_of_key_changes(entries: Iterable[CatalogEntry]) -> dict[Recipients, float]:
+    """Return, for the recipients of earlier backups, the Unix time of the first backup after their last one."""
+    manifests = sorted((entry.manifest for entry in entries), key=lambda manifest: manifest.started)
+    times = {earlier.recipients: later.started for earlier, later in pairwise(manifests) if earlier.recipients}
+    if manifests:
+        times.pop(manifests[-1].recipients, None)
+    return times
+
+
+def was_key_seen_since(entry: CatalogEntry, time: float) -> bool:
+    """Whether a machine that can decrypt a snapshot has verified it after a Unix time."""
+    return any(record.at > time and (record.has_key or record.is_opening) for record in entry.passed_verifications)

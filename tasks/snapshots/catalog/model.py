@@ -172,6 +172,7 @@ class IgnoredManifest:
     remedy: str | Message
     bytes: int
     modified: datetime
+    is_accepted: bool = False  # whether the operator has ended the warning about it
 
 
 @dataclass(frozen=True)
@@ -226,6 +227,25 @@ class Catalog:
         if self.entries or self.ignored:
             return "present"
         return "unknown" if self.version_listing_error else "empty"
+
+    @property
+    def unaccepted_manifests(self) -> list[IgnoredManifest]:
+        """The ignored manifests that have the name of a snapshot, and that the operator is warned of."""
+        return [manifest for manifest in self.ignored if manifest.id and not manifest.is_accepted]
+
+    def estimate_object_time(self, claimed_time: float, stored_at: float) -> float:
+        """Return the Unix time that counts for an unverified object: that in its name, but not later than its upload.
+
+        Otherwise, no backup would end the warning about a name from the future.
+
+        Args:
+            stored_at: By the store's clock, in whole seconds. The newest backup shows whether that clock is behind.
+        """
+        lag, newest = 0.0, self.newest_backup
+        for info in self.objects.get(newest.id, ()) if newest else ():
+            if newest and info.key == newest.manifest.object:
+                lag = max(0.0, newest.manifest.finished - info.modified.timestamp())
+        return min(claimed_time, stored_at + lag + 1)
 
     @property
     def orphans(self) -> dict[str, tuple[ObjectInfo, ...]]:

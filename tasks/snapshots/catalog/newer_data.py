@@ -7,14 +7,14 @@ with the next backup, so nothing has to be deleted for that, which a store with 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Self
 
 from tasks.errors import Refused
 from tasks.messages import Command, Message
 from tasks.output.units import plural
 from tasks.snapshots.catalog.find import lost_snapshots_remedy
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import find_unrestorable_chains
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.snapshots.catalog.segments import ChangeSegment
@@ -23,8 +23,8 @@ from tasks.snapshots.stores.base import MAX_LISTED_OBJECTS
 
 #: Seconds by which the changes in one store may be ahead, since stores are not written or listed at the same moment.
 _OTHER_STORE_LEAD_SECONDS = 120.0
-#: Seconds for which data without a manifest may belong to a backup that is still running.
-_MANIFEST_DELAY_SECONDS = 600.0
+#: For so long, data without a manifest may belong to a backup that is still running.
+_MANIFEST_DELAY = timedelta(minutes=10)
 
 
 class UnusableNewerData(Refused):
@@ -56,40 +56,24 @@ def newer_data_errors(catalogs: Sequence[Catalog], latest: CatalogEntry | None) 
     return errors
 
 
-def _list_newer_ignored_manifests(catalogs: Sequence[Catalog], latest: CatalogEntry | None) -> list[IgnoredManifest]:
-    """Return the unusable manifests that may be of backups after a state, the newest first."""
-    usable_ids = _list_usable_ids(catalogs)
-    manifests = [
-        manifest
-        for catalog in catalogs
-        for manifest in catalog.ignored
-        if manifest.id and manifest.id not in usable_ids
-        if _is_after(parse_snapshot_id_time(manifest.id).timestamp(), manifest.modified.timestamp(), latest)
-    ]
-    return sorted(manifests, key=lambda manifest: manifest.id, reverse=True)
-
-
 def _list_usable_ids(catalogs: Sequence[Catalog]) -> set[str]:
     return {entry.id for catalog in catalogs for entry in catalog.entries}
 
 
-def estimate_object_time(claimed_time: float, stored_at: float) -> float:
-    """Return the Unix time that counts for an unverified object, from those in its name and in the store's listing.
-
-    A name from the future counts from its upload: otherwise, no backup would end a warning about it until then.
-    """
-    is_in_future = claimed_time > datetime.now(UTC).timestamp()
-    return min(claimed_time, stored_at) if is_in_future else claimed_time
+def _is_after(time: float, latest: CatalogEntry | None) -> bool:
+    return latest is None or time > latest.as_of
 
 
-def _is_after(claimed_time: float, stored_at: float, latest: CatalogEntry | None, lead: float = 0.0) -> bool:
-    return latest is None or estimate_object_time(claimed_time, stored_at) > latest.as_of + lead
+def _estimate_snapshot_time(catalog: Catalog, snapshot_id: str, stored_at: datetime) -> float:
+    return catalog.estimate_object_time(parse_snapshot_id_time(snapshot_id).timestamp(), stored_at.timestamp())
 
 
-def _may_have_later_changes(segment: ChangeSegment, latest: CatalogEntry | None, lead: float = 0.0) -> bool:
+def _may_have_later_changes(
+    catalog: Catalog, segment: ChangeSegment, latest: CatalogEntry | None, lead: float = 0.0
+) -> bool:
     if latest and segment.cluster_id == latest.manifest.etcd_cluster_id and segment.until <= latest.revision:
         return False
-    return _is_after(segment.ended, segment.stored_at, latest, lead)
+    return _is_after(catalog.estimate_object_time(segment.ended, segment.stored_at or segment.ended) - lead, latest)
 
 
 def _name_state(latest: CatalogEntry | None) -> str:
@@ -99,12 +83,17 @@ def _name_state(latest: CatalogEntry | None) -> str:
 def _describe_ignored_manifests(
     catalog: Catalog, catalogs: Sequence[Catalog], latest: CatalogEntry | None
 ) -> Iterator[UnusableNewerData]:
+    usable_ids = _list_usable_ids(catalogs)
     manifests = [
-        manifest for manifest in _list_newer_ignored_manifests(catalogs, latest) if manifest.store == catalog.store
+        manifest
+        for manifest in catalog.ignored
+        if manifest.id
+        and manifest.id not in usable_ids
+        and _is_after(_estimate_snapshot_time(catalog, manifest.id, manifest.modified), latest)
     ]
     if not manifests:
         return
-    newest = manifests[0]
+    newest = max(manifests, key=lambda manifest: manifest.id)
     text = f"{newest.id} in {catalog.store} is newer than {_name_state(latest)}, but can't be used: "
     if len(manifests) > 1:
         text = (
@@ -119,21 +108,17 @@ def _describe_missing_manifests(
 ) -> Iterator[UnusableNewerData]:
     """A machine remembers the newest snapshot. On any machine, the other objects of a snapshot are a trace of it."""
     usable_ids, lost = _list_usable_ids(catalogs), catalog.missing
-    if (
-        lost
-        and lost.id not in usable_ids
-        and parse_snapshot_id_time(lost.id).timestamp() > (latest.as_of if latest else 0)
-    ):
+    if lost and lost.id not in usable_ids and _is_after(parse_snapshot_id_time(lost.id).timestamp(), latest):
         yield UnusableNewerData(
             f"{lost.id} is newer than {_name_state(latest)}, but is missing; it was in {lost.where}",
             remedy=lost_snapshots_remedy(catalog),
         )
         return
     for snapshot_id, objects in sorted(catalog.orphans.items(), reverse=True):
-        stored_at = min(info.modified for info in objects).timestamp()
+        stored_at = min(info.modified for info in objects)
         has_marks = any(info.key.startswith("marks/") for info in objects)  # they are written after the manifest
-        is_running = not has_marks and abs(datetime.now(UTC).timestamp() - stored_at) < _MANIFEST_DELAY_SECONDS
-        is_newer = _is_after(parse_snapshot_id_time(snapshot_id).timestamp(), stored_at, latest)
+        is_running = not has_marks and abs(datetime.now(UTC) - stored_at) < _MANIFEST_DELAY
+        is_newer = _is_after(_estimate_snapshot_time(catalog, snapshot_id, stored_at), latest)
         if is_newer and not is_running and snapshot_id not in usable_ids:
             yield UnusableNewerData(
                 f"{snapshot_id} in {catalog.store} is newer than {_name_state(latest)}, but has no manifest",
@@ -145,7 +130,9 @@ def _describe_missing_manifests(
 def _describe_ignored_segments(
     catalog: Catalog, _catalogs: Sequence[Catalog], latest: CatalogEntry | None
 ) -> Iterator[UnusableNewerData]:
-    later = [ignored for ignored in catalog.ignored_segments if _may_have_later_changes(ignored.segment, latest)]
+    later = [
+        ignored for ignored in catalog.ignored_segments if _may_have_later_changes(catalog, ignored.segment, latest)
+    ]
     if later:
         newest = max(later, key=lambda ignored: ignored.segment.ended)
         until = RecoveryTarget(time=newest.segment.ended)
@@ -164,7 +151,9 @@ def _describe_unrestorable_changes(
         return
     lead = 0.0 if latest and latest.store == catalog.store else _OTHER_STORE_LEAD_SECONDS
     later = [
-        chain.last for chain in find_unrestorable_chains(catalog) if _may_have_later_changes(chain.last, latest, lead)
+        chain.last
+        for chain in find_unrestorable_chains(catalog)
+        if _may_have_later_changes(catalog, chain.last, latest, lead)
     ]
     if later:
         until = RecoveryTarget(time=max(segment.ended for segment in later))

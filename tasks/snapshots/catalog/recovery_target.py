@@ -217,13 +217,21 @@ def find_base_snapshot_ids(catalog: Catalog) -> set[str]:
 
     One would be enough, but then old changes could only be removed together with all newer ones.
     """
-    followed_entries = [entries for _, entries in find_restorable_chains(catalog)]
-    if not catalog.has_all_segments or any(ignored.is_unread for ignored in catalog.ignored_segments):
-        # The unknown changes may follow any snapshot.
-        followed_entries.append([entry for entry in reversed(catalog.entries) if entry.is_selectable])
+    return _select_first_of_each_day(entries for _, entries in find_restorable_chains(catalog))
+
+
+def find_possible_base_snapshot_ids(catalog: Catalog) -> set[str]:
+    """Like :func:`find_base_snapshot_ids`; but changes that could not be listed or read may follow any snapshot."""
+    base_ids = find_base_snapshot_ids(catalog)
+    if catalog.has_all_segments and not any(ignored.is_unread for ignored in catalog.ignored_segments):
+        return base_ids
+    return base_ids | _select_first_of_each_day([[entry for entry in reversed(catalog.entries) if entry.is_selectable]])
+
+
+def _select_first_of_each_day(sequences: Iterable[Sequence[CatalogEntry]]) -> set[str]:
     return {
         min(same_day, key=_may_be_damaged).id
-        for entries in followed_entries
+        for entries in sequences
         for _, same_day in groupby(entries, lambda entry: entry.taken_at.date())
     }
 

@@ -20,6 +20,7 @@ from tasks.snapshots.catalog.listing import read_catalog
 from tasks.snapshots.catalog.missing_keys import note_missing_keys
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.snapshots.catalog.segment_chains import SegmentIndex
 from tasks.snapshots.format.signing import (
     load_signing_key,
     load_trusted_public_keys,
@@ -91,9 +92,19 @@ class SnapshotRepository:
         entries = [entry for catalog in self.catalogs for entry in catalog.entries]
         if not uuid or not any(entry.is_regular_backup and entry.manifest.cluster_uuid == uuid for entry in entries):
             return self
-        return replace(
-            self, catalogs=tuple(catalog.without_snapshots(foreign_ids(catalog)) for catalog in self.catalogs)
-        )
+        manifests = [entry.manifest for entry in entries]
+        foreign_etcd_ids = {
+            manifest.etcd_cluster_id for manifest in manifests if manifest.cluster_uuid not in ("", uuid)
+        }
+        foreign_etcd_ids -= {manifest.etcd_cluster_id for manifest in manifests if manifest.cluster_uuid in ("", uuid)}
+
+        def without_foreign_data(catalog: Catalog) -> Catalog:
+            if foreign_etcd_ids:
+                segments = (segment for segment in catalog.segments if segment.cluster_id not in foreign_etcd_ids)
+                catalog = replace(catalog, segments=SegmentIndex(segments))
+            return catalog.without_snapshots(foreign_ids(catalog))
+
+        return replace(self, catalogs=tuple(map(without_foreign_data, self.catalogs)))
 
     def check_any_store_readable(self) -> None:
         """Check that at least one store could be read.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cached_property
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 from tasks.snapshots.catalog.segments import ChangeSegment, segment_sort_key
 from tasks.snapshots.format.manifest import Manifest
@@ -114,14 +114,6 @@ class SegmentIndex(tuple[ChangeSegment, ...]):
             groups[-1].append(segment)
             reached = max(reached, segment.until)
         return tuple(map(SegmentChain, groups))
-
-    def find_gaps(self) -> dict[ChangeSegment, int]:
-        """Return each segment that follows a gap within its lineage, with the last revision before that gap."""
-        return {
-            later.segments[0]: earlier.last.until
-            for earlier, later in pairwise(self.chains)
-            if earlier.last.lineage == later.last.lineage
-        }
 
 
 def _covers_snapshot(manifest: Manifest, segment: ChangeSegment) -> bool:

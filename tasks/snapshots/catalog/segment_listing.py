@@ -5,7 +5,8 @@ at the millisecond at which the one before it ends. An invented name lies beyond
 either way, there is a place where two neighbours do not fit. So the signatures on both sides of each such place are
 verified, until all runs start and end with a signed segment. For an undisturbed lineage, that takes two reads.
 
-A segment within a run may still be damaged. That changes no decision about the others, and whoever reads it notices it.
+A segment within a run may still be damaged, or have been invented to fill a real gap. Both are noticed when it is read:
+by the recorder when it packs that hour, by verify-snapshots, and by a restore.
 """
 
 from __future__ import annotations

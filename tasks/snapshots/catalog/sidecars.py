@@ -48,10 +48,21 @@ VerificationLevel = Literal["stream", "stored", "opened", "restored"]
 VERIFICATION_LEVELS: tuple[VerificationLevel, ...] = ("stream", "stored", "opened", "restored")
 
 SidecarKind = Literal[
-    "verification", "failed-drill", "damaged-bundle", "damaged-changes", "pin", "unpin", "split", "equal", "continued"
+    "verification",
+    "failed-drill",
+    "unreadable",
+    "damaged-bundle",
+    "damaged-changes",
+    "pin",
+    "unpin",
+    "split",
+    "equal",
+    "continued",
 ]
-#: The kinds that record damage of another part of a backup than its snapshot. Release 0.1.0 ignores them.
-DAMAGE_KINDS: tuple[SidecarKind, ...] = ("damaged-bundle", "damaged-changes")
+#: The kinds that record damage which leaves a snapshot valid. A store may refuse to return it only to one machine, or
+#: only for a while, so an `unreadable` one just does not count as verified. Release 0.1.0 ignores these kinds.
+DAMAGE_KINDS: tuple[SidecarKind, ...] = ("unreadable", "damaged-bundle", "damaged-changes")
+_BAD_NEWS_KINDS: tuple[SidecarKind, ...] = ("failed-drill", "split", *DAMAGE_KINDS)
 #: The kinds that record the result of a comparison with the cluster.
 COMPARISON_KINDS: tuple[SidecarKind, ...] = ("split", "equal", "continued")
 #: The proof in a `split`; see :class:`tasks.copies.data_copy.Difference`.
@@ -225,6 +236,11 @@ def make_unpin_sidecar(manifest: Manifest, now: datetime, ends: Iterable[str], r
     return replace(_make_sidecar("unpin", manifest, now, reason), ends=tuple(ends))
 
 
+def make_acceptance_sidecar(snapshot_id: str, now: datetime, manifest_keys: Iterable[str], reason: str) -> Sidecar:
+    """Create the unpin, next to an ignored manifest, that ends the warning about the manifests with these keys."""
+    return replace(_make_sidecar_for("unpin", snapshot_id, "", now, reason), ends=tuple(manifest_keys))
+
+
 def write_sidecar(store: SnapshotStore, sidecar: Sidecar, key: SigningKey) -> str:
     """Sign a sidecar and store it; return its object key."""
     object_key = sidecar_key(sidecar.snapshot, sidecar.id)
@@ -265,8 +281,10 @@ def read_sidecar(key: str, data: bytes, trusted: str | None) -> StoredSidecar:
         unverified = parse_sidecar(verify_signed_json(key, data, read_claimed_signer(data)))
     except (ManifestError, ValueError, RecursionError):
         return describe_unreadable_sidecar(key, reason)
+    if not _sidecar_id_of(key).startswith(f"{unverified.kind}-"):  # it has taken the place of another kind
+        return describe_unreadable_sidecar(key, reason)
     is_warning = unverified.is_for_lost_keys or unverified.is_for_uncompared_data
-    return StoredSidecar(key, None, reason, is_warning or unverified.kind == "split" or not unverified.ok)
+    return StoredSidecar(key, None, reason, is_warning or unverified.kind in _BAD_NEWS_KINDS or not unverified.ok)
 
 
 def describe_unreadable_sidecar(key: str, reason: str | Message) -> StoredSidecar:
@@ -297,6 +315,9 @@ def derive_verification_status(manifest: Manifest, sidecars: Iterable[StoredSide
         level, verified_at = max(level, sidecar.level, key=VERIFICATION_LEVELS.index), sidecar.at
         if sidecar.level in (failed_level, "opened", "restored"):  # `opened` starts a member as well, as a drill does
             failure = ""
+    repaired_ids = {ended for sidecar in valid_sidecars if sidecar.kind == "verification" for ended in sidecar.ends}
+    if any(sidecar.kind == "unreadable" and sidecar.id not in repaired_ids for sidecar in valid_sidecars):
+        level = min(level, "stored", key=VERIFICATION_LEVELS.index)
     ended_pins = {pin_id for sidecar in valid_sidecars if sidecar.kind == "unpin" for pin_id in sidecar.ends}
     pins = {stored.id for stored in sidecars if stored.id.startswith("pin-") or stored.may_be_bad_news} - ended_pins
     return VerificationStatus(
@@ -325,11 +346,15 @@ def current_user_at_host() -> str:
 
 
 def _make_sidecar(kind: SidecarKind, manifest: Manifest, now: datetime, reason: str) -> Sidecar:
+    return _make_sidecar_for(kind, manifest.id, manifest.object_sha256, now, reason)
+
+
+def _make_sidecar_for(kind: SidecarKind, snapshot_id: str, object_sha256: str, now: datetime, reason: str) -> Sidecar:
     return Sidecar(
         f"{kind}-{new_snapshot_id(now)}",
         kind,
-        manifest.id,
-        manifest.object_sha256,
+        snapshot_id,
+        object_sha256,
         now.timestamp(),
         to_printable_text(current_user_at_host()),
         reason=to_printable_text(reason),

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster
 from tasks.messages import Command, Message
-from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.sidecars import DIFFERENCE_PIN_PREFIX
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.sidecars import DIFFERENCE_PIN_PREFIX, StoredSidecar
 
 
 @dataclass(frozen=True)
@@ -51,10 +51,15 @@ def list_unverified_records(catalogs: Iterable[Catalog]) -> list[UnverifiedRecor
     """Return one for each snapshot that has such a sidecar, unless the operator has ended it; the newest first."""
     records = dict[str, UnverifiedRecord]()
     for entry in (entry for catalog in catalogs for entry in catalog.entries):
-        pins = entry.verification.pins
-        if any(pin.startswith(DIFFERENCE_PIN_PREFIX) for pin in pins):  # which is a warning itself
-            continue
-        for sidecar in entry.sidecars:
-            if sidecar.may_be_bad_news and sidecar.id in pins:
-                records.setdefault(entry.id, UnverifiedRecord(entry.id, entry.store, sidecar.ignored))
+        for sidecar in list_unverified_sidecars(entry):
+            records.setdefault(entry.id, UnverifiedRecord(entry.id, entry.store, sidecar.ignored))
     return sorted(records.values(), key=lambda record: record.snapshot, reverse=True)
+
+
+def list_unverified_sidecars(entry: CatalogEntry) -> list[StoredSidecar]:
+    """Return the sidecars of a copy that the operator is warned of."""
+    pins = entry.verification.pins
+    # A machine whose key is not listed sets a pin with each `split`, and that pin is a warning itself.
+    has_difference_pin = any(pin.startswith(DIFFERENCE_PIN_PREFIX) for pin in pins)
+    sidecars = (sidecar for sidecar in entry.sidecars if sidecar.may_be_bad_news and sidecar.id in pins)
+    return [sidecar for sidecar in sidecars if not (has_difference_pin and sidecar.id.startswith("split-"))]

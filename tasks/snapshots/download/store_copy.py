@@ -27,7 +27,6 @@ from tasks.snapshots.catalog.sidecars import (
     VerificationLevel,
     list_valid_records,
     make_verification_sidecar,
-    sidecar_key,
     write_sidecar,
 )
 from tasks.snapshots.download.fetch import VerifyingSnapshotReader
@@ -103,12 +102,12 @@ def copy_snapshot(
         check_bundle_checksum(bundle, manifest.bundle_sha256)
         target.put(recovery_bundle_key(entry.id), bundle)
     comparison_ids = [record.id for record in list_valid_records(entry.sidecars) if record.kind in COMPARISON_KINDS]
-    for name in (*entry.verification.pins, *comparison_ids):  # before the manifest, or retention could remove it
-        mark_key = sidecar_key(entry.id, name)
-        with suppress(ManifestError):  # one that no trusted key signed stays where it is
-            signed = source.get(mark_key)
-            verify_signed_object(mark_key, signed, trusted)
-            target.put(mark_key, signed)
+    for mark in entry.sidecars:  # before the manifest, or retention could remove it
+        if mark.record and mark.id in (*entry.verification.pins, *comparison_ids):
+            with suppress(ManifestError):  # one that no trusted key signed stays where it is
+                signed = source.get(mark.key)
+                verify_signed_object(mark.key, signed, trusted)
+                target.put(mark.key, signed)
     if not existing:
         with suppress(StoreConflict):  # ids are unique, so another run has stored it in the meantime
             target.put(manifest_key(entry.id), document, only_new=True)

@@ -10,9 +10,9 @@ from tasks.errors import InputError
 from tasks.findings import Finding, FindingLevel
 from tasks.messages import Command, Message
 from tasks.output.units import format_time, plural
-from tasks.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted, list_unaccepted_damage
+from tasks.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted, is_unreadable, list_unaccepted_damage
 from tasks.snapshots.catalog.drills import list_recorded_drills
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
 from tasks.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
 from tasks.snapshots.format.manifest import shorten_snapshot_id
@@ -45,6 +45,7 @@ def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Ite
     yield from decryption_findings(cluster, catalogs)
     yield from _missing_key_findings(cluster, catalogs)
     yield from damage_findings(cluster, catalogs)
+    yield from _ignored_manifest_findings(cluster, catalogs)
     yield from _overdue_findings(cluster, catalogs, datetime.now(UTC))
 
 
@@ -108,6 +109,17 @@ def _report_last_opened(
     return Finding("warning", RESTORE_CHECK, text, None, remedy)
 
 
+def _ignored_manifest_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
+    """Yield, for each store, the backups whose manifests are damaged, or signed by no trusted key."""
+    for catalog in catalogs:
+        if manifests := sorted(catalog.unaccepted_manifests, key=lambda manifest: manifest.id):
+            newest = manifests[-1]
+            text = Message(f"unusable in {catalog.store}: {_name_backups(manifests)}. {newest.id}: ", newest.reason)
+            unpin = Command("snapshots unpin", newest.id, "--store", catalog.store, cluster=cluster)
+            remedy = Message(newest.remedy or "find out who wrote there", "; to do without all of these: ", unpin)
+            yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+
+
 def _missing_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
     """Yield the backups whose age key is missing: one finding for each key."""
     entries = [entry for catalog in catalogs for entry in catalog.entries if entry.is_key_missing]
@@ -117,10 +129,10 @@ def _missing_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iter
         if any(is_accepted(copy, MISSING_KEY_ID) for copy in copies):
             continue
         text = (
-            f"no known age key decrypts {_name_backups(copies)}: {' or '.join(recipients)} is not among "
-            "snapshots.encryption.recipients, and this machine lacks its secret key"
+            f"no known age key decrypts {_name_backups(copies)}: {' or '.join(recipients)} was replaced, and "
+            "no machine was seen to have its secret key since"
         )
-        verify = Command("verify-snapshots", "--snapshot", copies[0].id, cluster=cluster)
+        verify = Command("verify-snapshots", cluster=cluster)
         target = next((copy for copy in copies if not copy.pinned), copies[0])
         remedy = Message(
             f"on the machine that has the age keys, {missing_age_key_remedy(recipients)}, and run ",
@@ -145,7 +157,12 @@ def damage_findings(
         if invalid := [entry for entry in damaged if entry.invalid_reason]:
             remedy = _advise_on_damaged_snapshots(cluster, catalog, catalogs, invalid)
             yield _report_damage(cluster, catalog, invalid, "can't be restored", remedy)
-        if valid := [entry for entry in damaged if not entry.invalid_reason]:
+        if unreadable := [entry for entry in damaged if not entry.invalid_reason and is_unreadable(entry)]:
+            verify = Command("verify-snapshots", "--store", catalog.store, cluster=cluster)
+            acceptance = _advise_acceptance(cluster, unreadable[0])
+            remedy = Message("correct that, and run ", verify.in_backticks, "; ", acceptance)
+            yield _report_damage(cluster, catalog, unreadable, "could not be read", remedy)
+        if valid := [entry for entry in damaged if not entry.invalid_reason and not is_unreadable(entry)]:
             remedy = Message("the snapshots themselves are valid; ", _advise_acceptance(cluster, valid[0]))
             yield _report_damage(cluster, catalog, valid, "can be restored only in part", remedy)
 
@@ -181,9 +198,8 @@ def _advise_on_damaged_snapshots(
 
 
 def _advise_acceptance(cluster: Cluster, copy: CatalogEntry) -> Message:
-    side_effect = ", and its pin" if copy.pinned else ""
     unpin = Command("snapshots unpin", copy.id, "--store", copy.store, cluster=cluster)
-    return Message(f"to end the warning about {copy.id}{side_effect}: ", unpin)
+    return Message(f"to end the warning about {copy.id}: ", unpin)
 
 
 def _overdue_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: datetime) -> Iterator[Finding]:
@@ -195,7 +211,7 @@ def _overdue_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: dateti
             yield Finding(level, RESTORE_CHECK, text, None, Command("verify-snapshots", cluster=cluster))
 
 
-def _name_backups(copies: Sequence[CatalogEntry]) -> str:
+def _name_backups(copies: Sequence[CatalogEntry | IgnoredManifest]) -> str:
     """Their number, with the first and the last id."""
     ids = sorted({copy.id for copy in copies})
     span = f"{ids[0]} to {ids[-1]}" if len(ids) > 1 else ids[0]

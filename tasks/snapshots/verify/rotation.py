@@ -8,24 +8,29 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from itertools import groupby, pairwise
 
 from tasks.snapshots.catalog.backup_age import is_future_dated
-from tasks.snapshots.catalog.damage import list_unrepaired_records
+from tasks.snapshots.catalog.damage import is_unreadable, list_unaccepted_damage, list_unrepaired_records
+from tasks.snapshots.catalog.missing_keys import find_times_of_key_changes, was_key_seen_since
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.segment_chains import SegmentIndex
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.verify.integrity import can_decrypt_snapshot
 
-#: Each copy is read once in this many days. Each run reads a day's share, so that the work is spread evenly.
+#: Each copy is read once in this many days. Each day has its share, so that the work is spread evenly.
 ROTATION_DAYS = 7
 #: A copy that was not read for this many days is reported.
 MAX_UNREAD_DAYS = 30
-#: Limits :func:`_compute_pause` to 255 days.
-_MAX_PAUSE_DOUBLINGS = 8
+#: Limits :func:`_compute_pause` to 15 days, so that a copy is still read before it is reported.
+_MAX_PAUSE_DOUBLINGS = 4
+#: Copies that were read within this time count towards the share of the same day.
+_SAME_DAY = timedelta(hours=20)
 
 
 @dataclass(frozen=True)
@@ -37,7 +42,7 @@ class VerificationQueue:
         to_compare: Those whose bytes are only compared with their manifests.
         reserve: Those that are compared too if another copy in their store fails.
         undecryptable: All that no available key decrypts, the newest first.
-        lacks_newest_key: Whether this machine has keys, but none for the newest snapshot.
+        lacks_newest_key: Whether this machine has keys, but none for the newest snapshot; or none for a named one.
     """
 
     to_open: tuple[CatalogEntry, ...]
@@ -70,12 +75,20 @@ def select_due_copies(catalogs: Sequence[Catalog], keys: DecryptionKeys | None, 
     for entry in valid:
         if not entry.verified and can_decrypt_snapshot(entry.manifest, keys):
             to_open.append(entry)
-        elif _measure_unread_time(entry, now) >= _compute_pause(entry):
+        elif _measure_unread_time(entry, now) >= _compute_pause(entry) or list_unaccepted_damage(entry):
             in_rotation.append(entry)
-    shares = {catalog.store: math.ceil(len(catalog.entries) / ROTATION_DAYS) for catalog in catalogs}
+    shares = {catalog.store: _compute_share(catalog, now) for catalog in catalogs}
+    key_changes = find_times_of_key_changes(valid)
+
+    def lacks_evidence_of_key(entry: CatalogEntry) -> bool:
+        changed_at = key_changes.get(entry.manifest.recipients)
+        return bool(
+            changed_at and can_decrypt_snapshot(entry.manifest, keys) and not was_key_seen_since(entry, changed_at)
+        )
+
     to_compare, reserve = list[CatalogEntry](), list[CatalogEntry]()
     for entry in sorted(in_rotation, key=lambda entry: _find_last_turn(entry, now)):
-        if shares[entry.store] > 0 or _is_due(entry, now):
+        if shares[entry.store] > 0 or _is_due(entry, now) or lacks_evidence_of_key(entry):
             to_compare.append(entry)
             shares[entry.store] -= 1
         else:
@@ -89,14 +102,14 @@ def select_named_copies(entries: Sequence[CatalogEntry], keys: DecryptionKeys | 
     """Select these copies, whenever they were read: each is opened if a key decrypts it."""
     decryptable = tuple(entry for entry in entries if can_decrypt_snapshot(entry.manifest, keys))
     undecryptable = tuple(entry for entry in entries if not can_decrypt_snapshot(entry.manifest, keys))
-    return VerificationQueue(decryptable, undecryptable, undecryptable=undecryptable)
+    return VerificationQueue(decryptable, undecryptable, (), undecryptable, lacks_newest_key=bool(undecryptable))
 
 
 def list_overdue_copies(catalog: Catalog, now: datetime) -> list[CatalogEntry]:
-    """Return the valid copies that should have been read again long ago."""
+    """Return the valid copies that should have been read again long ago, unless it is known why they were not."""
     limit = timedelta(days=MAX_UNREAD_DAYS)
-    entries = _list_valid_entries(catalog)
-    return [entry for entry in entries if _measure_unread_time(entry, now) > limit + _compute_pause(entry)]
+    entries = [entry for entry in _list_valid_entries(catalog) if not is_unreadable(entry)]
+    return [entry for entry in entries if _measure_unread_time(entry, now) > limit]
 
 
 @dataclass(frozen=True)
@@ -104,7 +117,7 @@ class AssignedChanges:
     """The stored changes that are read with one snapshot.
 
     Args:
-        gaps: The first and the last revision of each range that is missing before one of these segments.
+        gaps: The first and the last revision of each range that is missing next to one of these segments.
     """
 
     segments: tuple[ChangeSegment, ...] = ()
@@ -122,17 +135,43 @@ def assign_segments(catalog: Catalog) -> dict[str, AssignedChanges]:
     for segment in catalog.segments if oldest_first else ():
         index = max(0, bisect_right(start_times, segment.ended) - 1)
         segments_by_id[oldest_first[index].id].append(segment)
-    revisions_before_gaps = SegmentIndex(catalog.segments).find_gaps()
-    changes_by_id = {}
-    for snapshot_id, segments in segments_by_id.items():
-        after_gaps = [segment for segment in segments if segment in revisions_before_gaps]
-        gaps = tuple((revisions_before_gaps[segment] + 1, segment.after) for segment in after_gaps)
-        changes_by_id[snapshot_id] = AssignedChanges(tuple(segments), gaps)
-    return changes_by_id
+    gaps_by_segment = _find_gaps(catalog)
+    return {
+        snapshot_id: AssignedChanges(
+            tuple(segments), tuple(gap for segment in segments for gap in gaps_by_segment.get(segment, ()))
+        )
+        for snapshot_id, segments in segments_by_id.items()
+    }
+
+
+def _find_gaps(catalog: Catalog) -> dict[ChangeSegment, list[tuple[int, int]]]:
+    """The missing revisions, by a segment next to them: between two chains of a lineage, and damaged at its ends."""
+    gaps = defaultdict[ChangeSegment, list[tuple[int, int]]](list)
+    damaged = [ignored.segment for ignored in catalog.ignored_segments if not ignored.segment.is_untrusted]
+    for lineage, group in groupby(SegmentIndex(catalog.segments).chains, lambda chain: chain.last.lineage):
+        chains = list(group)
+        for earlier, later in pairwise(chains):
+            gaps[later.segments[0]].append((earlier.last.until + 1, later.segments[0].after))
+        first, last = chains[0].segments[0], chains[-1].last
+        for segment in (segment for segment in damaged if segment.lineage == lineage and segment.after < segment.until):
+            if (segment.until, segment.ended) == (first.after, first.began):
+                gaps[first].append((segment.after + 1, segment.until))
+            if (segment.after, segment.began) == (last.until, last.ended):
+                gaps[last].append((segment.after + 1, segment.until))
+    return gaps
 
 
 def _list_valid_entries(catalog: Catalog) -> list[CatalogEntry]:
     return [entry for entry in catalog.entries if not entry.invalid_reason]
+
+
+def _compute_share(catalog: Catalog, now: datetime) -> int:
+    """How many copies a run compares: what is left of the day's share, but at least one."""
+    since = (now - _SAME_DAY).timestamp()
+    compared_today = [
+        entry for entry in catalog.entries if _find_last_turn(entry, now) > max(since, entry.manifest.started)
+    ]
+    return max(1, math.ceil(len(catalog.entries) / ROTATION_DAYS) - len(compared_today))
 
 
 def _is_due(entry: CatalogEntry, now: datetime) -> bool:
@@ -141,7 +180,8 @@ def _is_due(entry: CatalogEntry, now: datetime) -> bool:
     lacks_bundle = bool(entry.manifest.bundle_sha256) and not entry.bundle
     is_bundle_recorded = any(record.kind == "damaged-bundle" for record in list_unrepaired_records(entry))
     is_late = _measure_unread_time(entry, now) >= timedelta(days=ROTATION_DAYS)
-    return was_never_read or is_late or (lacks_bundle and not is_bundle_recorded)
+    may_be_repaired = bool(list_unaccepted_damage(entry))
+    return was_never_read or is_late or may_be_repaired or (lacks_bundle and not is_bundle_recorded)
 
 
 def _measure_unread_time(entry: CatalogEntry, now: datetime) -> timedelta:
@@ -168,7 +208,7 @@ def _select_latest(times: Iterable[float], now: datetime, default: float) -> flo
 def _compute_pause(entry: CatalogEntry) -> timedelta:
     """How long a copy is left out of the rotation: not at all, unless its store refuses to delete superseded sidecars.
 
-    Every catalog reads all of them. So the pause doubles with each that is left, and a year adds fewer than ten.
+    Every catalog reads all of them. So the pause doubles with each that is left, and a year adds about 25.
     """
     sources = [(record.reader, record.level) for record in entry.passed_verifications if record.reader]
     superseded_count = len(sources) - len(set(sources))

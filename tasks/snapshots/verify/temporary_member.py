@@ -73,10 +73,11 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
             remedy=Message("use another one (", Options("--scratch"), " or TMPDIR)"),
         ) from error
     try:
-        with (scratch_dir / ".lock").open("w") as lock, _remove_if_killed(scratch_dir):
+        with (scratch_dir / ".lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             check_local_disk_space(parent_dir, needed)
-            yield scratch_dir
+            with _remove_if_killed(scratch_dir):
+                yield scratch_dir
     finally:
         shutil.rmtree(scratch_dir, ignore_errors=True)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
@@ -279,8 +280,10 @@ def test_the_operator_ends_all_warnings_without_deleting_anything(store: RealSto
 
     run("snapshot-backup")
     run("restore-drill")
-    for snapshot in run("list", "--pinned", program=SNAPSHOTS)["snapshots"]:
-        run("unpin", snapshot["id"], program=SNAPSHOTS)
+    for finding in run("check-cluster", code=1)["findings"]:
+        for snapshot_id in re.findall(r"snapshots unpin \S+ (\S+)", finding["remedy"] or ""):
+            run("unpin", snapshot_id, program=SNAPSHOTS)
+    assert len(run("list", "--pinned", program=SNAPSHOTS)["snapshots"]) == 1, "the pin for the audit stays"
 
     reading = store.read()
     assert reading.problems == frozenset()

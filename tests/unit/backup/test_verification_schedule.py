@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -225,7 +227,7 @@ def test_one_run_ends_the_warning_about_backups_that_were_not_read_for_long(mach
     assert machine.list_warnings() == []
 
 
-def test_a_store_that_deletes_nothing_gets_fewer_than_ten_records_a_year_and_no_warning(tmp_path: Path) -> None:
+def test_a_store_that_deletes_nothing_gets_about_25_records_a_year_and_no_warning(tmp_path: Path) -> None:
     class LockedStore(DirectoryStore):
         def delete(self, key: str) -> None:
             raise StoreError(f"{key} is locked")
@@ -237,7 +239,7 @@ def test_a_store_that_deletes_nothing_gets_fewer_than_ten_records_a_year_and_no_
         assert list_overdue_copies(catalog, now) == []
         for entry in select_due_copies([catalog], KEYS, now).chosen:
             record_intact_snapshot(entry, store, compare_snapshot_copy(entry, store), {}, KEY, now, has_key=True)
-    assert len(only_snapshot(store).sidecars) == 1 + 9
+    assert 20 < len(only_snapshot(store).sidecars) < 30
 
 
 def test_a_machine_does_not_remove_the_records_of_another_one(tmp_path: Path) -> None:
@@ -284,3 +286,36 @@ def test_a_worker_without_keys_learns_from_another_machine_that_a_replaced_key_e
 def test_the_run_fails_if_the_keys_of_this_machine_do_not_decrypt_the_newest_backup(machine: BackupMachine) -> None:
     machine.add_backup(2, NEW_RECIPIENT)
     assert not machine.verify()["ok"]
+
+
+def test_a_named_backup_that_this_machine_can_not_decrypt_fails_the_run(machine: BackupMachine) -> None:
+    machine.add_backup(2)
+    machine.configure(RECIPIENT, [])
+    assert machine.verify()["ok"]
+    assert not machine.verify("--snapshot", "latest")["ok"]
+
+
+def test_a_dropped_key_is_named_although_it_is_still_among_the_recipients(machine: BackupMachine) -> None:
+    old = machine.add_backup(50)
+    machine.add_backup(2, NEW_RECIPIENT)
+    machine.configure(NEW_RECIPIENT, [str(OTHER_IDENTITY)])
+    machine.file.write_text(machine.file.read_text().replace(NEW_RECIPIENT, f"{NEW_RECIPIENT}\n    - {RECIPIENT}"))
+    (warning,) = machine.list_warnings()
+    assert old.id in warning.text
+
+
+def test_a_snapshot_that_the_store_does_not_return_is_reported_until_it_is_read(machine: BackupMachine) -> None:
+    manifest, real_read = machine.add_backup(5), DirectoryStore.read
+
+    def read_with_bad_sector(store: DirectoryStore, key: str, start: int = 0) -> Iterator[bytes]:
+        if (store.name, key) == ("local", manifest.object):
+            raise StoreError("Input/output error")
+        return real_read(store, key, start)
+
+    with patch.object(DirectoryStore, "read", read_with_bad_sector):
+        assert not machine.verify()["ok"]
+    (warning,) = machine.list_warnings()
+    assert "could not be read" in warning.text
+    assert not only_snapshot(machine.local).verified
+    machine.verify()
+    assert (machine.list_warnings(), only_snapshot(machine.local).verified) == ([], True)

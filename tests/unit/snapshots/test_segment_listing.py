@@ -11,8 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.backup.segment_packing import pack_and_verify_segments
+from tasks.backup.segment_writer import find_resume_point
 from tasks.copies.latest import find_snapshot, list_unusable_newer_data
-from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids
+from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
 from tasks.snapshots.catalog.segment_listing import read_segment_listing
 from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
 from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
@@ -88,8 +89,11 @@ def test_too_many_segments_leave_snapshots_usable_and_are_packed(
 
     catalog = read_store_catalog(store)
     assert find_snapshot([catalog], "latest").id == later_base
-    assert later_base in find_base_snapshot_ids(catalog), "unknown changes may need it"
+    assert later_base in find_possible_base_snapshot_ids(catalog), "unknown changes may need it"
     assert ["its newest ones are unknown" in str(error) for error in list_unusable_newer_data([catalog])] == [True]
+
+    point = find_resume_point([catalog], LINEAGE, NOW + timedelta(days=2))
+    assert (point and point.after) == 25, "not after the last segment that is listed"
 
     pack_and_verify_segments(store, catalog, NOW + timedelta(days=2), KEY)
     assert list_unusable_newer_data([read_store_catalog(store)]) == []

@@ -6,15 +6,18 @@ import json
 import os
 import tracemalloc
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
-from tasks.copies.latest import list_unusable_newer_data
-from tasks.errors import ManifestError, StoreError, StoreMissing
+from tasks.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.errors import ManifestError, Refused, StoreError, StoreMissing
 from tasks.snapshots.catalog.find import lost_snapshots_remedy
 from tasks.snapshots.catalog.segments import encode_segment, parse_segment_listing, read_segment
+from tasks.snapshots.catalog.sidecars import make_failed_drill_sidecar, make_verification_sidecar, write_sidecar
+from tasks.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.snapshots.download.store_copy import copy_signed_objects, copy_snapshot
 from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.snapshots.format.manifest import manifest_key
@@ -208,3 +211,28 @@ def test_a_listing_with_too_many_objects_is_refused(store: DirectoryStore, monke
         store.put(f"marks/{number}/x", b"")
     with pytest.raises(StoreError, match="more than 5 objects in marks/"):
         read_store_catalog(store)
+
+
+def test_a_harmless_record_can_not_take_the_place_of_a_failed_drill(store: DirectoryStore) -> None:
+    manifest = add_stored_snapshot(store, NOW)
+    failure = make_failed_drill_sidecar(manifest, NOW, "etcd did not start")
+    write_sidecar(store, replace(make_verification_sidecar(manifest, "restored", NOW), id=failure.id), UNTRUSTED_KEY)
+    assert [record.snapshot for record in list_unverified_records([read_store_catalog(store)])] == [manifest.id]
+
+
+def test_a_time_does_not_pass_over_a_backup_whose_manifest_was_emptied(store: DirectoryStore) -> None:
+    older, emptied, _ = (add_stored_snapshot(store, NOW + number * HOUR) for number in range(3))
+    store.put(manifest_key(emptied.id), b"")
+    with pytest.raises(Refused, match=f"{emptied.id} in local is nearer") as refusal:
+        find_snapshot([read_store_catalog(store)], f"before {NOW + 1.5 * HOUR:%Y-%m-%dT%H:%M}")
+    assert older.id in str(refusal.value.remedy)
+
+
+def test_a_name_counts_from_its_upload_even_after_its_own_time_has_come(store: DirectoryStore) -> None:
+    """Otherwise, a name for each hour of the next year would bring the warning back after each backup."""
+    forged_key = manifest_key(f"{NOW + 2 * HOUR:%Y%m%dT%H%M%SZ}-00000000")
+    store.put(forged_key, b"")
+    for uploaded_at, is_reported in ((NOW + HOUR, True), (NOW - HOUR, False)):
+        add_stored_snapshot(store, NOW)
+        os.utime(Path(store.where, forged_key), (uploaded_at.timestamp(),) * 2)
+        assert bool(list_unusable_newer_data([read_store_catalog(store)])) == is_reported
