@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import json
 import shlex
+import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from tasks.config.load import load_cluster
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import (
@@ -88,6 +90,25 @@ def test_no_member_is_stopped_if_no_store_accepts_an_object(cluster: RunningClus
     pid = host.exec("systemctl show -p MainPID --value etcd")
     with refuse_new_objects(cluster):
         (error,) = product.run("disaster-restore", "--file", str(tmp_path / "saved.db"), *CONFIRM).errors
+    assert "--accept no-safety-snapshot" in error["remedy"]
+    assert host.exec("systemctl show -p MainPID --value etcd") == pid
+
+
+def test_no_member_is_stopped_if_this_machine_has_no_space_for_the_previous_data(cluster: RunningCluster) -> None:
+    product, host = cluster.product, cluster.hosts[0]
+    backup = product.run_ok("snapshot-backup").json["snapshot"]
+    write_keys(host, "no-space", 1)
+    pid, scratch = (
+        host.exec("systemctl show -p MainPID --value etcd"),
+        load_cluster(product.file).cluster.pki.state_dir / "restore",
+    )
+    scratch.mkdir(mode=0o700, exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=700,size=50m", "none", scratch], check=True)
+    try:
+        (error,) = product.run("disaster-restore", "--snapshot", backup, *CONFIRM).errors
+    finally:
+        subprocess.run(["umount", scratch], check=True)
+    assert "is needed" in error["message"]
     assert "--accept no-safety-snapshot" in error["remedy"]
     assert host.exec("systemctl show -p MainPID --value etcd") == pid
 
