@@ -95,16 +95,21 @@ def test_other_copies_are_verified_after_a_read_error_unless_the_store_is_unavai
     repository = read_repository(specs.make_cluster(), {"local": machine.local}, TRUSTED)
     queue = select_due_copies(repository.catalogs, None, NOW)
     verification = verify_copies(repository, queue, check, KEY, time.monotonic() + 60)
-    assert (verification.has_failed, sum(copy.passed for copy in verification.copies)) == (True, verified)
+    assert verification.store_errors or verification.copies[0].has_failed
+    assert sum(copy.passed for copy in verification.copies) == verified
     assert verify_copies(repository, queue, check, KEY, time.monotonic() - 1).remaining_count == 3
 
 
 @pytest.mark.parametrize("identities", [[IDENTITY], []], ids=["with the age key", "without it"])
-def test_each_run_reads_the_next_seventh_and_no_records_pile_up(machine: BackupMachine, identities: list[str]) -> None:
+def test_a_day_reads_a_seventh_each_run_goes_on_and_no_records_pile_up(
+    machine: BackupMachine, identities: list[str]
+) -> None:
     machine.configure(RECIPIENT, identities)
     ids = [machine.add_backup(hours).id for hours in range(15, 1, -1)]
-    reports = [machine.verify() for _ in range(9)]
-    assert [list_read_ids(report) for report in reports] == [ids[start % 14 :][:2] for start in range(0, 18, 2)]
+    reports = [machine.verify() for _ in range(15)]
+    first_run, *later_runs = map(list_read_ids, reports)
+    assert first_run == ids[:2]
+    assert later_runs == [[snapshot_id] for snapshot_id in (*ids[2:], *ids[:2])]
     assert all(report["ok"] for report in reports)
     entries = read_store_catalog(machine.local).entries
     assert [(entry.level, len(entry.sidecars)) for entry in entries] == [("opened", 2)] * 14
@@ -306,6 +311,7 @@ def test_a_dropped_key_is_named_although_it_is_still_among_the_recipients(machin
 
 def test_a_snapshot_that_the_store_does_not_return_is_reported_until_it_is_read(machine: BackupMachine) -> None:
     manifest, real_read = machine.add_backup(5), DirectoryStore.read
+    machine.configure(RECIPIENT, [])  # with the key, it would be opened again, and it has no real database
 
     def read_with_bad_sector(store: DirectoryStore, key: str, start: int = 0) -> Iterator[bytes]:
         if (store.name, key) == ("local", manifest.object):
