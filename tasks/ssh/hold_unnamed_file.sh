@@ -9,7 +9,7 @@ hold_unnamed_file() {
   sh -c '
     file=/proc/self/fd/3 idle=0 seen=
     while [ "$idle" -lt "$1" ]; do
-      sleep 1 3<&-
+      (exec sleep 1 3<&-) # without the subshell, dash would close its own descriptor meanwhile
       touched=$(stat -L -c %y "$file")
       if [ "$touched" = "$seen" ] && flock -n "$file" true; then idle=$((idle + 1)); else idle=0 seen=$touched; fi
     done' etcd-flows-unnamed-file "$patience" </dev/null >/dev/null 2>&1 &
