@@ -6,6 +6,7 @@ static pod has the stand-in for the kubelet (``tests/lab/kubelet.sh``); ``test_k
 
 from __future__ import annotations
 
+import hashlib
 import shlex
 import tempfile
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from tasks.cluster.facts import member_fact_query
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.errors import HealthCheckFailed, Refused
+from tasks.etcd.connect import connect_member
 from tasks.etcd.etcdctl import etcdctl_command_line
 from tasks.etcd.health import list_members_via_peer_port
 from tasks.hosts.facts import HostFacts
@@ -185,6 +187,15 @@ def test_a_running_member_is_observed_with_its_process_version_and_settings(memb
 def test_the_peer_port_accepts_the_key_pair_of_the_host(member: SingleMember) -> None:
     host = member.kind.host
     assert [entry.peer_urls for entry in list_members_via_peer_port([host])] == [(host.peer_url,)]
+
+
+def test_a_snapshot_that_is_saved_on_the_host_has_no_name_there(member: SingleMember) -> None:
+    host = member.kind.host
+    with connect_member(host) as connection:
+        snapshot = connection.start_snapshot(1 << 20)
+        assert member.run(f"find {shlex.quote(host.paths.record_dir)} -name 'capture-*'") == ""
+        content = b"".join(snapshot.pieces)
+    assert hashlib.sha256(content[:-32]).digest() == content[-32:]
 
 
 def test_the_log_has_the_lines_of_etcd(member: SingleMember) -> None:

@@ -173,9 +173,10 @@ def read_log_for_restore(database: Path, log_path: Path) -> None:
     with BoltFile(database) as file:
         buckets = {name: dict(file.items(name)) for name in RAFT_BUCKETS}
     replays = [select_all_entries(log, 0), select_entries(log, buckets)]
+    for replay in filter(None, replays):
+        assert not replay.indexes or max(replay.last_index, replay.term) < 1 << 64, "they are written to the database"
     positions = [LogPosition(replay.last_index, replay.term) for replay in replays if replay]
     for position in [LogPosition(0, 0), *positions]:
-        assert max(position) < 1 << 64, "a replay writes these to the database"
         tail = LogTail.from_log("host:/data", log, position.last_index)
         list_logged_writes(tail, position, find_obstacle(tail, position, [tail]))
 

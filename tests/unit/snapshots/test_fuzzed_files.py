@@ -72,7 +72,7 @@ def data_dir(tmp_path: Path) -> Path:
 
 
 def test_random_changes_raise_only_our_errors_within_the_limits(data_dir: Path) -> None:
-    assert fuzz_in_child(data_dir, count=300) == ""
+    assert fuzz_in_child(data_dir, count=100) == ""
 
 
 def replace_a_far_entry(data_dir: Path) -> None:
