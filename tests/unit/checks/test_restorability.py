@@ -15,10 +15,12 @@ from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.findings import stored_backup_findings
 from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
 from tests.support.snapshots.samples import sample_cluster
-from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog
+from tests.support.snapshots.store_builder import KEY, add_stored_snapshot, read_store_catalog
 
 STRANGER = str(OTHER_IDENTITY.to_public())
+NOW = datetime.now(UTC) - timedelta(hours=2)  # older backups are reported as unread
 EARLIER = NOW - timedelta(days=1)
+OPENED = EARLIER + timedelta(hours=1)
 
 
 def judge(tmp_path: Path, *stores: DirectoryStore, **settings: Any) -> list[tuple[str, str]]:
@@ -32,8 +34,8 @@ def judge(tmp_path: Path, *stores: DirectoryStore, **settings: Any) -> list[tupl
     [
         (True, (), (RECIPIENT, STRANGER), "ok", "can decrypt"),
         (True, (RECIPIENT,), (STRANGER,), "error", "can't be decrypted with env:AGE_KEY"),
-        (False, (), (RECIPIENT,), "warning", "nobody has opened any of the encrypted backups since 2026-11-24"),
-        (False, (RECIPIENT,), (RECIPIENT,), "skipped", "nobody has opened a backup since 2026-11-23 15:30"),
+        (False, (), (RECIPIENT,), "warning", f"nobody has opened any of the encrypted backups since {NOW:%F}"),
+        (False, (RECIPIENT,), (RECIPIENT,), "skipped", f"nobody has opened a backup since {OPENED:%F %R}"),
         (False, (RECIPIENT,), (RECIPIENT, STRANGER), "skipped", "nobody has opened a backup since"),
         (False, (RECIPIENT, STRANGER), (STRANGER,), "warning", "their key may not exist"),
     ],
@@ -76,7 +78,7 @@ def fail_drill(store: DirectoryStore, manifest: Manifest, when: datetime) -> Non
         (lambda store, manifest: fail_drill(store, manifest, NOW), ["error"]),
         (lambda store, manifest: fail_drill(store, manifest, EARLIER), []),
         (lambda store, manifest: fail_drill(store, manifest, datetime.now(UTC) + timedelta(days=9)), []),
-        (lambda store, _: add_stored_snapshot(store, NOW, level="restored", failure="damaged"), ["error"]),
+        (lambda store, _: add_stored_snapshot(store, NOW, level="restored", failure="damaged"), ["error", "warning"]),
     ],
     ids=["after the one that passed", "before it", "dated in the future", "with a damaged snapshot"],
 )

@@ -165,6 +165,8 @@ def test_list_prints_json_and_filters_by_pin_and_store(cli: SnapshotsCli) -> Non
         "pinned": False,
         "why_invalid": "",
         "bundle": False,
+        "damaged_parts": [],
+        "key_missing": False,
     }
 
 
