@@ -265,7 +265,9 @@ def publish_verification_errors(cluster_name: str, *, plan_only: bool) -> Iterat
 
 def publish_verification_event(cluster_name: str, verification: VerificationRun) -> None:
     """Publish the event with the result of a run."""
-    failures = [Message(f"{copy.name}: ", copy.summary) for copy in verification.copies if copy.has_failed]
+    failures: list[str | Message] = [
+        Message(f"{copy.name}: ", copy.summary) for copy in verification.copies if copy.has_failed
+    ]
     payload = {
         "opened": [copy.name for copy in verification.copies if copy.passed and copy.was_opened],
         "compared": [copy.name for copy in verification.copies if copy.passed and not copy.was_opened],

@@ -62,7 +62,8 @@ def test_no_added_name_is_believed_and_none_hides_a_signed_one(
             revisions, minutes = (sorted(values) if is_ordered else values for values in zip(*points, strict=True))
             for number in range(len(points) - 1):
                 began, ended = (NOW + minute * MINUTE for minute in minutes[number : number + 2])
-                changes = make_changes(*revisions[number : number + 2], began, lineage=lineage, ended=ended.timestamp())
+                after, until = revisions[number : number + 2]
+                changes = make_changes(after, until, began, lineage=lineage, ended=ended.timestamp())
                 key, _ = encode_segment(changes, None, KEY)
                 if key not in genuine_keys:
                     store.put(key, content)
