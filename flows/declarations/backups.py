@@ -80,7 +80,7 @@ class ContinuousBackup(FlowOptions):
 
 
 class VerifySnapshots(FlowOptions):
-    """Verify new snapshots, and read older backups again in rotation.
+    """Verify new snapshots, and read older ones again.
 
     Opens the databases of new snapshots. Then compares a seventh of all backups, longest unread first, with their
     signed checksums, including bundles and stored changes; that needs no age key. Exit code 1 if a backup is damaged.

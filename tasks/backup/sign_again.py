@@ -53,10 +53,10 @@ _CHANGES_STEP, _OTHER_STEP = "changes", "other"
 
 @dataclass(frozen=True)
 class SignedObject:
-    """An object in a store whose signature was verified."""
+    """An object in a store whose signature was verified, or that can't be read."""
 
     key: str
-    sha256: str  # of the stored bytes, in hex
+    sha256: str  # of the stored bytes, in hex; empty if they can't be read
     modified: datetime  # when it was written, according to the store
 
 
@@ -109,9 +109,9 @@ def find_signed_objects(store: SnapshotStore, public_key: str) -> list[SignedObj
         except StoreError as error:
             if error.transient:
                 raise
-            # Otherwise, one such object would be enough to keep a key from being removed.
+            # The others are signed nevertheless. This one counts as left, since it may be of that key.
             emit("warning", Message(f"{info.key} can't be read, and keeps its signature: ", error.message))
-            return None
+            return SignedObject(info.key, "", info.modified)
         if data is None or not is_signed_by(info.key, data, public_key):
             return None
         return SignedObject(info.key, sha256(data).hexdigest(), info.modified)
@@ -276,6 +276,6 @@ def _read_unchanged_objects(store: SnapshotStore, step: Step) -> Iterator[tuple[
     """Yield key and bytes of a step's objects, except those that were replaced or removed since the plan was made."""
     assert isinstance(step.action, ReplaceSignatures)  # noqa: S101 - plans of this module have no other
     for signed in step.action.objects:
-        data = _read_if_present(store, signed.key)
+        data = _read_if_present(store, signed.key) if signed.sha256 else None
         if data is not None and sha256(data).hexdigest() == signed.sha256:
             yield signed.key, data

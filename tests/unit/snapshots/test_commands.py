@@ -236,7 +236,8 @@ def test_fetch_reports_snapshots_that_latest_skipped(cli: SnapshotsCli, tmp_path
     add_stored_snapshot(cli.local, TODAY - HOUR)
     forged = add_stored_snapshot(cli.local, TODAY, key=None)
     result = cli.run("fetch", "latest", str(tmp_path / "x.db"))
-    assert f"skipped: {forged.id} in local: not signed, or damaged" in result.stderr
+    assert f"skipped: {forged.id} in local is newer than" in result.stderr
+    assert "not signed, or damaged" in result.stderr
 
 
 def test_fetch_reports_how_exact_a_point_in_time_is(cli: SnapshotsCli, tmp_path: Path) -> None:
