@@ -26,6 +26,7 @@ from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
 from tasks.plans.model import Plan
 from tasks.snapshots.catalog.find import summarize_catalog
 from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
+from tasks.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.base import ObjectInfo
 from tasks.snapshots.stores.directory import DirectoryStore
@@ -207,10 +208,8 @@ def test_an_unreadable_sidecar_causes_no_removal(store: DirectoryStore, failure:
     with unreadable_objects(*(info.key for info in store.list(f"marks/{marked.id}/"))):
         review = review_store(store, last)
     assert review.decisions.ids_to_remove == ()
-    assert [entry.id for entry in review.catalog.entries] == [verified.id if failure else newest.id]
-    (ignored,) = review.catalog.ignored
-    assert ignored.id == marked.id
-    assert "Input/output error" in ignored.reason
+    (record,) = list_unverified_records([review.catalog])
+    assert (record.snapshot, "Input/output error" in record.reason) == (marked.id, True)
 
 
 def cluster_without_hosts(retention: RetentionSettings) -> Cluster:

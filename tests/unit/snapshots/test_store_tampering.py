@@ -230,9 +230,9 @@ def test_a_time_does_not_pass_over_a_backup_whose_manifest_was_emptied(store: Di
 
 def test_a_name_counts_from_its_upload_even_after_its_own_time_has_come(store: DirectoryStore) -> None:
     """Otherwise, a name for each hour of the next year would bring the warning back after each backup."""
-    forged_key = manifest_key(f"{NOW + 2 * HOUR:%Y%m%dT%H%M%SZ}-00000000")
-    store.put(forged_key, b"")
-    for uploaded_at, is_reported in ((NOW + HOUR, True), (NOW - HOUR, False)):
-        add_stored_snapshot(store, NOW)
-        os.utime(Path(store.where, forged_key), (uploaded_at.timestamp(),) * 2)
-        assert bool(list_unusable_newer_data([read_store_catalog(store)])) == is_reported
+    add_stored_snapshot(store, NOW)
+    store.put(manifest_key(f"{NOW + 2 * HOUR:%Y%m%dT%H%M%SZ}-00000000"), b"")
+    catalog = read_store_catalog(store)
+    assert list_unusable_newer_data([catalog])
+    uploaded_before_backup = replace(catalog.ignored[0], modified=NOW - HOUR)
+    assert not list_unusable_newer_data([replace(catalog, ignored=(uploaded_before_backup,))])
