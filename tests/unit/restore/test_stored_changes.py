@@ -143,7 +143,9 @@ def test_valid_changes_that_cannot_be_read_now_are_not_discarded(
 def test_a_store_that_fails_for_a_moment_costs_no_changes(cluster: Cluster, stores: Stores, tmp_path: Path) -> None:
     add_openable_snapshot(tmp_path, NOW, 10, stores[0])
     add_segments(stores[0], *(make_changes(10 * n, 10 * n + 10, NOW + n * MINUTE) for n in range(1, 4)))
-    unavailable = before_reading(read_store_catalog(stores[0]).segments[1].key, Mock(side_effect=StoreUnavailable("slow down")))
+    unavailable = before_reading(
+        read_store_catalog(stores[0]).segments[1].key, Mock(side_effect=StoreUnavailable("slow down"))
+    )
     with unavailable, pytest.raises(StoreUnavailable):
         fetch_choice(cluster, SnapshotChoice(), tmp_path / "one")
 
