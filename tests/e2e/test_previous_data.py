@@ -103,7 +103,7 @@ def test_no_member_is_stopped_if_this_machine_has_no_space_for_the_previous_data
         load_cluster(product.file).cluster.pki.state_dir / "restore",
     )
     scratch.mkdir(mode=0o700, exist_ok=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=700,size=50m", "none", scratch], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=700,size=250m", "none", scratch], check=True)
     try:
         (error,) = product.run("disaster-restore", "--snapshot", backup, *CONFIRM).errors
     finally:
