@@ -190,12 +190,7 @@ def _add_stored_changes(
     """Add the stored changes by etcd's cluster id, which every restore changes. A store may lack some changes."""
     for store, failure in repository.failed.items():
         warn(Message(f"store {store} is unavailable: ", failure.message))
-    segments = [
-        candidate
-        for catalog in repository.catalogs
-        for candidate in catalog.segments
-        if candidate.ended >= since.time and candidate.until >= since.revision
-    ]
+    segments = [segment for catalog in repository.catalogs for segment in catalog.segments if _is_since(segment, since)]
     copies, read_errors = dict[str, list[ChangeSegment]](), list[EtcdFlowsError]()
     for segment in sorted(segments, key=lambda candidate: candidate.ended, reverse=True):
         copies.setdefault(segment.key, []).append(segment)
@@ -230,8 +225,19 @@ def _add_stored_changes(
                 f"changes between revisions {end} and {begin + 1} are not in any store; continuous-backup may "
                 f"still be uploading them. The last stored state before them is 'at revision {end}'"
             )
-    if read_errors:
-        warn(Message(f"{plural(len(read_errors), 'file')} of stored changes can't be read: ", read_errors[0].message))
+    reasons = [error.message for error in read_errors]
+    reasons += {
+        ignored.segment.key: ignored.reason
+        for catalog in repository.catalogs
+        for ignored in catalog.ignored_segments
+        if ignored.segment.key not in copies and _is_since(ignored.segment, since)
+    }.values()
+    if reasons:
+        warn(Message(f"{plural(len(reasons), 'file')} of stored changes can't be read: ", reasons[0]))
+
+
+def _is_since(segment: ChangeSegment, since: RecoveryTarget) -> bool:
+    return segment.ended >= since.time and segment.until >= since.revision
 
 
 def find_revision_gaps(ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from unittest.mock import Mock
@@ -121,8 +122,9 @@ def test_changes_that_one_store_lacks_are_read_from_another(tmp_path: Path) -> N
     }
     assert list(versions) == [1001, 108, 107, 105, 104, 103, 102, 101]
     assert [revision for revision, at in versions.items() if at is None] == [105], "its time is in the damaged file"
-    assert [str(text).partition(":")[0] for text in warnings] == [
+    assert [re.split("[:;]", str(text))[0] for text in warnings] == [
         "store third is unavailable",
+        "changes between revisions 104 and 107 are not in any store",
         "1 file of stored changes can't be read",
     ]
     assert KeyHistory([], old.ranges).complete_after == 106
