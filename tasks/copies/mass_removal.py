@@ -22,7 +22,7 @@ from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids
 from tasks.snapshots.catalog.segments import ChangeSegment
 
-#: So many may always be removed together; otherwise one manual backup would stop a store with ``last: 1``.
+#: Up to this number may always be removed; otherwise one manual backup would stop a store with ``last: 1``.
 MAX_SMALL_REMOVAL = 3
 
 

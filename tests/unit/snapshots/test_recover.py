@@ -67,7 +67,7 @@ def find_bundle_id(cluster: Cluster, *stores: DirectoryStore, selector: str = "l
 
 
 def add_snapshot_with_bundle(cluster: Cluster, store: DirectoryStore, hours: int = 0, **fields: Any) -> Manifest:
-    """Store a snapshot that was taken so many hours after ``YESTERDAY``."""
+    """Store a snapshot that was taken this many hours after ``YESTERDAY``."""
     data, taken = make_bundle(cluster), YESTERDAY + timedelta(hours=hours)
     manifest = add_stored_snapshot(store, taken, hours, bundle_sha256=sha256(data).hexdigest(), **fields)
     store.put(recovery_bundle_key(manifest.id), data)
