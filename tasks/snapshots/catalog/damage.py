@@ -57,8 +57,8 @@ def list_damage_records(entry: CatalogEntry) -> list[Sidecar]:
 def list_warning_ids(entry: CatalogEntry) -> list[str]:
     """Return what an unpin has to end to accept a copy's damage, and that its key is missing."""
     warning_ids = [damage.id for damage in list_unaccepted_damage(entry)]
-    # Whoever only removes a pin, or accepts damage, must not end the warning about all backups with that key.
-    if entry.is_key_missing and not entry.pinned and not warning_ids and not is_accepted(entry, MISSING_KEY_ID):
+    # Whoever only accepts damage must not end the warning about all backups with that key.
+    if entry.is_key_missing and not warning_ids and not is_accepted(entry, MISSING_KEY_ID):
         warning_ids.append(MISSING_KEY_ID)
     return warning_ids
 

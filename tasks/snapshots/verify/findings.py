@@ -133,12 +133,11 @@ def _missing_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iter
             "no machine was seen to have its secret key since"
         )
         verify = Command("verify-snapshots", cluster=cluster)
-        target = next((copy for copy in copies if not copy.pinned), copies[0])
         remedy = Message(
             f"on the machine that has the age keys, {missing_age_key_remedy(recipients)}, and run ",
             verify.in_backticks,
             "; if that key is lost, end this warning: ",
-            Command("snapshots unpin", target.id, cluster=cluster),
+            Command("snapshots unpin", copies[0].id, cluster=cluster),
         )
         yield Finding("warning", RESTORE_CHECK, text, None, remedy)
 

@@ -264,7 +264,7 @@ def test_a_machine_does_not_remove_the_records_of_another_one(tmp_path: Path) ->
 def test_backups_for_a_replaced_key_are_named_and_not_counted_unless_the_key_is_kept(
     machine: BackupMachine, identities: list[str], is_missing: bool
 ) -> None:
-    oldest, old = machine.add_backup(60), machine.add_backup(50)
+    oldest, old = machine.add_backup(60, pinned=True), machine.add_backup(50, pinned=True)
     machine.add_backup(2, NEW_RECIPIENT)
     machine.configure(NEW_RECIPIENT, identities)
     machine.verify()
@@ -277,6 +277,7 @@ def test_backups_for_a_replaced_key_are_named_and_not_counted_unless_the_key_is_
         assert f"2 backups ({oldest.id} to {old.id}): {RECIPIENT}" in warning.text
         follow_remedy(warning, "snapshots unpin")
     assert machine.list_warnings() == []
+    assert [entry.pinned for entry in read_store_catalog(machine.local).entries] == [False, True, True]
 
 
 def test_a_worker_without_keys_learns_from_another_machine_that_a_replaced_key_exists(machine: BackupMachine) -> None:
