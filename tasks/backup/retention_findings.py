@@ -51,7 +51,7 @@ def future_dated_findings(
     remedy = Message(
         f"check the clocks (this run assumes that it is {format_time(now)}); only if all are right now, run ",
         Command("snapshot-backup", cluster=cluster).in_backticks,
-        ", and then: ",
-        Command("prune-snapshots", *removals, cluster=cluster),
+        ", and then review their removal: ",
+        Command("prune-snapshots", *removals, "--plan", cluster=cluster),
     )
     yield Finding("warning", "backups", text, None, remedy)

@@ -164,7 +164,7 @@ class Operator:
         return overview
 
     def run_last_command(self, finding: Finding) -> None:
-        result = invoke(shlex.split(str(finding.remedy).rpartition(": etcd-flows ")[2]))
+        result = invoke(shlex.split(str(finding.remedy).rpartition(": etcd-flows ")[2].removesuffix(" --plan")))
         assert result.exit_code == 0, result.output
 
 
