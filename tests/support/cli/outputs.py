@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from functools import cache
+from importlib import import_module
 from typing import Any
+from unittest import mock
 
 from click.testing import CliRunner, Result
 from jsonschema import Draft202012Validator
 
 from deployments.cli.commands.schema import build_output_schema, output_schema_names
+from flows.runtime.cluster_flow import DirectFlow, get_direct_flow
 
 
 @cache
@@ -47,4 +50,10 @@ def invoke(words: Sequence[str], answers: str | None = None) -> Result:
     """Run the command line in this process, with its output in a pipe."""
     from deployments.cli.main import main
 
-    return CliRunner().invoke(main, words, input=answers, prog_name="etcd-flows")
+    # The command line's own import would leave later tests of this process without that module's Prefect flow.
+    with mock.patch("deployments.cli.flow_runner._import_flow", _import_with_prefect):
+        return CliRunner().invoke(main, words, input=answers, prog_name="etcd-flows")
+
+
+def _import_with_prefect(module_name: str) -> DirectFlow[Any, Any]:
+    return get_direct_flow(getattr(import_module(f"flows.{module_name}"), module_name))
