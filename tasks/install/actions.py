@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import secrets
 import shlex
 from contextlib import suppress
 from dataclasses import dataclass
@@ -209,7 +208,7 @@ def check_runs_given_data(shell: Shell) -> None:
 
 
 READINESS_KEY_PREFIX = "etcd-flows/gate/"
-"""Prefix of the keys that gates write and delete again."""
+"""Prefix of the keys in the test writes of gates. They are in the members' logs, but never in the data."""
 
 #: Separates a script's messages from the report on the service.
 SERVICE_LOG_SEPARATOR = "==log=="
@@ -281,12 +280,12 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
 
 # The gate: a member counts as healthy if a client can use it, not if a process exists.
 #
-# A gate writes a key and reads it back (linearizable) through the member's *own* endpoint (rule: ``systemctl
-# is-active`` is not a gate). One remote script waits and verifies, so a gate needs only one round trip.
+# A gate commits a write that changes nothing, and reads (linearizable), through the member's *own* endpoint (rule:
+# ``systemctl is-active`` is not a gate). One remote script waits and verifies, so a gate needs only one round trip.
 
 
-def readiness_script(host: Host, nonce: str, seconds: float, *, allow_nospace: bool = False) -> str:
-    """Return a script that waits for the member, writes a key, reads and deletes it, and prints the status.
+def readiness_script(host: Host, seconds: float, *, allow_nospace: bool = False) -> str:
+    """Return a script that waits for the member, commits a test write, reads, and prints the status.
 
     With systemd, waiting is cheap: the unit is Type=notify, and etcd notifies when it has joined and can serve. The
     rest of the script verifies that.
@@ -294,7 +293,7 @@ def readiness_script(host: Host, nonce: str, seconds: float, *, allow_nospace: b
     wait = member_wait_script(host, seconds, get_host_kind(host).ready_test_script())
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
     accepted_error = "database space exceeded" if allow_nospace else "not accepted"
-    values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, nonce=nonce, accepted_error=accepted_error)
+    values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, accepted_error=accepted_error)
     return wait + values + etcdctl_function(host, timeout=3) + _CHECK_READINESS_SCRIPT
 
 
@@ -312,7 +311,7 @@ def wait_until_ready(
         HealthCheckFailed: The member did not become healthy in time; the message contains the reason from its log.
     """
     host = running or shell.host
-    script = readiness_script(host, secrets.token_hex(8), seconds, allow_nospace=allow_nospace)
+    script = readiness_script(host, seconds, allow_nospace=allow_nospace)
     output = run_member_wait_script(shell, script, seconds)
     if output.code != 0:
         raise _not_ready_error(host, output, seconds)

@@ -7,7 +7,6 @@ since, nor report success while the cluster has other data than was requested.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
@@ -19,7 +18,6 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.connect import connect_to_members
-from tasks.install.actions import READINESS_KEY_PREFIX
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
@@ -35,12 +33,6 @@ from tasks.snapshots.format.manifest import is_name_of_snapshot
 from tasks.timelines import rules
 from tasks.timelines.record import Timeline, TimelineSource
 from tasks.untrusted_input import to_printable_text
-
-if TYPE_CHECKING:
-    from tasks.etcd.client import EtcdClient
-
-#: Seconds in which a member has to send the next changes.
-_WATCH_TIMEOUT_SECONDS = 30.0
 
 
 def is_created_from_snapshot(state: ClusterState, owner: Cluster, request: RestoreRequest) -> bool:
@@ -214,24 +206,8 @@ def _describe_key_changes(state: ClusterState, timeline: Timeline) -> str | Mess
     restored_revision = timeline.first_revision or timeline.source.revision
     try:
         with connect_to_members(state.cluster) as members:
-            if members.call_with_failover(lambda client: _has_client_writes(client, restored_revision)):
+            if members.call_with_failover(lambda client: client.newest_revision()) > restored_revision:
                 return "clients have written since"
     except EtcdFlowsError as error:
         return Message("it is unknown whether clients have written since (", error.message, ")")
     return ""
-
-
-def _has_client_writes(client: EtcdClient, revision: int) -> bool:
-    """Whether a key was written or deleted after a revision; reads only until the first such change.
-
-    Revisions alone don't show that, since our own readiness checks write, too.
-
-    Raises:
-        RevisionCompacted: The cluster no longer has these changes.
-    """
-    newest_revision = client.newest_revision()
-    with client.changes(revision + 1) as stream:
-        while changes := stream.take(newest_revision, _WATCH_TIMEOUT_SECONDS)[0]:
-            if any(not change.key.startswith(READINESS_KEY_PREFIX.encode()) for change in changes):
-                return True
-    return False

@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 
 from tasks.checks.member_health import member_health_findings
+from tasks.config.hosts import ClientLogin
+from tasks.config.secrets import SecretRef
 from tasks.errors import AccessDenied, HealthCheckFailed, TransientHostError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.etcdctl import EtcdctlConnection
@@ -166,6 +168,43 @@ def test_a_refusal_by_etcds_authentication_is_reported_as_such(version: str, mak
     words = f"--endpoints={member.host.client_url} --cacert={folder}/ca.crt --cert={folder}/root.crt"
     subprocess.run([f"{programs}/etcdctl", *words.split(), f"--key={folder}/root.key", "auth", "disable"], check=True)
     assert list_refusals(member, users=False) == [], "root's certificate needs no password"
+
+
+@pytest.mark.parametrize("has_login", [False, True], ids=["certificate", "password"])
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
+def test_a_readiness_check_commits_a_write_without_a_revision(
+    version: str, has_login: bool, make_members: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (member,) = make_members(version)
+    member.start()
+    with member.client() as client:
+        status_before = client.status()
+    if has_login:
+        monkeypatch.setenv("ETCD_PASSWORD", "pw")
+        for words in ("user add root:pw", "user grant-role root root", "auth enable"):
+            assert member.etcdctl("--command-timeout=60s", *words.split()).returncode == 0
+        member.host = replace(member.host, login=ClientLogin(user="root", password=SecretRef("env", "ETCD_PASSWORD")))
+    with open_shell(member.host) as shell:
+        first_status, second_status = wait_until_ready(shell, seconds=30), wait_until_ready(shell, seconds=30)
+    assert second_status.raft_index > first_status.raft_index
+    assert second_status.revision == status_before.revision
+
+
+@pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
+def test_a_member_above_its_quota_is_not_ready_even_before_the_alarm(version: str, make_members: Make) -> None:
+    (member,) = make_members(version)
+    member.start()
+    with member.client() as client:
+        fill(client, 2)
+        client.defragment(30)  # syncs the database: writes that are replayed from the log would raise the alarm
+    member.stop()
+    with Path(member.host.paths.env_file).open("a") as settings:
+        settings.write(f"ETCD_QUOTA_BACKEND_BYTES={1 << 20}\n")
+    member.start()
+    with open_shell(member.host) as shell:
+        with pytest.raises(HealthCheckFailed, match="could not read and write"):
+            wait_until_ready(shell, seconds=1)
+        assert "NOSPACE" in "".join(wait_until_ready(shell, seconds=30, allow_nospace=True).errors)
 
 
 def test_a_learner_is_promoted_through_a_follower_while_authentication_is_enabled(make_members: Make) -> None:

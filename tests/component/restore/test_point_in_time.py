@@ -100,14 +100,10 @@ def assert_repetition_is_harmless(members: LoopbackCluster, restore: tuple[str, 
     pids = members.pids()
     assert members.run(*restore)["applied"] is False
 
-    revision = put(members, "newer")
+    members.etcdctl(NAMES[0], f"compact {put(members, 'newer')}")
     (error,) = members.run(*restore, code=3)["errors"]
     assert error["message"].endswith("but clients have written since")
     assert error["remedy"].endswith(f"{shlex.join(restore[1:])} --again")
-
-    members.etcdctl(NAMES[0], f"compact {revision}")
-    (error,) = members.run(*restore, code=3)["errors"]
-    assert "unknown whether clients have written since" in error["message"]
     assert (members.pids(), kept_values(members)) == (pids, {"newer"})
 
 

@@ -113,7 +113,8 @@ def team(tmp_path_factory: pytest.TempPathFactory, shared_s3: S3Server, etcd_rel
     s3 = {"bucket": bucket_name, "endpoint": shared_s3.tls_endpoint, "ca": str(shared_s3.ca), "lock": "compliance"}
     stores = [{"name": "local", "directory": str(root / "backups")}, {"name": "offsite", "s3": s3}]
     with (
-        run_secured_etcd(root, DEFAULT_ETCD_VERSION, "http") as etcd,
+        # A member does not respond while it waits for the disk, which the program's installation keeps busy.
+        run_secured_etcd(root, DEFAULT_ETCD_VERSION, "http", "--unsafe-no-fsync") as etcd,
         closing(shared_s3.store(bucket_name)) as bucket,
     ):
         snapshots = {"stores": stores, "continuous": {"interval": "1s"}}
