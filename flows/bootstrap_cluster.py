@@ -64,8 +64,6 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         return bootstrap_control_plane(state, owner, request, options.api_endpoint, plan_only=options.plan_only)
     check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
-    if not options.clone:  # a clone gets a CA of its own
-        recover_ca(state.cluster, state.facts, options.store, snapshot_request.owner if snapshot_request else None)
     if snapshot_request:
         checks.check_all_hosts_reachable(state, waived_checks)
         if not is_created_from_snapshot(state, snapshot_request.owner, snapshot_request.request):
@@ -75,6 +73,8 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     else:
         checks.check_all_hosts_reachable(state, waived_checks)
         checks.check_no_backups_ignored(state, options.accept)
+    if not options.clone:  # a clone gets a CA of its own
+        recover_ca(state.cluster, state.facts, options.store, snapshot_request.owner if snapshot_request else None)
 
     identity = ClusterIdentity.generate()
     failing_api_servers = find_failing_api_servers(state.cluster, state.facts, state.serving_members)

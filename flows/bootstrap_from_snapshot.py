@@ -18,6 +18,7 @@ from flows.reports.restore import RestoreReport, report_restore
 from flows.runtime.apply import apply_plan
 from flows.runtime.load import load_cluster_parameter
 from tasks.bootstrap.checks import run_preflight_for_plan
+from tasks.cluster.authority import recover_ca
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.needs import check_needs
@@ -61,6 +62,8 @@ def bootstrap_from_snapshot(
     owner, request = snapshot_request
     with restore_scratch_dir(state.cluster) as scratch:
         source = fetch_source_of(owner, request, scratch)
+        if not request.clone:  # a clone gets a CA of its own
+            recover_ca(state.cluster, state.facts, request.choice.store, owner)
         restore = prepare_restore(state, source, request, scratch)
         plan = plan_bootstrap_from_snapshot(restore)
         findings = run_preflight_for_plan(state, plan, waived_checks)

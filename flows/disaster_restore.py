@@ -73,10 +73,10 @@ def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreRepor
     if may_be_skipped:
         check_repeated_id(state, request.choice, repeat_command)
     check_restore_allowed(state, request)
-    recover_ca(state.cluster, state.facts, request.choice.store)  # on a machine that lacks it
 
     with restore_scratch_dir(cluster) as scratch:
         source = fetch_restore_source(state, request, scratch)
+        recover_ca(state.cluster, state.facts, request.choice.store)  # on a machine that lacks it
         if may_be_skipped and (timeline := find_completed_restore(state, request.choice, source, repeat_command)):
             check_data_unchanged(state, timeline, source, request.leases, repeat_command)
             return report_completed_restore(state, timeline, repeat_command)

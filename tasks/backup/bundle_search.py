@@ -7,7 +7,7 @@ matter here: its signed manifest identifies the bundle, and the most recent clus
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError
@@ -15,7 +15,8 @@ from tasks.messages import Message, Options
 from tasks.output.progress import emit
 from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.find import find_named_snapshot, no_snapshot_error
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.model import CatalogEntry
+from tasks.snapshots.catalog.newer_data import newer_bundle_errors
 from tasks.snapshots.catalog.recovery_bundle import (
     MAX_BUNDLE_BYTES,
     RecoveryBundle,
@@ -24,10 +25,8 @@ from tasks.snapshots.catalog.recovery_bundle import (
 )
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.format.age_keys import DecryptionKeys
-from tasks.snapshots.format.manifest import IMPORTED_KINDS, parse_snapshot_id_time
+from tasks.snapshots.format.manifest import IMPORTED_KINDS
 
-#: The characters at the start of a snapshot's id that are its time, to the second.
-_ID_TIME_CHARS = len("20261124T143000Z")
 _OLDER_FILES_STATE = (
     "nothing was written. An older bundle may have an outdated CA, and a cluster file that encrypts backups for "
     "someone who has left"
@@ -76,58 +75,30 @@ def _select_newest_backup(repository: SnapshotRepository, entries: Sequence[Cata
         raise no_snapshot_error(repository.catalogs)
     # The bundle of a safety snapshot lacks the files of Kubernetes.
     newest = next((entry for entry in captures if entry.kind != "safety"), captures[0])
-    _check_nothing_newer(repository, newest, {entry.id for entry in dated_entries})
+    _check_nothing_newer(repository, newest)
     if captures[0].id != newest.id:
         choice = Options("--snapshot", captures[0].id)
         emit("warning", Message(f"a safety snapshot is newer than {newest.id}; for its cluster file, use ", choice))
     return newest
 
 
-def _check_nothing_newer(repository: SnapshotRepository, newest: CatalogEntry, usable_ids: Collection[str]) -> None:
+def _check_nothing_newer(repository: SnapshotRepository, newest: CatalogEntry) -> None:
     """Refuse if a store can't be read, or has any trace of a newer snapshot that no store has a usable manifest of."""
     choice = Message("to recover the older files: ", Options("--snapshot", newest.id))
     if repository.failed:
         title = f"store {', '.join(repository.failed)} is unavailable, and may have a newer bundle than {newest.id}"
         remedy = Message("make the store available; ", choice)
         raise Refused(title, state=_OLDER_FILES_STATE, remedy=remedy).caused_by(*repository.failed.values())
+    if errors := newer_bundle_errors(repository.catalogs, newest):
+        remedy = Message(
+            "try another store. If another machine of yours took it, trust that machine's key, too "
+            "(with --from: a second --signer); ",
+            choice,
+        )
+        raise Refused(errors[0].message, state=_OLDER_FILES_STATE, remedy=remedy)
     for catalog in repository.catalogs:
-        for snapshot_id, reason in sorted(_list_snapshot_traces(catalog, newest).items(), reverse=True):
-            is_newer = snapshot_id[:_ID_TIME_CHARS] >= newest.id[:_ID_TIME_CHARS]
-            # Of a snapshot that is missing, this machine may have recorded only the time.
-            if is_newer and not any(usable_id.startswith(snapshot_id) for usable_id in usable_ids):
-                raise Refused(
-                    Message(f"{snapshot_id} in {catalog.store} is newer than {newest.id}, but can't be used: ", reason),
-                    state=_OLDER_FILES_STATE,
-                    remedy=Message(
-                        "try another store. If another machine of yours took it, trust that machine's key, too "
-                        "(with --from: a second --signer); ",
-                        choice,
-                    ),
-                )
         if problem := catalog.version_listing_error:
             emit("warning", Message(f"it is unknown whether newer bundles were deleted in {catalog.store}: ", problem))
-
-
-def _list_snapshot_traces(catalog: Catalog, newest: CatalogEntry) -> dict[str, str | Message]:
-    """Return each id of which a store has any trace, with the reason if its snapshot turns out to be unusable."""
-
-    def may_be_newer(snapshot_id: str, stored_at: datetime) -> bool:
-        time = catalog.estimate_object_time(parse_snapshot_id_time(snapshot_id).timestamp(), stored_at.timestamp())
-        return time >= int(newest.manifest.started)
-
-    reasons = dict[str, str | Message]()
-    if catalog.missing:
-        reasons[catalog.missing.id] = "it is missing, although this machine has seen it there"
-    for snapshot_id, objects in catalog.orphans.items():
-        if may_be_newer(snapshot_id, max(info.modified for info in objects)):
-            reasons[snapshot_id] = "its manifest is missing"
-    for ignored in catalog.ignored:
-        if ignored.id and may_be_newer(ignored.id, ignored.modified):
-            reasons[ignored.id] = ignored.reason
-    reasons |= {entry.id: "it is dated in the future, so its real age is unknown" for entry in catalog.entries}
-    for entry in catalog.deleted:
-        reasons[entry.id] = "it was deleted or damaged; with a cluster file, `snapshots undelete` recovers it"
-    return reasons
 
 
 def _build_unusable_bundle_error(

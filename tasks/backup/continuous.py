@@ -1,6 +1,6 @@
 """One run of a continuous backup: follow a member, store its changes, and recover from errors and gaps.
 
-Watching and resuming are in :mod:`tasks.backup.segment_writer`.
+Watching and resuming are in :mod:`.change_watcher` and :mod:`.resume_point`, packing in :mod:`.segment_packing`.
 """
 
 from __future__ import annotations
@@ -16,17 +16,11 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
 
+from tasks.backup.change_watcher import ChangeWatcher, HistoryReplaced, RestoredExternally
 from tasks.backup.earlier_backups import warn_if_backup_lacks_data
 from tasks.backup.pruning import apply_retention
+from tasks.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
 from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
-from tasks.backup.segment_writer import (
-    ChangeWatcher,
-    HistoryReplaced,
-    RestoredExternally,
-    ResumePoint,
-    find_outdated_base_snapshot,
-    find_resume_point,
-)
 from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.locking import capture_lock
 from tasks.config.cluster import Cluster
@@ -56,17 +50,15 @@ from tasks.snapshots.catalog.repository import (
     read_repository,
     run_on_stores,
 )
-from tasks.snapshots.catalog.segments import (
+from tasks.snapshots.catalog.segment_backlog import (
     BACKLOG_UPLOAD_SECONDS,
     STORE_PATIENCE_SECONDS,
-    SegmentContents,
     SegmentWriter,
-    fingerprint_record,
     list_backlog_segments,
     prepare_segment_backlog_dir,
-    short_signer_id,
     upload_segment_backlog,
 )
+from tasks.snapshots.catalog.segments import SegmentContents, fingerprint_record, short_signer_id
 from tasks.snapshots.format.age_keys import load_encryption_keys
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.snapshots.format.signing import (
@@ -472,15 +464,19 @@ def pack_changes(cluster: Cluster) -> str:
         Which stored changes can't be restored; empty if all can.
     """
     signing_key, damage = ensure_signing_key(cluster), ""
+    is_listed = format_public_key(signing_key) in cluster.snapshots.signing.trusted_keys
     with open_repository(cluster) as repository:
         for catalog in repository.catalogs:
             store, deadline = repository.stores[catalog.store], time.monotonic() + _PACKING_SECONDS
             try:
-                result = pack_and_verify_segments(store, catalog, datetime.now(UTC), signing_key, deadline)
+                now = datetime.now(UTC)
+                result = pack_and_verify_segments(store, catalog, now, signing_key, deadline, is_key_listed=is_listed)
             except EtcdFlowsError as error:
                 result = PackingResult(problems=(error.message,))
             if result.packed:
                 emit("info", f"{catalog.store}: {plural(result.packed, 'change file')} packed")
+            if result.refusals:  # no warning: that is what an immutable store is for
+                emit("info", Message(f"{catalog.store}: change files stay unpacked for now: ", result.refusals[0]))
             if result.problems:
                 emit(
                     "warning",

@@ -23,13 +23,8 @@ from tasks.parallel import ContextThreadPool
 from tasks.plans.model import PlainAction, Plan, Step, make_plan
 from tasks.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
 from tasks.snapshots.catalog.repository import SnapshotRepository
-from tasks.snapshots.catalog.segments import (
-    MAX_SEGMENT_BYTES,
-    list_backlog_segments,
-    parse_segment_key,
-    prepare_segment_backlog_dir,
-    short_signer_id,
-)
+from tasks.snapshots.catalog.segment_backlog import list_backlog_segments, prepare_segment_backlog_dir
+from tasks.snapshots.catalog.segments import MAX_SEGMENT_BYTES, parse_segment_key, short_signer_id
 from tasks.snapshots.format.manifest import is_snapshot_id
 from tasks.snapshots.format.signing import (
     SigningKey,

@@ -1,8 +1,9 @@
 """Plan and apply the removal of snapshots that retention no longer keeps, orphaned objects and old changes.
 
-A snapshot's manifest is removed first, then its data, sidecars and bundle: an interrupted removal leaves nothing that
-looks like a complete snapshot. Objects without a manifest, left by an interrupted removal or capture, are removed by a
-later prune, once they are older than any capture may take (rule 19).
+A snapshot's manifest is removed before its data, sidecars and bundle: an interrupted removal leaves nothing that looks
+like a complete snapshot. Objects without a manifest, left by an interrupted removal or capture, are removed by a later
+prune, once they are older than any capture may take (rule 19). Only pins that have ended go before the manifest; so if
+such objects include a pin, someone else has removed the manifest, and they are kept.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class RemoveStoreObjects(PlainAction):
     """Remove a snapshot, or orphaned objects of one; or old changes, with ``changes`` as the snapshot."""
 
     snapshot: str
-    keys: tuple[str, ...]  # in the order of removal; a manifest comes first
+    keys: tuple[str, ...]  # in the order of removal
     bytes: int
 
 
@@ -300,8 +301,9 @@ def _find_lock_expiries(
 
 
 def _find_lock_expiry(store: SnapshotStore, catalog: Catalog, snapshot_id: str) -> datetime | None:
-    """When the last lock on a snapshot's manifest or data ends."""
+    """When the last lock on a snapshot's pins, manifest or data ends."""
     keys = [
+        *catalog.list_pin_keys(snapshot_id),
         manifest_key(snapshot_id),
         *(info.key for info in catalog.objects.get(snapshot_id, ()) if info.key.startswith("data/")),
     ]
@@ -316,9 +318,7 @@ def _find_old_orphans(store: SnapshotStore, catalog: Catalog, now: datetime) -> 
     if not catalog.entries or catalog.deleted or catalog.missing:
         return old_orphans
     for snapshot_id, entries in catalog.orphans.items():
-        names = [entry.key.removeprefix(sidecar_key_prefix(snapshot_id)) for entry in entries]
-        pin_count, unpin_count = (sum(name.startswith(kind) for name in names) for kind in ("pin-", "unpin-"))
-        if pin_count > unpin_count:  # retention has not removed its manifest
+        if catalog.list_pin_keys(snapshot_id):  # retention has not removed its manifest
             continue
         if max(entry.modified for entry in entries) >= now - MAX_CAPTURE_DURATION:
             continue
@@ -330,8 +330,9 @@ def _find_old_orphans(store: SnapshotStore, catalog: Catalog, now: datetime) -> 
 
 def _snapshot_removal_step(review: RetentionReview, decision: RetentionDecision) -> Step:
     snapshot_id = decision.id
-    objects = review.catalog.objects.get(snapshot_id, ())
-    keys = (manifest_key(snapshot_id), *(entry.key for entry in objects))
+    ended_pins = review.catalog.list_pin_keys(snapshot_id)
+    other_keys = (entry.key for entry in review.catalog.objects.get(snapshot_id, ()) if entry.key not in ended_pins)
+    keys = (*ended_pins, manifest_key(snapshot_id), *other_keys)
     action = RemoveStoreObjects(snapshot_id, keys, review.snapshot_bytes(snapshot_id))
     taken_at = format_time(decision.candidate.taken_at)
     summary = f"remove snapshot {snapshot_id} ({format_size(action.bytes)}, taken {taken_at})"

@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, StoreUnavailable
 from tasks.hosts.facts import HostFacts
-from tasks.messages import Message
+from tasks.messages import Command, Message
 from tasks.output.progress import emit
 from tasks.pki.authority import (
     CertificateAuthority,
@@ -24,14 +24,18 @@ from tasks.pki.plan import WriteCertificates
 from tasks.pki.renewal import decide_cluster_ca, read_host_certificates
 from tasks.plans.model import Plan
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.newer_data import newer_bundle_errors
 from tasks.snapshots.catalog.recovery_bundle import open_intact_bundle
-from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
 from tasks.snapshots.format.age_keys import find_decryption_keys
 from tasks.snapshots.format.signing import load_or_create_signing_key
 
 
 def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = "", owner: Cluster | None = None) -> None:
-    """If this machine lacks the CA's key, get it from the recovery bundle of a backup. Call it before planning.
+    """If this machine lacks the CA's key, get it from the recovery bundle of a backup.
+
+    Call it before planning, but after the data was chosen: a run that is refused for newer backups must not leave the
+    CA of an older one here.
 
     Hosts then get certificates that the existing clients trust, and this machine's backups have the CA, too. If the
     newest bundle with it is unusable, another one with the same CA is taken. A failure is only a warning, since it must
@@ -42,6 +46,9 @@ def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = ""
         store: Read only this store; empty for all.
         owner: The cluster in whose stores the backups are; by default the same one. Another cluster's CA is never
             taken: whoever has a certificate of one cluster would get into the other.
+
+    Raises:
+        StoreUnavailable: A store has stopped responding, and a new CA would replace the one that it has.
     """
     authority, owner = load_ca_without_key(cluster), owner or cluster
     if cluster.is_externally_managed or owner.name != cluster.name or (authority and authority.can_issue):
@@ -49,6 +56,8 @@ def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = ""
     try:
         _import_ca_from_bundle(cluster, facts, store, owner)
     except EtcdFlowsError as error:
+        if isinstance(error, StoreUnavailable) and not find_ca_fingerprints(cluster, facts):
+            raise
         remedy = Message("; what to do: ", error.remedy) if error.remedy else ""
         emit("warning", Message("the CA could not be recovered from a backup: ", error.message, remedy))
 
@@ -73,9 +82,23 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
     import_ca_key(cluster.pki, bundle.files["ca.key"])
     emit("info", f"recovered the CA from the bundle of snapshot {snapshot.id} into {cluster.pki.state_dir}")
     ensure_operator_certificate(cluster, load_ca(cluster.pki))
+    if not fingerprints and (doubt := _describe_later_backups(repository, snapshots[0])):
+        consequence = Message(
+            "if it was replaced since, clients no longer trust this one, and whoever had its key has access again; "
+            "in that case, replace it once the cluster serves: ",
+            Command("rotate-ca", "--stage", "trust", "--plan"),
+        )
+        emit("warning", Message("the CA may be outdated (", doubt, "): ", consequence))
+
+
+def _describe_later_backups(repository: SnapshotRepository, snapshot: CatalogEntry) -> str | Message:
+    """Why a backup after this one may have been taken with another CA; empty if there is no sign of that."""
     newest_backups = [catalog.newest_backup for catalog in repository.catalogs if catalog.newest_backup]
-    if not fingerprints and any(backup.taken_at > snapshots[0].taken_at for backup in newest_backups):
-        emit("warning", "later backups do not have the CA: if it was replaced since, clients no longer trust this one")
+    if any(backup.taken_at > snapshot.taken_at for backup in newest_backups):
+        return "later backups do not have it"
+    if repository.failed:
+        return f"store {', '.join(repository.failed)} is unavailable"
+    return next((error.message for error in newer_bundle_errors(repository.catalogs, snapshot)), "")
 
 
 def find_ca_fingerprints(cluster: Cluster, facts: Mapping[str, HostFacts]) -> set[str]:

@@ -29,7 +29,7 @@ MAX_SMALL_REMOVAL = 3
 def describe_mass_removal(
     decisions: RetentionDecisions, max_age: timedelta | None, now: datetime, named: Collection[str] = ()
 ) -> str:
-    """Say which majority of a store's snapshots the decisions remove; empty if they remove no majority.
+    """Say which majority of a store's snapshots, or of their days, the decisions remove; empty if none.
 
     Args:
         named: Ids that the operator wants to remove; they are not counted.
@@ -44,6 +44,11 @@ def describe_mass_removal(
     removed_count = sum(decision.verdict == "remove" for decision in oldest_first)
     if _is_most(removed_count, len(oldest_first)):
         return f"{removed_count} of {len(oldest_first)} snapshots"
+    # Frequent backups of the last days would outnumber all older ones.
+    days = {decision.candidate.taken_at.date() for decision in oldest_first}
+    kept_days = {decision.candidate.taken_at.date() for decision in oldest_first if decision.verdict == "keep"}
+    if _is_most(len(days - kept_days), len(days)):
+        return f"all snapshots of {len(days - kept_days)} of {len(days)} days"
     return _describe_sudden_expiry(oldest_first, max_age) if max_age else ""
 
 

@@ -32,7 +32,6 @@ from tasks.copies.retention_rules import RetentionCandidate, decide_retention
 from tasks.copies.stored_copies import list_stored_copies
 from tasks.snapshots.catalog.model import Catalog, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
-from tasks.snapshots.catalog.sidecars import sidecar_key_prefix
 from tasks.snapshots.format.manifest import parse_snapshot_id_time
 
 
@@ -99,14 +98,12 @@ def list_retention_candidates(catalog: Catalog) -> list[RetentionCandidate]:
 
 def _describe_ignored_manifest(catalog: Catalog, ignored: IgnoredManifest) -> RetentionCandidate:
     """A snapshot whose manifest is ignored can only be removed by its id. Any pin counts: its unpin was not read."""
-    pin_prefix = f"{sidecar_key_prefix(ignored.id)}pin-"
-    pinned = any(entry.key.startswith(pin_prefix) for entry in catalog.objects.get(ignored.id, ()))
     return RetentionCandidate(
         ignored.id,
         parse_snapshot_id_time(ignored.id),
         "manual",
         invalid_reason="its manifest can't be used",
-        pinned=pinned,
+        pinned=bool(catalog.list_pin_keys(ignored.id)),
     )
 
 

@@ -188,11 +188,7 @@ def _kept_by_time(
     regular: Sequence[RetentionCandidate], settings: RetentionSettings
 ) -> Iterator[tuple[RetentionCandidate, str]]:
     """The snapshots that the rules for hours, days, weeks and months keep, each with its hour, day, week or month."""
-    recent = [
-        candidate
-        for candidate in regular
-        if _start_of_hour(regular[0]) - _start_of_hour(candidate) < DEFAULT_HOURLY_RETENTION
-    ]
+    recent = _select_recent(regular)
     hours = (recent, len(recent)) if settings.hourly is None else (regular, settings.hourly)
     for counted, count, name, period_format in (
         (*hours, "hour", "%Y-%m-%dT%HZ"),
@@ -202,6 +198,17 @@ def _kept_by_time(
     ):
         for label, candidate in _one_per_period(counted, count, period_format):
             yield candidate, f"{name} {label}"
+
+
+def _select_recent(regular: Sequence[RetentionCandidate]) -> list[RetentionCandidate]:
+    """Those within :data:`DEFAULT_HOURLY_RETENTION`. A pause counts as a day at most, or all would leave it at once."""
+    recent, age = list(regular[:1]), timedelta()
+    for later, earlier in pairwise(regular):
+        age += min(_start_of_hour(later) - _start_of_hour(earlier), timedelta(days=1))
+        if age >= DEFAULT_HOURLY_RETENTION:
+            break
+        recent.append(earlier)
+    return recent
 
 
 def _start_of_hour(candidate: RetentionCandidate) -> datetime:

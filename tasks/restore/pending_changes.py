@@ -11,8 +11,12 @@ from tasks.errors import StoreError
 from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores, open_repository
+from tasks.snapshots.catalog.segment_backlog import (
+    list_backlog_segments,
+    prepare_segment_backlog_dir,
+    upload_segment_backlog,
+)
 from tasks.snapshots.catalog.segment_chains import SegmentIndex
-from tasks.snapshots.catalog.segments import list_backlog_segments, prepare_segment_backlog_dir, upload_segment_backlog
 from tasks.snapshots.format.signing import load_trusted_public_keys
 
 #: Seconds for the backlog of one store. If it was unavailable for a day, continuous-backup uploads the rest.

@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-from tasks.backup.segment_writer import ChangeWatcher
+from tasks.backup.change_watcher import ChangeWatcher
 from tasks.etcd.client import EtcdClient
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
@@ -43,8 +43,8 @@ import sys, time
 from pathlib import Path
 import flows.continuous_backup  # for its memory
 from tasks.etcd.client import connect_etcd
-from tasks.backup.segment_writer import ChangeWatcher
-from tasks.snapshots.catalog.segments import SegmentWriter
+from tasks.backup.change_watcher import ChangeWatcher
+from tasks.snapshots.catalog.segment_backlog import SegmentWriter
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import KEY
 after, url, folder, ca, cert, key = sys.argv[1:]

@@ -13,7 +13,7 @@ from threading import Thread
 
 import pytest
 
-from tasks.backup.segment_writer import find_outdated_base_snapshot, find_resume_point
+from tasks.backup.resume_point import find_outdated_base_snapshot, find_resume_point
 from tasks.copies.latest import find_latest_stored_state, find_snapshot
 from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes
 from tasks.snapshots.catalog.find import summarize_catalog

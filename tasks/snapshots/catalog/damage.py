@@ -49,6 +49,11 @@ def is_unreadable(entry: CatalogEntry) -> bool:
     return any(record.kind == "unreadable" for record in list_unrepaired_records(entry))
 
 
+def has_damaged_changes(entry: CatalogEntry) -> bool:
+    """Whether some of the changes that are read with a snapshot were damaged or missing when that was last done."""
+    return any(record.kind == "damaged-changes" for record in list_unrepaired_records(entry))
+
+
 def list_damage_records(entry: CatalogEntry) -> list[Sidecar]:
     """Return all records of damage to a snapshot's bundle and changes, also of damage that was repaired."""
     return [record for record in list_valid_records(entry.sidecars) if record.kind in DAMAGE_KINDS]

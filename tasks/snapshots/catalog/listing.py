@@ -185,7 +185,7 @@ def _may_have_lost_snapshots(catalog: Catalog, versions: Iterable[ObjectInfo]) -
     listed_ids, newest = {entry.id for entry in catalog.entries}, _newest_backup_sort_key(catalog)
     version_by_id = {_snapshot_id_of(entry.key): entry for entry in versions}
     return any(
-        is_snapshot_id(snapshot_id) and _upload_sort_key(snapshot_id, [version_by_id[snapshot_id]]) > newest
+        snapshot_id and _upload_sort_key(snapshot_id, [version_by_id[snapshot_id]]) > newest
         for snapshot_id in version_by_id.keys() - listed_ids
     )
 
@@ -222,12 +222,11 @@ def _read_snapshots(store: SnapshotStore | VersionHistory, cluster_name: str, tr
         if isinstance(parsed, Manifest):
             entries.append(_make_entry(store.name, parsed, objects_by_id.get(snapshot_id, ()), own_sidecars))
         elif parsed:  # otherwise it was removed after the listing
-            name = snapshot_id if is_snapshot_id(snapshot_id) else ""
             ignored.append(
                 IgnoredManifest(
                     store.name,
                     manifest_object.key,
-                    name,
+                    snapshot_id,
                     parsed.reason,
                     parsed.remedy,
                     manifest_object.bytes,
@@ -241,7 +240,9 @@ def _read_snapshots(store: SnapshotStore | VersionHistory, cluster_name: str, tr
 
 
 def _snapshot_id_of(key: str) -> str:
-    return key.removeprefix("manifests/").removesuffix(".json")
+    """Empty unless it is exactly the key of a snapshot's manifest."""
+    snapshot_id = key.removeprefix("manifests/").removesuffix(".json")
+    return snapshot_id if is_snapshot_id(snapshot_id) and key == manifest_key(snapshot_id) else ""
 
 
 def parse_manifest(key: str, data: bytes, trusted: str | None, cluster_name: str) -> Manifest:

@@ -54,7 +54,7 @@ def _was_key_seen_since_change(recipients: Recipients, entries: Sequence[Catalog
     changed_at = find_times_of_key_changes(entries).get(recipients)
     if changed_at is None:  # no backup was taken since
         changed_at = max(entry.manifest.started for entry in own_entries)
-    return any(was_key_seen_since(entry, changed_at) for entry in own_entries)
+    return was_key_seen_since(own_entries, changed_at)
 
 
 def find_times_of_key_changes(entries: Iterable[CatalogEntry]) -> dict[Recipients, float]:
@@ -66,6 +66,8 @@ def find_times_of_key_changes(entries: Iterable[CatalogEntry]) -> dict[Recipient
     return times
 
 
-def was_key_seen_since(entry: CatalogEntry, time: float) -> bool:
-    """Whether a machine that can decrypt a snapshot has verified it after a Unix time."""
-    return any(record.at > time and (record.has_key or record.is_opening) for record in entry.passed_verifications)
+def was_key_seen_since(entries: Iterable[CatalogEntry], time: float) -> bool:
+    """Whether a machine had the key of these snapshots when it last verified one, and that was after a Unix time."""
+    records = (record for entry in entries for record in entry.passed_verifications if record.reader)
+    last_by_reader = {record.reader: record for record in sorted(records, key=lambda record: record.at)}
+    return any(record.has_key and record.at > time for record in last_by_reader.values())

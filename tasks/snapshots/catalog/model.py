@@ -20,6 +20,7 @@ from tasks.snapshots.catalog.sidecars import (
     VerificationStatus,
     list_splits,
     list_valid_records,
+    sidecar_key_prefix,
 )
 from tasks.snapshots.format.manifest import Manifest, SnapshotKind
 from tasks.snapshots.stores.base import LastSeenSnapshot, ObjectInfo
@@ -252,6 +253,11 @@ class Catalog:
         """Objects without a manifest: left by an interrupted capture or removal, or part of a running capture."""
         known_ids = {entry.id for entry in self.entries} | {ignored.id for ignored in self.ignored}
         return {snapshot_id: objects for snapshot_id, objects in self.objects.items() if snapshot_id not in known_ids}
+
+    def list_pin_keys(self, snapshot_id: str) -> list[str]:
+        """Return the keys of the objects that have the name of a pin of a snapshot, whether or not it has ended."""
+        prefix = f"{sidecar_key_prefix(snapshot_id)}pin-"
+        return [info.key for info in self.objects.get(snapshot_id, ()) if info.key.startswith(prefix)]
 
     def without_snapshots(self, snapshot_ids: Collection[str]) -> Catalog:
         """Return a copy of the catalog without the snapshots with these ids."""

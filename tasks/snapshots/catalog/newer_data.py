@@ -13,6 +13,7 @@ from typing import Self
 from tasks.errors import Refused
 from tasks.messages import Command, Message
 from tasks.output.units import plural
+from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.find import lost_snapshots_remedy
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.recovery_target import find_unrestorable_chains
@@ -53,6 +54,24 @@ def newer_data_errors(catalogs: Sequence[Catalog], latest: CatalogEntry | None) 
             _describe_unrestorable_changes,
         ):
             errors += [error.in_store(catalog.store) for error in describe(catalog, catalogs, latest)]
+    return errors
+
+
+def newer_bundle_errors(catalogs: Sequence[Catalog], newest: CatalogEntry) -> list[UnusableNewerData]:
+    """Like :func:`newer_data_errors`, for the signs of a backup with a newer cluster file and CA."""
+    now, errors = datetime.now(UTC), newer_data_errors(catalogs, newest)
+    # If all are dated in the future, it is this machine's clock that is wrong.
+    is_clock_plausible = not is_future_dated(newest.taken_at, now)
+    usable_ids = _list_usable_ids(catalogs)
+    for catalog in catalogs:
+        for entry in catalog.deleted:
+            if entry.id not in usable_ids and entry.taken_at > newest.taken_at:
+                text = f"{entry.id} in {catalog.store} is newer than {newest.id}, but was deleted or damaged"
+                errors.append(UnusableNewerData(text, remedy="with a cluster file, `snapshots undelete` recovers it"))
+        for entry in catalog.entries:
+            if is_clock_plausible and is_future_dated(entry.taken_at, now):
+                text = f"{entry.id} in {catalog.store} may be newer than {newest.id}: it is dated in the future"
+                errors.append(UnusableNewerData(text, remedy="find out when it was taken"))
     return errors
 
 
@@ -146,7 +165,11 @@ def _describe_unrestorable_changes(
     if not catalog.has_all_segments:
         yield UnusableNewerData(
             f"{catalog.store} has more than {MAX_LISTED_OBJECTS} files with changes, so its newest ones are unknown",
-            remedy=Message("each run of ", Command("continuous-backup").in_backticks, " packs some of them"),
+            remedy=Message(
+                "each run of ",
+                Command("continuous-backup").in_backticks,
+                " packs some of them; if that does not help, find out what else writes there",
+            ),
         )
         return
     lead = 0.0 if latest and latest.store == catalog.store else _OTHER_STORE_LEAD_SECONDS

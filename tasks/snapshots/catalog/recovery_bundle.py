@@ -287,7 +287,7 @@ What is NOT in this bundle and must come from elsewhere:
 RECOVERED_STATE_DIR = "state"
 
 
-def _read_intact_bundle(entry: CatalogEntry, store: SnapshotStore) -> bytes:
+def read_intact_bundle(entry: CatalogEntry, store: SnapshotStore) -> bytes:
     """Read a snapshot's bundle, still encrypted, and compare it with the signed manifest.
 
     Raises:
@@ -311,7 +311,7 @@ def describe_bundle_damage(entry: CatalogEntry, store: SnapshotStore) -> str:
     if not entry.manifest.bundle_sha256:
         return ""
     try:
-        _read_intact_bundle(entry, store)
+        read_intact_bundle(entry, store)
     except StoreUnavailable:
         raise
     except (ManifestError, StoreError) as error:
@@ -336,7 +336,7 @@ def open_intact_bundle(
         if entry.store in unavailable_stores:
             continue
         try:
-            data = _read_intact_bundle(entry, repository.stores[entry.store])
+            data = read_intact_bundle(entry, repository.stores[entry.store])
             bundle = open_recovery_bundle(data, entry.manifest.bundle_sha256, keys)
         except (SnapshotError, StoreError) as error:
             errors.append(error)

@@ -19,6 +19,7 @@ from tasks.config.values import InvalidConfigValue, parse_duration_setting
 from tasks.errors import InputError, Refused
 from tasks.messages import Command, Message
 from tasks.output.units import format_time
+from tasks.snapshots.catalog.damage import has_damaged_changes
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget, SegmentChain, SegmentIndex
 from tasks.snapshots.catalog.segments import ChangeSegment
@@ -221,8 +222,14 @@ def find_base_snapshot_ids(catalog: Catalog) -> set[str]:
 
 
 def find_possible_base_snapshot_ids(catalog: Catalog) -> set[str]:
-    """Like :func:`find_base_snapshot_ids`; but changes that could not be listed or read may follow any snapshot."""
+    """Like :func:`find_base_snapshot_ids`, with the snapshots that are bases if the names of changes are wrong.
+
+    After a damaged or forged file, the changes of its day need a later snapshot. Changes that could not be listed or
+    read may follow any snapshot.
+    """
+    damaged_days = {entry.taken_at.date() for entry in catalog.entries if has_damaged_changes(entry)}
     base_ids = find_base_snapshot_ids(catalog)
+    base_ids |= {entry.id for entry in catalog.entries if entry.is_selectable and entry.taken_at.date() in damaged_days}
     if catalog.has_all_segments and not any(ignored.is_unread for ignored in catalog.ignored_segments):
         return base_ids
     return base_ids | _select_first_of_each_day([[entry for entry in reversed(catalog.entries) if entry.is_selectable]])

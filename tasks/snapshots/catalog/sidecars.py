@@ -24,12 +24,13 @@ from __future__ import annotations
 
 import getpass
 import math
+import re
 import socket
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib.metadata import version as installed_version
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 from pydantic import Field
 
@@ -59,6 +60,7 @@ SidecarKind = Literal[
     "equal",
     "continued",
 ]
+_SIDECAR_KEY_PATTERN = re.compile(rf"marks/[^/.]+/((?:{'|'.join(get_args(SidecarKind))})-[^/]+)\.json")
 #: The kinds that record damage which leaves a snapshot valid. A store may refuse to return it only to one machine, or
 #: only for a while, so an `unreadable` one just does not count as verified. Release 0.1.0 ignores these kinds.
 DAMAGE_KINDS: tuple[SidecarKind, ...] = ("unreadable", "damaged-bundle", "damaged-changes")
@@ -363,4 +365,6 @@ def _make_sidecar_for(kind: SidecarKind, snapshot_id: str, object_sha256: str, n
 
 
 def _sidecar_id_of(key: str) -> str:
-    return key.rpartition("/")[2].removesuffix(".json")
+    """Any name that no sidecar of ours has is its own id: an unpin that ends it must not end anything else."""
+    match = _SIDECAR_KEY_PATTERN.fullmatch(key)
+    return match[1] if match else key

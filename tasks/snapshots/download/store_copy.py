@@ -15,11 +15,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from tasks.errors import ManifestError, StoreConflict, StoreMissing
+from tasks.errors import ManifestError, StoreConflict, StoreCorrupt, StoreMissing
 from tasks.messages import Command, Message
-from tasks.output.progress import ProgressMeter
+from tasks.output.progress import ProgressMeter, emit
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_bundle import MAX_BUNDLE_BYTES, check_bundle_checksum, recovery_bundle_key
+from tasks.snapshots.catalog.recovery_bundle import read_intact_bundle, recovery_bundle_key
 from tasks.snapshots.catalog.segments import MAX_SEGMENT_BYTES
 from tasks.snapshots.catalog.sidecars import (
     COMPARISON_KINDS,
@@ -32,7 +32,7 @@ from tasks.snapshots.catalog.sidecars import (
 from tasks.snapshots.download.fetch import VerifyingSnapshotReader
 from tasks.snapshots.format.manifest import manifest_from_json, manifest_key
 from tasks.snapshots.format.signing import SigningKey, verify_signed_json, verify_signed_object
-from tasks.snapshots.stores.base import SnapshotStore
+from tasks.snapshots.stores.base import SnapshotStore, collect_listing
 
 
 @dataclass(frozen=True)
@@ -98,9 +98,7 @@ def copy_snapshot(
         reader.check_against_manifest()
         proof = upload.commit(manifest.object_sha256)
     if entry.bundle:
-        bundle = source.get(recovery_bundle_key(entry.id), MAX_BUNDLE_BYTES)
-        check_bundle_checksum(bundle, manifest.bundle_sha256)
-        target.put(recovery_bundle_key(entry.id), bundle)
+        _copy_bundle(entry, source, target)
     comparison_ids = [record.id for record in list_valid_records(entry.sidecars) if record.kind in COMPARISON_KINDS]
     for mark in entry.sidecars:  # before the manifest, or retention could remove it
         if mark.record and mark.id in (*entry.verification.pins, *comparison_ids):
@@ -118,6 +116,16 @@ def copy_snapshot(
     return CopiedSnapshot(entry.id, source.name, target.name, manifest.object_bytes, proof)
 
 
+def _copy_bundle(entry: CatalogEntry, source: SnapshotStore, target: SnapshotStore) -> None:
+    """Damage is only a warning: it leaves the snapshot valid, and must not keep newer ones from being copied."""
+    try:
+        bundle = read_intact_bundle(entry, source)
+    except (ManifestError, StoreCorrupt) as error:
+        emit("warning", Message(f"the bundle of {entry.id} in {source.name} is not copied: ", error.message))
+        return
+    target.put(recovery_bundle_key(entry.id), bundle)
+
+
 def copy_signed_objects(source: SnapshotStore, target: SnapshotStore, folder: str, trusted: str | None) -> int:
     """Copy the small objects below ``folder`` that the target lacks, and return how many were copied.
 
@@ -127,8 +135,8 @@ def copy_signed_objects(source: SnapshotStore, target: SnapshotStore, folder: st
     """
     copied = 0
     for _ in range(2):  # continuous-backup may pack some at the same time
-        target_keys = {listed.key for listed in target.list(folder)}
-        for listed in source.list(folder):
+        target_keys = {listed.key for listed in collect_listing(target.list(folder))}
+        for listed in collect_listing(source.list(folder)):
             if listed.key not in target_keys:
                 with suppress(StoreMissing, ManifestError):
                     data = source.get(listed.key, MAX_SEGMENT_BYTES)

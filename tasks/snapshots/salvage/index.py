@@ -42,6 +42,9 @@ CREATE TABLE keys (
 ) WITHOUT ROWID;
 CREATE INDEX keys_by_log_lease ON keys (log_lease) WHERE log_lease IS NOT NULL;
 
+-- The keys that no deletion of a range in the log has reached since their last put.
+CREATE TABLE undeleted_keys (key BLOB PRIMARY KEY) WITHOUT ROWID;
+
 -- All values in the log.
 CREATE TABLE logged_values (digest BLOB PRIMARY KEY) WITHOUT ROWID;
 """

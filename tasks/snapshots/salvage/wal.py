@@ -57,11 +57,12 @@ def compare_with_log(
     """
     comparison = LogComparison()
     last_lost_index = next((lost for lost in range(log.last_index, 0, -1) if lost not in log.entries), 0)
+    comparer = _RequestComparer(index)
     with ProgressMeter("comparing with the write-ahead log", unit="items") as meter:
         for count, (entry_index, request) in enumerate(read_requests(log, sorted(log.entries))):
             meter.update(count, len(log.entries))
-            comparer = _RequestComparer(
-                index, is_replayed=entry_index in replayed_indexes, precedes_loss=entry_index < last_lost_index
+            comparer.start_entry(
+                is_replayed=entry_index in replayed_indexes, precedes_loss=entry_index < last_lost_index
             )
             for kind, content in parse_protobuf_fields(request).items():
                 for operation in parse_operations(kind, content):
@@ -73,20 +74,27 @@ def compare_with_log(
 
 
 class _RequestComparer:
-    """Sets the ``log_state`` of the keys that one entry writes.
+    """Sets the ``log_state`` of the keys that the entries write, in their order."""
 
-    Args:
-        is_replayed: Whether etcd has applied the entry. Then a write that differs was rejected, or overwritten.
-        precedes_loss: Whether a later entry is lost. Then a write that agrees may not be the last one.
-    """
-
-    def __init__(self, index: sqlite3.Connection, *, is_replayed: bool, precedes_loss: bool) -> None:
+    def __init__(self, index: sqlite3.Connection) -> None:
         self._index = index
+        self._states = dict[str, str | None]()
+        self._has_undeleted_keys = False  # whether that table is filled for the current states
+
+    def start_entry(self, *, is_replayed: bool, precedes_loss: bool) -> None:
+        """Set what the writes of the next entry show.
+
+        Args:
+            is_replayed: Whether etcd has applied the entry. Then a write that differs was rejected, or overwritten.
+            precedes_loss: Whether a later entry is lost. Then a write that agrees may not be the last one.
+        """
         # None keeps the state that a key has.
-        self._states = {
+        states = {
             "if_equal": "agreed" if precedes_loss else "agrees",
             "if_different": None if is_replayed else "differs",
         }
+        if states != self._states:
+            self._states, self._has_undeleted_keys = states, False
 
     def compare_operation(self, operation: Operation) -> None:
         """Compare a write with the keys."""
@@ -98,9 +106,11 @@ class _RequestComparer:
         elif self._was_rejected(key, operation.condition):
             return
         elif range_end == b"\0":
-            self._compare_deletion("key >= :key", key=key)
+            self._compare_range_deletion("key >= :key", key=key)
+        elif range_end:
+            self._compare_range_deletion("key >= :key AND key < :end", key=key, end=range_end)
         else:
-            self._compare_deletion("key >= :key AND key < :end", key=key, end=range_end or key + b"\0")
+            self._compare_deletion("key = :key", key=key)
 
     def _was_rejected(self, key: bytes, condition: Condition | None) -> bool:
         """Whether a transaction can't have changed the salvaged state of a key, which the log has reached already."""
@@ -123,11 +133,21 @@ class _RequestComparer:
         if self._was_rejected(key, put.condition):
             return
         self._index.execute("INSERT OR IGNORE INTO keys (key) VALUES (?)", (key,))
+        if self._has_undeleted_keys:
+            self._index.execute("INSERT OR IGNORE INTO undeleted_keys VALUES (?)", (key,))
         self._index.execute(
             "UPDATE keys SET log_lease = :lease, log_state = "
             "CASE WHEN digest = :digest THEN :if_equal ELSE coalesce(:if_different, log_state) END WHERE key = :key",
             {"key": key, "digest": digest, "lease": lease or None, **self._states},
         )
+
+    def _compare_range_deletion(self, selection: str, **parameters: bytes) -> None:
+        """A second deletion of a key would change nothing, and to visit it each time would take quadratic time."""
+        if not self._has_undeleted_keys:
+            self._index.execute("INSERT OR IGNORE INTO undeleted_keys SELECT key FROM keys")
+            self._has_undeleted_keys = True
+        self._compare_deletion(f"key IN (SELECT key FROM undeleted_keys WHERE {selection})", **parameters)  # noqa: S608
+        self._index.execute(f"DELETE FROM undeleted_keys WHERE {selection}", parameters)  # noqa: S608 - constants
 
     def _compare_deletion(self, selection: str, **parameters: bytes) -> None:
         self._index.execute(

@@ -390,7 +390,10 @@ class SnapshotStore(Protocol):
         """Return an object's size and times, or None if it does not exist."""
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
-        """Yield all objects whose key starts with the prefix, sorted by key."""
+        """Yield all objects whose key starts with the prefix, sorted by key.
+
+        It may end after one more than :data:`MAX_LISTED_OBJECTS`; :func:`collect_listing` makes that an error.
+        """
 
     def delete(self, key: str) -> None:
         """Remove an object; no error if it does not exist."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -21,12 +22,12 @@ from tasks.config.snapshots import S3_ARCHIVE_CLASSES, S3Settings
 from tasks.errors import StoreError, StoreMissing
 from tasks.snapshots.format.signing import is_signed_by
 from tasks.snapshots.stores.base import (
+    MAX_LISTED_OBJECTS,
     MAX_SMALL_OBJECT_BYTES,
     LastSeenRecord,
     ObjectInfo,
     check_key_unused,
     check_object_key,
-    collect_listing,
     follow_listing_pages,
     is_valid_object_key,
     join_object_chunks,
@@ -184,7 +185,8 @@ class S3Store:
         """Yield all objects whose key starts with the prefix, sorted by key."""
         items = self._paginate("list_objects_v2", "Contents", prefix, ContinuationToken="NextContinuationToken")
         listed = filter(None, map(self._parse_listing_item, items))
-        entries = collect_listing(entry for entry in listed if entry.key.startswith(prefix))  # rclone resolves ..
+        matching = (entry for entry in listed if entry.key.startswith(prefix))  # rclone resolves ..
+        entries = list(islice(matching, MAX_LISTED_OBJECTS + 1))
         yield from sorted(entries, key=lambda entry: entry.key)  # SeaweedFS and rclone have an order of their own
 
     def _parse_listing_item(self, item: dict[str, Any]) -> ObjectInfo | None:

@@ -18,6 +18,7 @@ from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.catalog.damage import is_unreadable, list_unaccepted_damage, list_unrepaired_records
 from tasks.snapshots.catalog.missing_keys import find_times_of_key_changes, was_key_seen_since
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids
 from tasks.snapshots.catalog.segment_chains import SegmentIndex
 from tasks.snapshots.catalog.segments import ChangeSegment
 from tasks.snapshots.format.age_keys import DecryptionKeys
@@ -71,24 +72,30 @@ def select_due_copies(catalogs: Sequence[Catalog], keys: DecryptionKeys | None, 
     """
     valid = [entry for catalog in catalogs for entry in _list_valid_entries(catalog)]
     valid.sort(key=lambda entry: (entry.taken_at, entry.id), reverse=True)
-    to_open, in_rotation = list[CatalogEntry](), list[CatalogEntry]()
-    for entry in valid:
-        if not entry.verified and can_decrypt_snapshot(entry.manifest, keys):
-            to_open.append(entry)
-        elif _measure_unread_time(entry, now) >= _compute_pause(entry) or list_unaccepted_damage(entry):
-            in_rotation.append(entry)
+    to_open = [entry for entry in valid if not entry.verified and can_decrypt_snapshot(entry.manifest, keys)]
     shares = {catalog.store: _compute_share(catalog, now) for catalog in catalogs}
+    changes_by_store = {catalog.store: assign_segments(catalog) for catalog in catalogs}
     key_changes = find_times_of_key_changes(valid)
 
     def lacks_evidence_of_key(entry: CatalogEntry) -> bool:
         changed_at = key_changes.get(entry.manifest.recipients)
         return bool(
-            changed_at and can_decrypt_snapshot(entry.manifest, keys) and not was_key_seen_since(entry, changed_at)
+            changed_at and can_decrypt_snapshot(entry.manifest, keys) and not was_key_seen_since([entry], changed_at)
         )
 
+    def has_turn(entry: CatalogEntry) -> bool:
+        if list_unaccepted_damage(entry) or lacks_evidence_of_key(entry):  # the advice is to run verify-snapshots
+            return True
+        if _measure_unread_time(entry, now) < _compute_pause(entry):
+            return False
+        changes = changes_by_store[entry.store].get(entry.id, AssignedChanges())
+        return shares[entry.store] > 0 or _is_due(entry, changes, now)
+
     to_compare, reserve = list[CatalogEntry](), list[CatalogEntry]()
-    for entry in sorted(in_rotation, key=lambda entry: _find_last_turn(entry, now)):
-        if shares[entry.store] > 0 or _is_due(entry, now) or lacks_evidence_of_key(entry):
+    for entry in sorted(valid, key=lambda entry: _find_last_turn(entry, now)):
+        if entry in to_open:
+            continue
+        if has_turn(entry):
             to_compare.append(entry)
             shares[entry.store] -= 1
         else:
@@ -125,11 +132,13 @@ class AssignedChanges:
 
 
 def assign_segments(catalog: Catalog) -> dict[str, AssignedChanges]:
-    """Return the changes to read with each valid snapshot, by its id: those up to the next one.
+    """Return the changes to read with each base snapshot, by its id: those up to the next one.
 
-    Each segment belongs to exactly one snapshot; the oldest also gets those before it.
+    Retention keeps a base as long as its changes, and so the record of their damage. Each segment belongs to exactly
+    one snapshot: the oldest base also gets those before it; without any base, the oldest snapshot gets all.
     """
-    oldest_first = _list_valid_entries(catalog)[::-1]
+    valid_entries, base_ids = _list_valid_entries(catalog), find_base_snapshot_ids(catalog)
+    oldest_first = [entry for entry in reversed(valid_entries) if entry.id in base_ids] or valid_entries[-1:]
     start_times = [entry.manifest.started for entry in oldest_first]
     segments_by_id: dict[str, list[ChangeSegment]] = {entry.id: [] for entry in oldest_first}
     for segment in catalog.segments if oldest_first else ():
@@ -174,14 +183,16 @@ def _compute_share(catalog: Catalog, now: datetime) -> int:
     return max(1, math.ceil(len(catalog.entries) / ROTATION_DAYS) - len(compared_today))
 
 
-def _is_due(entry: CatalogEntry, now: datetime) -> bool:
+def _is_due(entry: CatalogEntry, changes: AssignedChanges, now: datetime) -> bool:
     """Whether a copy is read even if the run has had its share."""
     was_never_read = entry.verified_at is None
     lacks_bundle = bool(entry.manifest.bundle_sha256) and not entry.bundle
     is_bundle_recorded = any(record.kind == "damaged-bundle" for record in list_unrepaired_records(entry))
     is_late = _measure_unread_time(entry, now) >= timedelta(days=ROTATION_DAYS)
-    may_be_repaired = bool(list_unaccepted_damage(entry))
-    return was_never_read or is_late or may_be_repaired or (lacks_bundle and not is_bundle_recorded)
+    # Their damage has to be known before retention removes the later snapshots of that day.
+    read_at = max((record.at for record in entry.passed_verifications if record.reader), default=0.0)
+    has_new_changes = any(segment.stored_at > read_at for segment in changes.segments)
+    return was_never_read or is_late or has_new_changes or (lacks_bundle and not is_bundle_recorded)
 
 
 def _measure_unread_time(entry: CatalogEntry, now: datetime) -> timedelta:

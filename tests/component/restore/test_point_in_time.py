@@ -156,7 +156,7 @@ DYING_CLI = """
 import os, sys
 from deployments.cli.main import main
 from tasks.etcd import watch
-from tasks.snapshots.catalog.segments import SegmentWriter
+from tasks.snapshots.catalog.segment_backlog import SegmentWriter
 watch.MAX_WATCH_BUFFER_BYTES = 1
 write = SegmentWriter.write
 def write_and_die(writer, segment):
@@ -218,12 +218,12 @@ def test_an_interrupted_catch_up_does_not_make_the_backup_look_newer(continuousl
 ACCELERATED_CLI = """
 import importlib, sys, time, types
 from deployments.cli.main import main
-from tasks.backup import segment_writer
+from tasks.backup import resume_point
 flow = importlib.import_module("flows.continuous_backup")
 flow.time = importlib.import_module("tasks.backup.continuous").time = types.SimpleNamespace(
     monotonic=lambda: 10 * time.monotonic(), time=time.time, sleep=lambda seconds: time.sleep(seconds / 10)
 )
-segment_writer.MIN_BYTES_FOR_NEW_BASE = 0
+resume_point.MIN_BYTES_FOR_NEW_BASE = 0
 main(sys.argv[1:])
 """
 

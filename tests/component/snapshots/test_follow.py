@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tasks.backup.segment_writer import ChangeWatcher
+from tasks.backup.change_watcher import ChangeWatcher
 from tasks.errors import EtcdFlowsError
 from tasks.etcd import watch
 from tasks.etcd.rpc import import_etcd3

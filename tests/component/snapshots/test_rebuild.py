@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.segment_writer import ChangeWatcher
+from tasks.backup.change_watcher import ChangeWatcher
 from tasks.etcd.client import EtcdClient
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget

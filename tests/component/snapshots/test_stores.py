@@ -113,6 +113,18 @@ def test_listing_is_by_prefix_and_ordered_by_bytes(store: SnapshotStore) -> None
         assert list_keys(store, "../") == []
 
 
+def test_too_many_files_with_changes_leave_the_snapshots_usable(
+    store: SnapshotStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("catalog.segment_listing", "stores.base", "stores.s3"):
+        monkeypatch.setattr(f"tasks.snapshots.{module}.MAX_LISTED_OBJECTS", 5)
+    manifest = add_stored_snapshot(store, NOW)
+    for number in range(8):
+        store.put(f"changes/{number}", b"x")
+    catalog = read_store_catalog(store)
+    assert ([entry.id for entry in catalog.entries], catalog.has_all_segments) == ([manifest.id], False)
+
+
 def test_unusual_keys_are_stored_unchanged(store: SnapshotStore) -> None:
     for key in UNUSUAL_KEYS:
         store.put(key, key.encode())

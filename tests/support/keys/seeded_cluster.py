@@ -15,10 +15,10 @@ import yaml
 from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.backup.segment_writer import ChangeWatcher
+from tasks.backup.change_watcher import ChangeWatcher
 from tasks.etcd.client import EtcdClient
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
-from tasks.snapshots.catalog.segments import SegmentWriter
+from tasks.snapshots.catalog.segment_backlog import SegmentWriter
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.members import Member, prepare_members

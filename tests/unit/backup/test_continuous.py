@@ -19,10 +19,10 @@ from flows.continuous_backup import continuous_backup
 from flows.declarations.backups import ContinuousBackup
 from flows.reports.continuous_backup import ContinuousBackupReport
 from flows.runtime.cluster_flow import get_direct_flow
+from tasks.backup import change_watcher
 from tasks.backup import continuous as recording
-from tasks.backup import segment_writer
 from tasks.backup.continuous import ChangeRecorder, ChangeSource, renew_base_snapshot
-from tasks.backup.segment_writer import find_resume_point
+from tasks.backup.resume_point import find_resume_point
 from tasks.cluster.locking import host_lock
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
@@ -30,7 +30,7 @@ from tasks.config.snapshots import StoreSettings
 from tasks.errors import InputError, SnapshotError
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.snapshots.catalog import segments
+from tasks.snapshots.catalog import segment_backlog
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
 from tasks.snapshots.format.manifest import Manifest
@@ -125,7 +125,7 @@ class ClockedRun(RecordingRun):
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in (recording, segment_writer):
+    for module in (recording, change_watcher):
         monkeypatch.setattr(module, "time", clock)
     return clock
 
@@ -139,7 +139,7 @@ def run(clock: Clock) -> Iterator[ClockedRun]:
 @pytest.fixture
 def slow_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leave time for only two segments of a backlog in each attempt."""
-    for module in (recording, segments):
+    for module in (recording, segment_backlog):
         monkeypatch.setattr(module, "BACKLOG_UPLOAD_SECONDS", 0.0)
 
 
@@ -163,7 +163,7 @@ def read_first_store(cluster: Cluster) -> Catalog:
 
 def add_to_backlog(cluster: Cluster, backlog: list[SegmentContents]) -> Path:
     """Let segments wait on this machine for the store ``local``; returns their directory."""
-    directory = segments.prepare_segment_backlog_dir(cluster) / "local"
+    directory = segment_backlog.prepare_segment_backlog_dir(cluster) / "local"
     directory.mkdir(parents=True)
     for segment in backlog:
         key, data = encode_segment(segment, None, KEY)
@@ -279,7 +279,7 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
         add_to_backlog(cluster, [make_changes(10, 10, HOUR_AGO + timedelta(seconds=n)) for n in range(500)])
     recorder.record_until_deadline()
     assert scripted.snapshot_reasons == ["there is no snapshot to continue from"]
-    backlog = segments.list_backlog_segments(segments.prepare_segment_backlog_dir(cluster), ["local"])
+    backlog = segment_backlog.list_backlog_segments(segment_backlog.prepare_segment_backlog_dir(cluster), ["local"])
     now = datetime.fromtimestamp(clock.time(), UTC)
     point = find_resume_point([read_first_store(cluster)], LINEAGE, now, backlog=backlog)
     assert point

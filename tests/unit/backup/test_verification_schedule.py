@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -15,8 +16,10 @@ from tasks.backup.verification import verify_copies
 from tasks.errors import StoreError, StoreUnavailable
 from tasks.findings import Finding
 from tasks.messages import Command, Message
+from tasks.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted
 from tasks.snapshots.catalog.model import CatalogEntry
 from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
+from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
 from tasks.snapshots.catalog.repository import read_repository
 from tasks.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
 from tasks.snapshots.stores.base import SnapshotStore
@@ -29,7 +32,7 @@ from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine
 from tests.support.snapshots.encryption import IDENTITY, KEYS, OTHER_IDENTITY, RECIPIENT
 from tests.support.snapshots.samples import fake_inspector
-from tests.support.snapshots.segments import add_segments, make_changes
+from tests.support.snapshots.segments import add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import (
     KEY,
     NOW,
@@ -204,13 +207,58 @@ def test_a_missing_bundle_is_found_before_its_turn(machine: BackupMachine) -> No
     assert not machine.verify()["ok"]
 
 
-def test_each_segment_is_read_with_exactly_one_valid_snapshot(machine: BackupMachine) -> None:
-    first, _damaged, last = (machine.add_backup(hours, failure="page 7" if hours == 6 else "") for hours in (8, 6, 4))
-    ages = {1000: 9, 1010: 7, 1020: 5, 1030: 3}
-    add_segments(machine.local, *(make_changes(at, at + 10, machine.now - age * HOUR) for at, age in ages.items()))
+def add_backups_with_changes(store: DirectoryStore) -> list[str]:
+    """Store three backups on each of two days, and a file with changes after each; return the ids, oldest first."""
+    midnight = datetime.now(UTC).replace(hour=0) - 3 * DAY
+    ids, previous_end = [], midnight
+    for number, hours in enumerate((1, 7, 13, 25, 31, 37), start=1):
+        taken_at = midnight + hours * HOUR
+        ids.append(add_base_snapshot(store, taken_at, 10 * number, level="opened"))
+        ended = taken_at + HOUR
+        add_segments(store, make_changes(10 * number, 10 * number + 10, previous_end, ended=ended.timestamp()))
+        previous_end = ended
+    return ids
+
+
+def test_each_segment_is_read_with_the_snapshot_that_retention_keeps_for_it(machine: BackupMachine) -> None:
+    ids = add_backups_with_changes(machine.local)
     segments_by_id = assign_segments(read_store_catalog(machine.local))
     revisions = {name: [segment.after for segment in changes.segments] for name, changes in segments_by_id.items()}
-    assert revisions == {first.id: [1000, 1010, 1020], last.id: [1030]}
+    assert revisions == {ids[0]: [10, 20, 30], ids[3]: [40, 50, 60]}
+
+
+def test_the_next_run_finds_a_forged_file_and_retention_then_keeps_the_snapshots_of_its_day(
+    machine: BackupMachine,
+) -> None:
+    ids = add_backups_with_changes(machine.local)
+    for _ in ids:
+        assert machine.verify("--store", "local")["ok"]
+    catalog = read_store_catalog(machine.local)
+    assert find_possible_base_snapshot_ids(catalog) == {ids[0], ids[3]}
+    time.sleep(0.02)  # the times of files are coarser than the clock
+    machine.local.put(catalog.segments[4].key, bytes(500))
+    assert not machine.verify("--store", "local")["ok"]
+    assert find_possible_base_snapshot_ids(read_store_catalog(machine.local)) == {ids[0], *ids[3:]}
+
+
+@pytest.mark.parametrize("name", ["{id}/{pin}", "{id}/x/{pin}.json", "{id}.age/{pin}.json", "{id}/missing-key.json"])
+def test_ending_the_warning_about_an_added_record_ends_nothing_else(machine: BackupMachine, name: str) -> None:
+    manifest = machine.add_backup(2, pinned=True)
+    (pin_id,) = only_snapshot(machine.local).verification.pins
+    machine.local.put("marks/" + name.format(id=manifest.id, pin=pin_id), b"")
+    machine.run("snapshots unpin", manifest.id)
+    entry = only_snapshot(machine.local)
+    assert (entry.verification.pins, is_accepted(entry, MISSING_KEY_ID)) == ((pin_id,), False)
+
+
+def test_a_damaged_bundle_does_not_keep_snapshots_from_being_copied(machine: BackupMachine) -> None:
+    older, newer = machine.add_backup(5), machine.add_backup(2)
+    shutil.rmtree(machine.directory / "offsite/prod-a")
+    OBJECT_FAULTS["changed"](machine.get_path(recovery_bundle_key(older.id)))
+    result = machine.run("snapshots copy", "--from", "local", "--to", "offsite")
+    assert f"the bundle of {older.id} in local is not copied" in result.output
+    copies = read_store_catalog(machine.offsite).entries
+    assert [(entry.id, entry.bundle) for entry in copies] == [(newer.id, True), (older.id, False)]
 
 
 def test_a_record_that_is_dated_in_the_future_hides_neither_age_nor_damage(machine: BackupMachine) -> None:
@@ -280,13 +328,21 @@ def test_backups_for_a_replaced_key_are_named_and_not_counted_unless_the_key_is_
     assert [entry.pinned for entry in read_store_catalog(machine.local).entries] == [False, True, True]
 
 
-def test_a_worker_without_keys_learns_from_another_machine_that_a_replaced_key_exists(machine: BackupMachine) -> None:
-    machine.add_backup(50)
+def test_a_worker_without_keys_learns_from_another_machine_whether_a_replaced_key_exists(
+    machine: BackupMachine,
+) -> None:
+    old = machine.add_backup(50)
     machine.add_backup(2, NEW_RECIPIENT)
     machine.configure(NEW_RECIPIENT, [str(OTHER_IDENTITY), IDENTITY])
     machine.verify()
     machine.configure(NEW_RECIPIENT, [])
     assert machine.list_warnings() == []
+
+    machine.configure(NEW_RECIPIENT, [str(OTHER_IDENTITY)])
+    machine.verify("--snapshot", old.id)
+    machine.configure(NEW_RECIPIENT, [])
+    (warning,) = machine.list_warnings()
+    assert old.id in warning.text
 
 
 def test_the_run_fails_if_the_keys_of_this_machine_do_not_decrypt_the_newest_backup(machine: BackupMachine) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.segment_writer import find_resume_point
+from tasks.backup.resume_point import find_resume_point
 from tasks.copies.data_copy import Difference
 from tasks.copies.inventory import ClusterRevision
 from tasks.copies.latest import find_stored_state

@@ -14,6 +14,7 @@ from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.pki.authority import create_ca, load_ca
 from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
 from tasks.snapshots.catalog.repository import open_repository
+from tasks.snapshots.format.manifest import manifest_key
 from tests.support.snapshots.bundles import make_bundle
 from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine
 from tests.support.snapshots.encryption import RECIPIENT
@@ -71,6 +72,22 @@ def test_another_bundle_with_the_same_ca_is_used_and_named(
     assert fingerprint == backups.fingerprint
     assert f"the bundle of {backups.ids[0]} in local" in warning
     assert f"that of {backups.ids[used_index]} in {used_store} is used instead" in warning
+
+
+@pytest.mark.parametrize("fault", [*OBJECT_FAULTS, "the other store is gone"])
+def test_a_ca_that_later_backups_may_have_replaced_is_not_taken_in_silence(backups: BackupsWithCa, fault: str) -> None:
+    for snapshot_id in backups.ids[:2]:
+        if fault in OBJECT_FAULTS:
+            for store in ("local", "offsite"):
+                OBJECT_FAULTS[fault](backups.get_path(manifest_key(snapshot_id), store))
+        else:
+            for info in list(backups.local.list("")):
+                if snapshot_id in info.key:
+                    backups.local.delete(info.key)
+            shutil.rmtree(backups.directory / "offsite", ignore_errors=True)
+    fingerprint, warnings = backups.recover()
+    assert fingerprint not in ("", backups.fingerprint)
+    assert "the CA may be outdated" in warnings[-1]
 
 
 @pytest.mark.parametrize("fault", [*OBJECT_FAULTS, "no age key"])

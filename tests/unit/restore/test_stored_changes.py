@@ -19,11 +19,8 @@ from tasks.config.cluster import Cluster
 from tasks.errors import ChangesUnreadable, InputError, Refused, StoreError, StoreUnavailable
 from tasks.restore.model import SnapshotChoice
 from tasks.restore.pending_changes import upload_pending_changes
-from tasks.snapshots.catalog.segments import (
-    SEGMENT_KEY_PREFIX,
-    encode_segment,
-    prepare_segment_backlog_dir,
-)
+from tasks.snapshots.catalog.segment_backlog import prepare_segment_backlog_dir
+from tasks.snapshots.catalog.segments import SEGMENT_KEY_PREFIX, encode_segment
 from tasks.snapshots.download.fetch import prefetch_segments
 from tasks.snapshots.format.age_keys import EncryptionKeys
 from tasks.snapshots.format.manifest import new_snapshot_id

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from tasks.backup.segment_writer import ChangeWatcher, HistoryReplaced
+from tasks.backup.change_watcher import ChangeWatcher, HistoryReplaced
 from tasks.etcd.client import EtcdClient
 from tasks.snapshots.catalog.segments import SegmentContents, merge_segments
 from tests.support.snapshots.scripted_member import ScriptedMember

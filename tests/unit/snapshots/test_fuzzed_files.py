@@ -90,6 +90,12 @@ def nest_transactions(data_dir: Path) -> None:
     write_log(data_dir / LOG_PATH, [entry(1, encode({6: transaction}))])
 
 
+def delete_all_keys_again_and_again(data_dir: Path) -> None:
+    puts = b"".join(encode({2: encode({2: encode({1: b"%d" % number, 2: b"v"})})}) for number in range(10_000))
+    deletion = encode({2: encode({3: encode({1: b"0", 2: b"\0"})})})
+    write_log(data_dir / LOG_PATH, [entry(1, encode({6: puts + deletion * 10_000}))])
+
+
 def overlap_frames(data_dir: Path) -> None:
     """Each frame reaches to the end of the file, and has a wrong checksum."""
     frames = []
@@ -137,6 +143,7 @@ def share_a_large_leaf(data_dir: Path) -> None:
         replace_a_far_entry,
         use_a_term_of_70_bits,
         nest_transactions,
+        delete_all_keys_again_and_again,
         overlap_frames,
         repeat_a_lease,
         use_the_last_transaction,

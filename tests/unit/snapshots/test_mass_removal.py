@@ -16,6 +16,8 @@ from tasks.checks.retention import retention_findings
 from tasks.checks.summary import ClusterOverview
 from tasks.config.load import load_cluster
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
+from tasks.copies.mass_removal import describe_mass_removal
+from tasks.copies.retention_rules import RetentionCandidate, decide_retention
 from tasks.findings import Finding
 from tasks.snapshots.stores.base import ObjectInfo
 from tasks.snapshots.stores.directory import DirectoryStore
@@ -78,6 +80,52 @@ def test_backups_with_a_clock_that_stays_a_year_ahead_never_outnumber_the_earlie
     prune(store, FOR_300_DAYS, now, allows_mass_removal=True)
     assert count_snapshots(store) == 14
     assert not prune(store, FOR_300_DAYS, now).mass_removal
+
+
+def simulate_backups(
+    candidates: list[RetentionCandidate], settings: RetentionSettings, times: Iterable[datetime]
+) -> list[str]:
+    """Add a backup at each time, and apply the rules unless they stop; return what each run would have removed."""
+    mass_removals = []
+    for now in times:
+        candidates.append(RetentionCandidate(now.isoformat(), now, "scheduled", verified=True))
+        decisions = decide_retention(candidates, settings, now)
+        mass_removals.append(describe_mass_removal(decisions, settings.max_age, now))
+        if not mass_removals[-1]:
+            candidates[:] = [decision.candidate for decision in decisions.with_verdict("keep")]
+    return mass_removals
+
+
+def list_times(start: datetime, interval: timedelta, duration: timedelta) -> list[datetime]:
+    return [start + number * interval for number in range(duration // interval)]
+
+
+def keep_a_year_of_backups(interval: timedelta) -> list[RetentionCandidate]:
+    """Return what the default rules keep until ``NOW``."""
+    candidates = list[RetentionCandidate]()
+    times = [*list_times(NOW - YEAR, DAY, YEAR - 5 * DAY), *list_times(NOW - 5 * DAY, interval, 5 * DAY)]
+    assert not any(simulate_backups(candidates, RetentionSettings(), times))
+    return candidates
+
+
+@pytest.mark.parametrize("interval", [HOUR, 6 * HOUR], ids=["hourly", "every 6 hours"])
+@pytest.mark.parametrize(
+    "typo",
+    [{"max_age": 3 * DAY}, {"max_age": 10 * DAY}, {"daily": 0, "weekly": 0, "monthly": 0}],
+    ids=["max_age: 3d", "max_age: 10d", "no days, weeks and months"],
+)
+def test_frequent_backups_do_not_make_the_loss_of_all_history_look_small(
+    interval: timedelta, typo: dict[str, Any]
+) -> None:
+    candidates = keep_a_year_of_backups(interval)
+    assert all(simulate_backups(candidates, RetentionSettings(**typo), list_times(NOW, interval, 6 * DAY)))
+
+
+@pytest.mark.parametrize("pause", [2 * DAY, 4 * DAY, 40 * DAY], ids=lambda pause: f"{pause.days} days")
+@pytest.mark.parametrize("interval", [HOUR, 6 * HOUR], ids=["hourly", "every 6 hours"])
+def test_a_pause_of_the_backups_does_not_stop_retention(interval: timedelta, pause: timedelta) -> None:
+    candidates = keep_a_year_of_backups(interval)
+    assert not any(simulate_backups(candidates, RetentionSettings(), list_times(NOW + pause, interval, 5 * DAY)))
 
 
 def test_a_new_max_age_removes_the_oldest_snapshots_if_they_are_a_minority(store: DirectoryStore) -> None:

@@ -25,7 +25,7 @@ from tasks.copies.latest import find_snapshot
 from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
 from tasks.plans.model import Plan
 from tasks.snapshots.catalog.find import summarize_catalog
-from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
+from tasks.snapshots.catalog.sidecars import make_pin_sidecar, make_unpin_sidecar, write_sidecar
 from tasks.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.base import ObjectInfo
@@ -95,20 +95,23 @@ class FailingDeleteStore(DirectoryStore):
         super().delete(key)
 
 
-@pytest.mark.parametrize("removals", [0, 1, 2, 3])
+@pytest.mark.parametrize("removals", range(6))
 def test_an_interrupted_removal_is_finished_by_a_later_prune(
     store: DirectoryStore, tmp_path: Path, removals: int
 ) -> None:
     old = add_stored_snapshot(store, NOW - 3 * DAY, level="stored")
+    pin = make_pin_sidecar(old, NOW, "audit")
+    pin_key = write_sidecar(store, pin, KEY)
+    write_sidecar(store, make_unpin_sidecar(old, NOW, [pin.id], ""), KEY)
     store.put(f"bundles/{old.id}.age", b"bundle")
     kept_manifests = [add_stored_snapshot(store, NOW - age * DAY) for age in (2, 1)]
     plan = plan_for(store)
     dying = FailingDeleteStore(tmp_path, removals)
     with pytest.raises(StoreUnavailable):
         apply_prune_step(dying, plan.steps[0])
-    assert dying.order[:1] == [manifest_key(old.id)][:removals], "the manifest first"
+    assert dying.order[:2] == [pin_key, manifest_key(old.id)][:removals], "the manifest before the data"
     catalog = read_store_catalog(store)
-    assert len(catalog.entries) == (2 if removals else 3)
+    assert len(catalog.entries) == (2 if removals > 1 else 3)
     assert not catalog.ignored
     for step in plan_for(store, now=LATER).steps:
         assert apply_prune_step(store, step)
@@ -128,6 +131,20 @@ def test_recent_orphans_are_kept_since_a_capture_may_be_running(store: Directory
     store.put(manifest_key("20200101T000000Z-00000000"), b"it came after the plan was made")
     assert not apply_prune_step(store, plan.steps[0])
     assert "data/20200101T000000Z-00000000/snapshot.db" in list_keys(store)
+
+
+def test_no_added_name_makes_retention_remove_pinned_data_without_a_manifest(store: DirectoryStore) -> None:
+    pinned = add_stored_snapshot(store, NOW - 3 * DAY, pinned=True)
+    add_stored_snapshot(store, NOW - DAY)
+    store.delete(manifest_key(pinned.id))
+    store.put(f"marks/{pinned.id}/unpin-x.json", b"")
+    assert plan_for(store, now=LATER).empty
+
+
+def test_an_added_manifest_can_not_take_the_id_of_a_snapshot(store: DirectoryStore) -> None:
+    manifest = add_stored_snapshot(store, NOW - DAY)
+    store.put(f"manifests/{manifest.id}", b"")
+    assert [ignored.id for ignored in read_store_catalog(store).ignored] == [""]
 
 
 def test_a_pin_that_came_after_the_plan_saves_the_snapshot(store: DirectoryStore) -> None:

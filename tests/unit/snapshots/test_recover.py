@@ -29,6 +29,7 @@ from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import IDENTITY, KEYS
+from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import (
     TRUSTED,
     UNTRUSTED_KEY,
@@ -118,6 +119,15 @@ def test_latest_is_refused_if_a_backup_that_seems_newer_can_not_be_used(
         find_bundle_id(lost_cluster, store)
     assert f"--snapshot {old.id}" in str(excinfo.value.remedy)
     assert format_public_key(UNTRUSTED_KEY) not in str(excinfo.value)
+
+
+def test_latest_is_refused_if_stored_changes_show_that_later_backups_are_gone(
+    lost_cluster: Cluster, store: DirectoryStore
+) -> None:
+    add_snapshot_with_bundle(lost_cluster, store)
+    add_segments(store, make_changes(5000, 5010, YESTERDAY + timedelta(hours=20)))
+    with pytest.raises(Refused, match="their snapshot, or changes before them, are missing"):
+        find_bundle_id(lost_cluster, store)
 
 
 def test_latest_is_refused_while_a_store_is_unavailable(

@@ -10,13 +10,9 @@ from typing import Any
 
 import pytest
 
-from tasks.backup import segment_writer
+from tasks.backup import resume_point
+from tasks.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
 from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
-from tasks.backup.segment_writer import (
-    ResumePoint,
-    find_outdated_base_snapshot,
-    find_resume_point,
-)
 from tasks.backup.snapshot_removal import review_retention
 from tasks.config.snapshots import RetentionSettings
 from tasks.copies.latest import find_snapshot
@@ -29,14 +25,9 @@ from tasks.snapshots.catalog.recovery_target import (
     iter_current_segments,
     parse_recovery_target,
 )
+from tasks.snapshots.catalog.segment_backlog import SegmentWriter
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.catalog.segments import (
-    SegmentWriter,
-    encode_segment,
-    fingerprint_record,
-    parse_record_revision,
-    read_segment,
-)
+from tasks.snapshots.catalog.segments import encode_segment, fingerprint_record, parse_record_revision, read_segment
 from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.snapshots.database.contents import append_checksum
 from tasks.snapshots.download.fetch import download_snapshot
@@ -87,7 +78,7 @@ def test_many_changes_need_a_new_snapshot(
     new = add_base_snapshot(other_store, NOW - 8.5 * MINUTE, 310, pages=1)
     add_segments(store, make_changes(300, 340, NOW - 9 * MINUTE))
     assert outdated_base() == ""
-    monkeypatch.setattr(segment_writer, "MIN_BYTES_FOR_NEW_BASE", 0)
+    monkeypatch.setattr(resume_point, "MIN_BYTES_FOR_NEW_BASE", 0)
     assert outdated_base() == new
 
 

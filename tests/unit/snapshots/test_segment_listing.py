@@ -10,16 +10,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.backup.segment_packing import pack_and_verify_segments
-from tasks.backup.segment_writer import find_resume_point
+from tasks.backup.resume_point import find_resume_point
+from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
 from tasks.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.errors import StoreError
 from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
 from tasks.snapshots.catalog.segment_listing import read_segment_listing
 from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.snapshots.format.signing import format_public_key
 from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.segments import FIRST, LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
-from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, read_store_catalog
+from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, UNTRUSTED_KEY, read_store_catalog
 
 #: The last revision of each genuine segment; each takes a minute, and some have no changes.
 LAST_REVISIONS = (2, 4, 4, 4, 5, 7)
@@ -98,3 +100,45 @@ def test_too_many_segments_leave_snapshots_usable_and_are_packed(
 
     pack_and_verify_segments(store, catalog, NOW + timedelta(days=2), KEY)
     assert list_unusable_newer_data([read_store_catalog(store)]) == []
+
+
+class AppendOnlyStore(SegmentReadCounter):
+    """Refuses to delete or overwrite segments, as Azure does with an immutability policy."""
+
+    is_locked = True
+
+    def put(self, key: str, data: bytes, *, only_new: bool = False) -> None:
+        super().put(key, data, only_new=True)
+
+    def delete(self, key: str) -> None:
+        if self.is_locked:
+            raise StoreError(f"{key} is locked")
+        super().delete(key)
+
+
+def test_a_store_that_deletes_nothing_gets_only_a_few_packs_until_it_does(tmp_path: Path) -> None:
+    store, hours = AppendOnlyStore("local", tmp_path, "prod-a"), 6
+    for hour in range(hours):
+        start = NOW.replace(minute=0) + timedelta(hours=hour)
+        add_segments(store, *(make_changes(10 * hour + n, 10 * hour + n + 1, start + n * MINUTE) for n in range(10)))
+
+    def pack() -> PackingResult:
+        return pack_and_verify_segments(store, read_store_catalog(store), NOW + timedelta(days=1), KEY)
+
+    for _ in range(3):
+        result = pack()
+        assert (result.problems, len(result.refusals)) == ((), 3)
+        assert len(read_store_catalog(store).segments) == 10 * hours + 3
+    store.is_locked = False
+    assert pack().refusals == ()
+    assert len(read_store_catalog(store).segments) == hours
+
+
+def test_a_key_that_others_do_not_trust_packs_only_its_own_segments(tmp_path: Path) -> None:
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    for number, changes in enumerate(make_run(6)):
+        store.put(*encode_segment(changes, None, KEY if number < 3 else UNTRUSTED_KEY))
+    catalog = read_store_catalog(store, f"{TRUSTED} {format_public_key(UNTRUSTED_KEY)}")
+    result = pack_and_verify_segments(store, catalog, NOW + timedelta(days=1), UNTRUSTED_KEY, is_key_listed=False)
+    assert result.packed == 3
+    assert [segment.until for segment in read_store_catalog(store).segments] == [11, 12, 13]

@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tasks.backup.segment_writer import find_resume_point
+from tasks.backup.resume_point import find_resume_point
 from tasks.config.load import load_cluster
 from tasks.errors import StoreError
 from tasks.pki.certificates import private_key_to_pem
-from tasks.snapshots.catalog.segments import encode_segment, prepare_segment_backlog_dir, read_segment
+from tasks.snapshots.catalog.segment_backlog import prepare_segment_backlog_dir
+from tasks.snapshots.catalog.segments import encode_segment, read_segment
 from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.format.signing import SigningKey, format_public_key, is_signed_by, sign_object
 from tasks.snapshots.stores.directory import DirectoryStore

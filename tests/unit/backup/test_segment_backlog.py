@@ -14,18 +14,17 @@ from typing import Any
 
 import pytest
 
-from tasks.backup.segment_writer import find_resume_point
+from tasks.backup.resume_point import find_resume_point
 from tasks.errors import StoreError, StoreUnavailable
 from tasks.local.state_dir import cluster_state_dir
-from tasks.snapshots.catalog import segments
-from tasks.snapshots.catalog.segments import (
+from tasks.snapshots.catalog import segment_backlog
+from tasks.snapshots.catalog.segment_backlog import (
     SegmentWriter,
-    fingerprint_record,
     list_backlog_segments,
     prepare_segment_backlog_dir,
-    short_signer_id,
     upload_segment_backlog,
 )
+from tasks.snapshots.catalog.segments import fingerprint_record, short_signer_id
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.lab.system import wait_until
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
@@ -74,7 +73,7 @@ def test_a_store_that_returns_gets_its_backlog_in_parts(
             monkeypatch.setattr(second, "put", slow)
         started, after = clock[0], 10 * number
         late = segment_writer.write(make_changes(after, after + 10, NOW + after * MINUTE))
-        assert clock[0] - started <= segments.BACKLOG_UPLOAD_SECONDS + 2
+        assert clock[0] - started <= segment_backlog.BACKLOG_UPLOAD_SECONDS + 2
         assert single or stored_revisions(first)[-1] == after + 10
         assert bool(late) == (number < 14), "three files each time, and one is new"
         assert segment_writer.has_backlog == (10 <= number < 14)
@@ -90,7 +89,7 @@ def test_changes_reach_the_other_store_while_a_request_hangs(
         assert responds.wait(60)
         DirectoryStore.put(first, *arguments)
 
-    monkeypatch.setattr(segments, "STORE_PATIENCE_SECONDS", 0.1)
+    monkeypatch.setattr(segment_backlog, "STORE_PATIENCE_SECONDS", 0.1)
     monkeypatch.setattr(first, "put", hang)
     segment_writer = writer(stores, tmp_path)
     errors = segment_writer.write(make_changes(10, 20, NOW))
@@ -128,7 +127,7 @@ def test_a_store_that_hangs_is_skipped_for_a_while(
     assert len(attempt_times) == before + 3, "no other store needs protection"
     first.is_down = False
     monkeypatch.undo()
-    monkeypatch.setattr(segments, "BACKLOG_UPLOAD_SECONDS", 600.0)
+    monkeypatch.setattr(segment_backlog, "BACKLOG_UPLOAD_SECONDS", 600.0)
     assert not writer(stores, tmp_path).write(make_changes(830, 840, NOW + 830 * MINUTE))
     assert stored_revisions(second) == stored_revisions(first)
 
@@ -187,7 +186,7 @@ def test_a_run_that_is_killed_leaves_no_gap(tmp_path: Path, names: tuple[str, ..
 @pytest.mark.parametrize(
     ("changed", "value", "reason"),
     [
-        ("tasks.snapshots.catalog.segments.MAX_BACKLOG_BYTES", 0, "0 B is already waiting"),
+        ("tasks.snapshots.catalog.segment_backlog.MAX_BACKLOG_BYTES", 0, "0 B is already waiting"),
         ("shutil.disk_usage", lambda _: SimpleNamespace(total=50 << 30, free=9 << 20), "only 9.0 MiB is free"),
     ],
 )
