@@ -3,16 +3,10 @@
 # ps can show the arguments and the environment of a process, so etcdctl gets the password at its prompt, through a pipe.
 : "${etcd_login_user?}" "${etcd_login_password?}"
 
-# printf is built into the shell. Only txn reads more, after the password.
-print_etcdctl_input() {
-  printf '%s\n' "$etcd_login_password"
-  [ "$1" != txn ] || cat
-}
-
-# Prints etcdctl's output without the prompt.
+# Prints etcdctl's output without the prompt. printf is built into the shell.
 call_etcdctl_with_login() (
   code=0
-  output=$(print_etcdctl_input "$1" | call_etcdctl "$@" --user="$etcd_login_user") || code=$?
+  output=$(printf '%s\n' "$etcd_login_password" | call_etcdctl "$@" --user="$etcd_login_user") || code=$?
   printf '%s\n' "$output" | sed '1{/^Password: $/d;}'
   exit "$code"
 )

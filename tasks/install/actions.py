@@ -141,7 +141,7 @@ class WaitUntilReady(PlainAction):
     """Wait for a read and a write through the member's own endpoint."""
 
     seconds: float
-    # Whether a member also passes if its database is full: then it has to commit a deletion instead. A gate must not
+    # Whether a member also passes if its database is full, so that it commits only deletions. A gate must not
     # require what only the change after it can restore.
     allow_nospace: bool = False
     # How to reach a member that still runs with other settings than the cluster file's.
@@ -292,8 +292,7 @@ def readiness_script(host: Host, seconds: float, *, allow_nospace: bool = False)
     """
     wait = member_wait_script(host, seconds, get_host_kind(host).ready_test_script())
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
-    accepted_error = "database space exceeded" if allow_nospace else "not accepted"
-    values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, accepted_error=accepted_error)
+    values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, needs_space="" if allow_nospace else "yes")
     return wait + values + etcdctl_function(host, timeout=3) + _CHECK_READINESS_SCRIPT
 
 

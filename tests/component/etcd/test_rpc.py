@@ -188,6 +188,9 @@ def test_a_readiness_check_commits_a_write_without_a_revision(
         first_status, second_status = wait_until_ready(shell, seconds=30), wait_until_ready(shell, seconds=30)
     assert second_status.raft_index > first_status.raft_index
     assert second_status.revision == status_before.revision
+    member.stop()
+    with open_shell(member.host) as shell, pytest.raises(HealthCheckFailed):
+        wait_until_ready(shell, seconds=1)
 
 
 @pytest.mark.parametrize("version", NEWEST_ETCD_VERSIONS.values())
