@@ -11,6 +11,7 @@ import errno
 import os
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -27,6 +28,7 @@ _FRAME_PATTERN = re.compile(rb"\0\0\0[\0\x81-\x87]\x08[\x01-\x05]\x10")
 #: etcd allocates this size for a new file, and starts the next file as soon as it has filled it.
 _FULL_FILE_BYTES = 64_000_000
 _BLOCK_BYTES = 4096
+_WINDOW_BYTES = 16 * _BLOCK_BYTES
 #: Damaged frames may overlap, and each may claim the rest of the file. If they add up to this many times its size, the
 #: rest is given up. Damage to what etcd has written stays far below that.
 _MAX_DAMAGED_PASSES = 8
@@ -59,6 +61,34 @@ class _Frame(NamedTuple):
     end: int
 
 
+class _FileContent:
+    """The bytes of a file, read as they are needed: all of them would be a third of a restore's memory.
+
+    Blocks that the disk can't read are garbage: zeros would look like the end of the records.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor, self._size = descriptor, os.fstat(descriptor).st_size
+        self._window_start, self._window = 0, b""
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, part: slice) -> bytes:
+        start, end = part.start, min(part.stop, self._size)
+        if start < self._window_start or end > self._window_start + len(self._window):
+            self._window_start = start - start % _WINDOW_BYTES
+            self._window = self._read(self._window_start, end + -end % _WINDOW_BYTES)
+        return self._window[start - self._window_start : end - self._window_start]
+
+    def _read(self, start: int, end: int) -> bytes:
+        with suppress(OSError):
+            data = os.pread(self._descriptor, end - start, start)
+            if len(data) == min(end, self._size) - start:  # a read also ends early before a bad block
+                return data
+        return b"".join(_read_block(self._descriptor, offset) for offset in range(start, end, _BLOCK_BYTES))
+
+
 def read_records(path: Path) -> Iterator[LogRecord | Interruption]:
     """Read a file of the log, and continue after each damaged part.
 
@@ -68,7 +98,11 @@ def read_records(path: Path) -> Iterator[LogRecord | Interruption]:
     Raises:
         OSError: The file can't be opened.
     """
-    content = _read_file(path)
+    with path.open("rb", buffering=0) as file:
+        yield from _parse_records(_FileContent(file.fileno()))
+
+
+def _parse_records(content: _FileContent) -> Iterator[LogRecord | Interruption]:
     used_bytes = _count_used_bytes(content)
     if not used_bytes:
         yield Interruption("damage", 0)
@@ -130,18 +164,8 @@ def _encode_frame(record: bytes) -> bytes:
     return len(record).to_bytes(_HEADER_BYTES - 1, "little") + bytes([last_byte]) + record + bytes(padding)
 
 
-def _read_file(path: Path) -> bytes:
-    """The content of a file, with garbage for the blocks that the disk can't read: zeros would look like its end."""
-    with path.open("rb", buffering=0) as file:
-        try:
-            return file.readall()
-        except OSError:
-            offsets = range(0, os.fstat(file.fileno()).st_size, _BLOCK_BYTES)
-            return b"".join(_read_block(file.fileno(), offset) for offset in offsets)
-
-
-def _count_used_bytes(content: bytes) -> int:
-    """The size without the zeros at the end. Block by block, since ``rstrip`` of all of it would copy 64 MB."""
+def _count_used_bytes(content: _FileContent) -> int:
+    """The size without the zeros at the end."""
     for offset in reversed(range(0, len(content), _BLOCK_BYTES)):
         if block := content[offset : offset + _BLOCK_BYTES].rstrip(b"\0"):
             return offset + len(block)
@@ -157,16 +181,16 @@ def _read_block(descriptor: int, offset: int) -> bytes:
         return b"\xff" * _BLOCK_BYTES
 
 
-def _get_record_size(content: bytes, offset: int) -> int:
+def _get_record_size(content: bytes | _FileContent, offset: int) -> int:
     return int.from_bytes(content[offset : offset + _HEADER_BYTES - 1], "little")
 
 
-def _get_frame_end(content: bytes, offset: int) -> int:
+def _get_frame_end(content: bytes | _FileContent, offset: int) -> int:
     size = _get_record_size(content, offset)
     return offset + _HEADER_BYTES + size + -size % _HEADER_BYTES
 
 
-def _parse_frame(content: bytes, offset: int) -> _Frame | None:
+def _parse_frame(content: bytes | _FileContent, offset: int) -> _Frame | None:
     """None if there is no frame at this offset."""
     start, end = offset + _HEADER_BYTES, _get_frame_end(content, offset)
     if end > len(content):
@@ -179,16 +203,18 @@ def _parse_frame(content: bytes, offset: int) -> _Frame | None:
     return _Frame(kind, checksum, record.get(3, b""), end) if kind and checksum.bit_length() <= 32 else None
 
 
-def _find_next_frame(content: bytes, offset: int, used_bytes: int) -> int:
+def _find_next_frame(content: _FileContent, offset: int, used_bytes: int) -> int:
     """The start of what looks like the next frame after a damaged one; ``used_bytes`` if there is none."""
-    for match in _FRAME_PATTERN.finditer(content, offset + _HEADER_BYTES, used_bytes):
-        start = match.start() - _HEADER_BYTES // 2
-        if start % _HEADER_BYTES == 0:
-            return start
+    for block_start in range(offset + _HEADER_BYTES, used_bytes, _BLOCK_BYTES):
+        block = content[block_start : min(block_start + _BLOCK_BYTES + _HEADER_BYTES, used_bytes)]
+        for match in _FRAME_PATTERN.finditer(block):
+            start = block_start + match.start() - _HEADER_BYTES // 2
+            if start % _HEADER_BYTES == 0:
+                return start
     return used_bytes
 
 
-def _ends_in_unwritten_sector(content: bytes, offset: int, used_bytes: int) -> bool:
+def _ends_in_unwritten_sector(content: _FileContent, offset: int, used_bytes: int) -> bool:
     """Whether a frame reaches into a sector that has only zeros, which etcd takes as a torn write, too."""
     first_unwritten_sector = used_bytes + -used_bytes % SECTOR_BYTES
     return first_unwritten_sector < _get_frame_end(content, offset) <= len(content)
