@@ -273,7 +273,7 @@ def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSou
         source,
         name=read_dir.data.where,
         taken_at=read_dir.data.last_write_time,
-        version=read_dir.status.version or source.contents.storage_version,
+        version=read_dir.binaries.version,
         cluster=state.cluster.name,
         timeline=read_dir.timeline.number if read_dir.timeline else 0,
         notes=(note,),

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import secrets
 import shlex
+import shutil
 import sys
 import time
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 
@@ -93,6 +95,12 @@ def test_a_mistake_is_undone_to_the_second(continuously_backed_up: LoopbackClust
     members.run(*restore)
     assert kept_values(members) == {"good"}
     assert_repetition_is_harmless(members, restore)
+
+    # Unlike a young one, the database of a member that was stopped has the version of its format.
+    previous_dir = min(Path(members.cluster.hosts[0].paths.data_dir).glob("[0-9]*"))
+    shutil.rmtree(previous_dir / "member/wal")
+    source = f"{NAMES[0]}:{previous_dir}"
+    members.run("disaster-restore", "--from-data-dir", source, "--accept", "no-checksum", "--plan")
 
 
 def assert_repetition_is_harmless(members: LoopbackCluster, restore: tuple[str, ...]) -> None:
