@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -155,8 +156,12 @@ def test_with_encryption_a_new_machine_restores_onto_reinstalled_hosts_with_the_
     (recipient,) = re.findall(r"age1\w+", second.run_commands("age-keygen -o age.key"))
     encryption = {"recipients": [recipient], "identity": "file:age.key"}
     update_snapshot_settings(home / "prod-a.yaml", {"encryption": encryption})
+    second.run_commands("etcd-flows snapshot-backup prod-a")
     etcdctl(site.hosts[0], "put greeting encrypted")
     second.run_commands("etcd-flows snapshot-backup prod-a")
+    with closing(site.s3.store(site.bucket)) as store:
+        older_bundle, newest_bundle = store.list("bundles/")
+        store.put(newest_bundle.key, b"damaged")
 
     for name in ("prod-a.yaml", "age.key"):
         shutil.copy(home / name, site.safe)
@@ -166,5 +171,6 @@ def test_with_encryption_a_new_machine_restores_onto_reinstalled_hosts_with_the_
 
     last, _ = site.set_up_machine("last")
     output = last.run_commands("etcd-flows bootstrap-cluster prod-a --from-snapshot latest --store offsite")
-    assert "recovered the CA from the bundle" in output
+    assert f"recovered the CA from the bundle of snapshot {Path(older_bundle.key).stem}" in output
+    assert f"the bundle of {Path(newest_bundle.key).stem} in offsite can't be used" in output
     assert site.read_greeting_as_application() == b"encrypted"

@@ -133,7 +133,7 @@ def _find_ends_of_runs(ordered: Sequence[ChangeSegment]) -> Iterable[ChangeSegme
     for neighbours in pairwise(ordered):
         if not _fit_together(*neighbours):
             ends.update(neighbours)
-    return [segment for segment in ends if not segment.is_untrusted]
+    return [segment for segment in ends if not segment.is_untrusted and segment.bytes > SIGNATURE_LINE_BYTES]
 
 
 class _SignatureVerifier:
@@ -156,6 +156,9 @@ class _SignatureVerifier:
     def _verify(self, segment: ChangeSegment) -> None:
         if segment.is_untrusted:
             self.ignored[segment.key] = IgnoredSegment(segment, _UNTRUSTED_REASON, _UNTRUSTED_REMEDY)
+            return
+        if segment.bytes <= SIGNATURE_LINE_BYTES:
+            self.ignored[segment.key] = IgnoredSegment(segment, "it is too short to have a signature", "")
             return
         try:
             read_signed_segment_bytes(segment, self._store)

@@ -30,6 +30,7 @@ from tests.lab.system import wait_until
 from tests.support.cli.docs_runner import DocsRunner, FencedBlock, link_installed_program
 from tests.support.existing_clusters.secured_etcd import SecuredEtcd, run_secured_etcd
 from tests.support.s3.server import S3Server
+from tests.support.snapshots.tampering import list_plausible_keys
 
 pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
 
@@ -199,3 +200,24 @@ def test_a_backup_that_alice_signs_after_she_has_left_does_not_count(team: Team)
     snapshot_id = json.loads(output)["snapshot"]
     listing = team.ops.run("snapshots list prod-a --store offsite")
     assert [ignored["id"] for ignored in listing["ignored"]] == [snapshot_id]
+
+
+def test_the_advice_ends_all_warnings_about_added_objects_although_the_bucket_locks_them(team: Team) -> None:
+    ops = team.ops
+    ops.set_snapshot_settings(stores=yaml.safe_load(ops.file.read_text())["snapshots"]["stores"][1:])
+    ops.run("snapshot-backup prod-a")
+    for folder in ("manifests/", "marks/", "changes/"):
+        *_, newest = team.bucket.list(folder)
+        for key in list_plausible_keys(newest.key):
+            if team.bucket.head(key) is None:
+                team.bucket.put(key, b"")
+
+    def list_warnings() -> list[Any]:
+        return [finding for finding in ops.run("check-cluster prod-a")["findings"] if finding["level"] == "warning"]
+
+    assert len(list_warnings()) > 2
+    ops.run("snapshot-backup prod-a")
+    for warning in list_warnings():
+        for command in re.findall(r"snapshots unpin [^`;]+", warning["remedy"]):
+            ops.run(command)
+    assert list_warnings() == []

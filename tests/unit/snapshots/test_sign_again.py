@@ -15,6 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from tasks.backup.resume_point import find_resume_point
+from tasks.backup.segment_packing import pack_and_verify_segments
 from tasks.config.load import load_cluster
 from tasks.errors import StoreError
 from tasks.pki.certificates import private_key_to_pem
@@ -93,6 +94,8 @@ def site(tmp_path: Path) -> Site:
 
 def test_everything_stays_usable_without_the_previous_key(site: Site) -> None:
     add_stored_snapshot(site.store, YESTERDAY - MINUTE, 1, key=OWN_KEY, failure="it is damaged")
+    add_segments(site.store, *(make_changes(30 + n, 31 + n, YESTERDAY + (2 + n) * MINUTE) for n in range(3)))
+    assert pack_and_verify_segments(site.store, read_store_catalog(site.store), datetime.now(UTC), KEY).packed
     site.store.put("later/kind", sign_object("later/kind", b"of a later version", KEY))
     backups, objects = site.describe_backups(f"{LEAVING} {OWN}"), site.read_objects()
     plan = site.sign_again("--plan")
