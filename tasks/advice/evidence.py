@@ -38,6 +38,7 @@ class NewestBackup:
         problems: Why no backup is known: the stores do not respond, or have none.
         stores_empty: Whether all stores were read, and never had a snapshot.
         stores_missing: Whether no store can be used, so that no data could be stored either.
+        has_snapshots: With problems, whether a store shows snapshots of this cluster nevertheless.
         unreadable: Why stores, which may have newer data, can't be read; empty if all were.
         db_bytes: Size of its database.
     """
@@ -49,6 +50,7 @@ class NewestBackup:
     problems: tuple[EtcdFlowsError, ...] = ()
     stores_empty: bool = False
     stores_missing: bool = False
+    has_snapshots: bool = False
     unreadable: tuple[EtcdFlowsError, ...] = ()
     db_bytes: int = 0
 

@@ -65,7 +65,12 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
         problems = (error, *store_errors)
         is_incomplete = bool(store_errors) or any(catalog.state in ("deleted", "missing") for catalog in catalogs)
         are_missing = all(catalog.state == "missing" for catalog in catalogs)
-        return NewestBackup(problems=problems, unreadable=problems if is_incomplete else (), stores_missing=are_missing)
+        return NewestBackup(
+            problems=problems,
+            unreadable=problems if is_incomplete else (),
+            stores_missing=are_missing,
+            has_snapshots=any(catalog.entries or catalog.deleted for catalog in catalogs),
+        )
     return NewestBackup(
         entry.name,
         entry.as_of,

@@ -65,8 +65,9 @@ def pack_and_verify_segments(
     packable = {segment for segment in catalog.segments if is_key_listed or segment.signer == own_signer}
     packed_count, read_errors, write_errors = 0, dict[ChangeSegment, EtcdFlowsError](), list[EtcdFlowsError]()
     for parts in sorted(_group_by_hour(catalog.segments, current_hour), key=lambda parts: parts[0].began):
-        may_continue = len(write_errors) < _MAX_WRITE_ERRORS and time.monotonic() <= deadline
-        to_pack = packable.intersection(parts) if may_continue else set()
+        if time.monotonic() > deadline:
+            break
+        to_pack = packable.intersection(parts) if len(write_errors) < _MAX_WRITE_ERRORS else set()
         to_read = needed.intersection(parts) | (to_pack if len(to_pack) > 1 else set())
         contents = dict[ChangeSegment, bytes]()
         for part in (part for part in parts if part in to_read):

@@ -100,7 +100,9 @@ def check_no_backups_ignored(state: ClusterState, accept: Collection[str]) -> No
     if state.current_timeline_number or Override.EMPTY_CLUSTER in accept:
         return
     backup = find_newest_backup(state.cluster)
-    if backup and not backup.stores_empty and (not backup.problems or load_ca_without_key(state.cluster)):
+    if backup is None or backup.stores_empty:
+        return
+    if backup.name or backup.has_snapshots or load_ca_without_key(state.cluster):
         raise diagnose(Evidence(state, backup=backup)).to_error()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -207,7 +208,7 @@ def check_runs_given_data(shell: Shell) -> None:
         )
 
 
-READINESS_KEY_PREFIX = "etcd-flows/gate/"
+_READINESS_KEY_PREFIX = "etcd-flows/gate/"
 """Prefix of the keys in the test writes of gates. They are in the members' logs, but never in the data."""
 
 #: Separates a script's messages from the report on the service.
@@ -284,6 +285,12 @@ def run_member_wait_script(shell: Shell, script: str, seconds: float) -> ScriptO
 # ``systemctl is-active`` is not a gate). One remote script waits and verifies, so a gate needs only one round trip.
 
 
+def is_test_write(keys: Iterable[bytes]) -> bool:
+    """Whether a request in a member's log, which changes these keys, is that of a gate."""
+    are_test_keys = [key.startswith(_READINESS_KEY_PREFIX.encode()) for key in keys]
+    return bool(are_test_keys) and all(are_test_keys)
+
+
 def readiness_script(host: Host, seconds: float, *, allow_nospace: bool = False) -> str:
     """Return a script that waits for the member, commits a test write, reads, and prints the status.
 
@@ -292,7 +299,7 @@ def readiness_script(host: Host, seconds: float, *, allow_nospace: bool = False)
     """
     wait = member_wait_script(host, seconds, get_host_kind(host).ready_test_script())
     # With the alarm NOSPACE etcd refuses puts but commits deletions (server/etcdserver/apply, capped applier).
-    values = shell_assignments(key=READINESS_KEY_PREFIX + host.name, needs_space="" if allow_nospace else "yes")
+    values = shell_assignments(key=_READINESS_KEY_PREFIX + host.name, needs_space="" if allow_nospace else "yes")
     return wait + values + etcdctl_function(host, timeout=3) + _CHECK_READINESS_SCRIPT
 
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from tasks.config.cluster import Cluster
 from tasks.copies.data_copy import DataCopy
 from tasks.errors import SnapshotDamaged
-from tasks.install.actions import READINESS_KEY_PREFIX
+from tasks.install.actions import is_test_write
 from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
@@ -30,7 +30,7 @@ from tasks.snapshots.replay.log_tail import LogTail, read_logged_writes
 from tasks.snapshots.replay.scratch_member import replay_log
 from tasks.snapshots.replay.selection import Replay
 from tasks.snapshots.verify.temporary_member import TemporaryMemberFailed
-from tasks.timelines.previous_copies import LoggedChange, LoggedWrites, LogObstacle
+from tasks.timelines.previous_copies import LoggedWrites, LogObstacle
 
 
 class LogPosition(NamedTuple):
@@ -89,7 +89,9 @@ def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: TailObsta
         if index >= first_index and (index > position.last_index or entries[index].term != position.term)
     ]
     changes_by_index = {
-        index: changes for index, changes in read_logged_writes(tail.log, indexes).items() if not _is_own_test(changes)
+        index: changes
+        for index, changes in read_logged_writes(tail.log, indexes).items()
+        if not is_test_write(change.key for change in changes)
     }
     if not changes_by_index:
         return []
@@ -101,10 +103,6 @@ def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: TailObsta
         changes=tuple(dict.fromkeys(change for changes in changes_by_index.values() for change in changes)),
     )
     return [replace(writes, obstacle=obstacle.kind, obstacle_name=obstacle.name) if obstacle else writes]
-
-
-def _is_own_test(changes: Sequence[LoggedChange]) -> bool:
-    return bool(changes) and all(change.key.startswith(READINESS_KEY_PREFIX.encode()) for change in changes)
 
 
 def get_log_position(source: RestoreSource) -> LogPosition:

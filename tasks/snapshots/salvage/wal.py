@@ -10,6 +10,7 @@ from __future__ import annotations
 import sqlite3
 from dataclasses import dataclass
 
+from tasks.install.actions import is_test_write
 from tasks.output.progress import ProgressMeter
 from tasks.snapshots.database.protobuf import parse_protobuf_fields
 from tasks.snapshots.replay.log_tail import (
@@ -65,9 +66,10 @@ def compare_with_log(
                 is_replayed=entry_index in replayed_indexes, precedes_loss=entry_index < last_lost_index
             )
             for kind, content in parse_protobuf_fields(request).items():
-                for operation in parse_operations(kind, content):
+                operations = parse_operations(kind, content)
+                for operation in operations:
                     comparer.compare_operation(operation)
-                if entry_index > consistent_index:
+                if entry_index > consistent_index and not is_test_write(operation.key for operation in operations):
                     comparison.later_changes += kind in OTHER_CHANGES
                     comparison.later_writes += kind in (PUT, DELETE, TRANSACTION)
     return comparison

@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from tasks.bootstrap.checks import check_no_backups_ignored
 from tasks.checks.restorability import bundle_findings
 from tasks.cluster.authority import recover_ca
+from tasks.cluster.state import build_cluster_state
+from tasks.errors import Refused
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.pki.authority import create_ca, load_ca
 from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
@@ -119,3 +122,13 @@ def test_the_check_finds_the_ca_only_in_an_intact_bundle(
         findings = list(bundle_findings(backups.cluster, {}, repository.catalogs))
     assert [finding.level for finding in findings] == levels
     assert text in findings[-1].text
+
+
+def test_no_empty_cluster_is_created_without_the_ca_while_a_store_has_backups(backups: BackupsWithCa) -> None:
+    """All are damaged, so that there is no ``latest``; but the CA would be recovered from their bundles."""
+    for store in (backups.local, backups.offsite):
+        for info in list(store.list("data/")):
+            store.delete(info.key)
+    backups.lose_state_dir()
+    with pytest.raises(Refused):
+        check_no_backups_ignored(build_cluster_state(backups.cluster, {}), accept=())

@@ -2,6 +2,7 @@
 
 import json
 import random
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -9,8 +10,12 @@ import pytest
 from tasks.snapshots.database.protobuf import encode_protobuf_message
 from tasks.snapshots.replay import records
 from tasks.snapshots.replay.checksum import update_checksum
+from tasks.snapshots.replay.log_tail import DELETE
 from tasks.snapshots.replay.member_log import MemberLog, read_member_log, read_requests, select_log_files
+from tasks.snapshots.replay.records import ENTRY_RECORD, write_records
 from tasks.snapshots.replay.selection import select_all_entries
+from tasks.snapshots.salvage.index import create_index
+from tasks.snapshots.salvage.wal import compare_with_log
 
 Record = tuple[int, bytes]
 OWN_ID = 7
@@ -110,3 +115,13 @@ def test_only_files_that_a_replay_can_use_are_selected(
     files = {index: Path(f"wal/{number:016x}-{index:016x}.wal") for number, index in enumerate(first_indexes)}
     paths = [Path("snap/db"), Path(f"snap/{snapshot_term:016x}-{3:016x}.snap"), *files.values()]
     assert select_log_files(paths, applied_index) == [files[index] for index in expected]
+
+
+@pytest.mark.parametrize(("key", "count"), [(b"/registry/a", 1), (b"etcd-flows/gate/etcd-01", 0)])
+def test_a_test_write_after_the_database_is_no_lost_write(tmp_path: Path, key: bytes, count: int) -> None:
+    """etcd does not save its database for a write that changes nothing."""
+    path, deletion = tmp_path / "0000000000000000-0000000000000000.wal", encode_protobuf_message({1: key})
+    entry = encode_protobuf_message({2: 2, 3: 1, 4: encode_protobuf_message({DELETE: deletion})})
+    write_records(path, [(ENTRY_RECORD, entry)])
+    with closing(create_index()) as index:
+        assert compare_with_log(read_member_log([path]), 0, range(0), index).later_writes == count
