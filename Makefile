@@ -30,7 +30,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
+.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions promises robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -129,6 +129,10 @@ dist: $(BIN)/python
 interruptions: $(VENV)/.dev lab-tools releases
 	$(PYTEST) -v tests/e2e/every_sync.py tests/e2e/every_interruption.py tests/e2e/every_restore.py \
 		tests/e2e/every_operation.py tests/e2e/every_service.py
+
+# Breaks each part of a cluster in turn, and collects on what check-cluster promises. Some only: FAULTS='peer.key'.
+promises: $(VENV)/.dev test-tools lab-tools releases
+	FAULTS='$(FAULTS)' $(PYTEST) -sv tests/e2e/every_fault.py
 
 robustness: $(VENV)/.dev test-tools lab-tools releases
 	$(BIN)/python -m tests.support.robustness $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT)) \

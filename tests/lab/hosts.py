@@ -113,6 +113,12 @@ class LabHost(Machine):
         """Drop packets to port 2379, except for the loopback address, until :meth:`reconnect`."""
         self._rule("cut_from", "iptables", "INPUT ! -d 127.0.0.1 -p tcp --dport 2379 -j DROP")
 
+    def refuse_new_connections(self, port: int) -> None:
+        """Refuse connections from other machines to a port, until :meth:`reconnect`; those that are open stay."""
+        self._rule(
+            "cut_from", "iptables", f"INPUT ! -i lo -p tcp --syn --dport {port} -j REJECT --reject-with tcp-reset"
+        )
+
     def reconnect(self) -> None:
         """End :meth:`disconnect`, and all that drops packets of etcd."""
         for index, nic in enumerate(NICS):

@@ -157,9 +157,15 @@ class Site:
         self.hosts[0].exec(f"etcdctl put {CONSTANT_KEY} {CONSTANT_VALUE}")
         for _ in range(2):  # so that one is left if the newest is damaged
             product.run_ok("snapshot-backup")
+        self.keep_as_start()
+
+    def keep_as_start(self) -> None:
+        """Switch the hosts off, and make their state and that of the operator's machine the one to reset to."""
+        run_on_hosts(self.hosts, LabHost.sync_disks)
         run_on_hosts(self.hosts, LabHost.power_cut)
-        self._first_images = self._save_images("bootstrapped")
-        shutil.copytree(product.directory, self._directory / "operator")
+        self._first_images = self._save_images(f"start-{time.monotonic_ns()}")
+        shutil.rmtree(self._directory / "operator", ignore_errors=True)
+        shutil.copytree(self.product.directory, self._directory / "operator")
 
     def _create_cluster(self, version: str, *, is_like_kubelet: bool) -> None:
         product = self.product

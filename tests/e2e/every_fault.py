@@ -1,0 +1,28 @@
+"""Each part of a serving cluster is broken in turn: check-cluster names the cause, or its promises are kept.
+
+It takes hours, and is run by ``make promises``. ``FAULTS`` selects some, by a regular expression for their names.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+
+import pytest
+
+from tests.support.promises.faults import FAULT_TABLES
+from tests.support.promises.fixtures import site
+from tests.support.promises.trial import Trial
+from tests.support.robustness.site import Site
+from tests.support.skips import needs_real_power_cuts
+
+__all__ = ["site"]
+
+pytestmark = [*needs_real_power_cuts(), pytest.mark.timeout(4 * 3600)]
+
+
+@pytest.mark.parametrize("table", FAULT_TABLES)
+def test_a_fault_is_named_or_breaks_no_promise(site: Site, table: str) -> None:
+    site.reset(is_large=False)
+    faults = [fault for fault in FAULT_TABLES[table](site) if re.search(os.environ.get("FAULTS", ""), fault.name)]
+    assert Trial(site).list_failures(faults) == []

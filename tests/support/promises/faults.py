@@ -1,0 +1,188 @@
+"""What a cluster consists of, and how each part is broken while the members keep running.
+
+The parts are listed on a real cluster, so that a new file, setting or port is included by itself.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from tests.lab.hosts import LabHost
+from tests.support.cli.cluster_cli import PRODUCT_PATHS, ROOT
+from tests.support.robustness.site import Site, run_on_hosts, wait_for_etcd
+
+#: Has copies of the member's files from before the cluster's past, below their own paths.
+OLDER_FILES_DIR = "/root/older"
+LIST_FILES = f"find {' '.join(PRODUCT_PATHS)} -path '*etcd*' -not -name lost+found 2>/dev/null || :"
+_DROP_IN = "/etc/systemd/system/etcd.service.d/local.conf"
+#: What a report may say instead of naming a file of the database or the log, or of a key pair.
+_DATA_CUES = ("deleted data", "lost its data", "has no data")
+_KEY_PAIR_CUES = ("certificate and its key", "certificate")
+
+
+@dataclass(frozen=True)
+class Fault:
+    """One way to break one part.
+
+    Args:
+        part: Faults of different parts can be combined.
+        cues: A report has the true cause if it has one of these texts.
+    """
+
+    part: str
+    way: str
+    apply: Callable[[Site], object]
+    cues: tuple[str, ...]
+
+    @property
+    def name(self) -> str:
+        """Unique in its table."""
+        return f"{self.part}: {self.way}"
+
+
+def _run_script(script: str, host_count: int, site: Site) -> None:
+    def run(host: LabHost) -> None:
+        host.exec(f"set -e; {script}")
+        host.sync_disks()
+
+    run_on_hosts(site.hosts[:host_count], run)
+
+
+def _on_one_and_all(part: str, way: str, script: str, cues: tuple[str, ...]) -> Iterator[Fault]:
+    yield Fault(part, f"{way}, on one host", partial(_run_script, script, 1), cues)
+    yield Fault(part, f"{way}, on all hosts", partial(_run_script, script, 3), cues)
+
+
+def _replace_file(path: str, source: str) -> str:
+    """Tools replace a file; a change in place would also reach the process that has it open."""
+    return f"cp -a {path} {path}.new; cat {source} >{path}.new; mv {path}.new {path}"
+
+
+def list_file_faults(site: Site) -> Iterator[Fault]:
+    """Delete each file and directory of a member, empty it, give it another owner, or an older version."""
+    host = site.hosts[0]
+    for path in sorted(host.exec(LIST_FILES).split()):
+        word, older = shlex.quote(path), shlex.quote(OLDER_FILES_DIR + path)
+        cues: tuple[str, ...] = (posixpath.basename(path), posixpath.dirname(path))
+        if path.startswith("/var/lib/etcd/"):
+            cues += _DATA_CUES
+        elif path.endswith((".crt", ".key", ".pem")):
+            cues += _KEY_PAIR_CUES
+        scripts = {"deleted": f"rm -r {word}", "of another owner": f"chown -h nobody:nogroup {word}"}
+        if host.exec_result(f"mountpoint -q {word}").returncode == 0:
+            scripts["deleted"] = f"find {word} -mindepth 1 -delete"
+        if host.exec_result(f"test -f {word} -a -s {word} -a ! -L {word}").returncode == 0:
+            scripts["emptied"] = _replace_file(word, "/dev/null")
+            if host.exec_result(f"test -f {older} && ! cmp -s {word} {older}").returncode == 0:
+                scripts["older"] = _replace_file(word, older)
+        yield from (
+            Fault(path, f"{way}, on one host", partial(_run_script, script, 1), cues) for way, script in scripts.items()
+        )
+        if all(other.exec_result(f"test -e {word}").returncode == 0 for other in site.hosts):
+            yield Fault(path, "deleted, on all hosts", partial(_run_script, scripts["deleted"], 3), cues)
+
+
+def list_setting_faults(site: Site) -> Iterator[Fault]:
+    """Give each setting that names a path, an address or a cluster another value on the disk."""
+    host = site.hosts[0]
+    env_file = host.exec("systemctl show -p EnvironmentFiles --value etcd").splitlines()[-1].split()[0]
+    for line in host.exec("tr '\\0' '\\n' </proc/$(pidof etcd)/environ").splitlines():
+        name, _, value = line.partition("=")
+        if not name.startswith("ETCD_") or not ("/" in value or "CLUSTER_TOKEN" in name or name == "ETCD_NAME"):
+            continue
+        other_value = re.sub(r":23(\d\d)\b", r":24\1", value) if "://" in value else f"{value}-other"
+        script, cues = f"echo {name}={other_value} >>{env_file}", (name, other_value, env_file)
+        yield Fault(name, "changed, on one host", partial(_run_script, script, 1), cues)
+        yield Fault(name, "changed, and restarted", partial(_change_and_restart, script), (*cues, host.name))
+
+
+def _change_and_restart(script: str, site: Site) -> None:
+    _run_script(f"{script}; systemctl kill -s KILL etcd; systemctl restart --no-block etcd", 1, site)
+    wait_for_etcd(site.hosts[0])
+
+
+def list_unit_faults(site: Site) -> Iterator[Fault]:
+    """Disable or mask the unit, add a drop-in with and without a reload, and remove etcd's user."""
+    unit_file, reload = "/etc/systemd/system/etcd.service", "systemctl daemon-reload"
+    yield from _on_one_and_all("unit", "disabled", "systemctl -q disable etcd", ("at boot",))
+    yield from _on_one_and_all("unit", "masked", f"ln -sf /dev/null {unit_file}; {reload}", ("at boot", "etcd.service"))
+    for setting in ("ExecStart=\\nExecStart=/bin/false", "ExecStartPre=/bin/false", "User=nobody"):
+        script = f"mkdir -p {posixpath.dirname(_DROP_IN)}; printf '[Service]\\n{setting}\\n' >{_DROP_IN}"
+        way = f"drop-in with {setting.partition('=')[0]}"
+        yield from _on_one_and_all("unit", way, script, (_DROP_IN,))
+        yield from _on_one_and_all("unit", f"{way}, reloaded", f"{script}; {reload}", (_DROP_IN,))
+    if (user := site.hosts[0].exec("systemctl show -p User --value etcd").strip()) not in ("", "root"):
+        yield from _on_one_and_all("user", "removed", f"sed -i '/^{user}:/d' /etc/passwd", (f"user {user}",))
+
+
+def list_port_faults(site: Site) -> Iterator[Fault]:
+    """Refuse new connections from other machines to each port of etcd; those that are open stay."""
+    host = site.hosts[0]
+    sockets = host.exec("ss -Hltnp | grep '\"etcd\"'")
+    for port in sorted(set(re.findall(rf"{re.escape(host.address)}:(\d+)", sockets))):
+        for way, host_count in (("on one host", 1), ("on all hosts", 3)):
+            refuse = partial(_refuse_new_connections, int(port), host_count)
+            yield Fault(f"port {port}", f"closed for new connections, {way}", refuse, (port,))
+
+
+def _refuse_new_connections(port: int, host_count: int, site: Site) -> None:
+    for host in site.hosts[:host_count]:
+        host.refuse_new_connections(port)
+
+
+def list_cluster_faults(_site: Site) -> Iterator[Fault]:
+    """Set each state of the whole cluster that outlasts its command."""
+    stranger = "stranger --peer-urls https://192.0.2.1:2380"
+    scripts = {
+        "a learner": (f"until etcdctl member add {stranger} --learner; do sleep 1; done", "192.0.2.1"),
+        "a voter": (f"until etcdctl member add {stranger}; do sleep 1; done", "192.0.2.1"),
+        "authentication": ("etcdctl user add root:pw; etcdctl user grant-role root root; etcdctl auth enable", "user"),
+    }
+    for way, (script, cue) in scripts.items():
+        yield Fault("cluster", f"has {way}", partial(_run_script, script, 1), (cue,))
+
+
+def list_program_faults(site: Site) -> Iterator[Fault]:
+    """Remove each program of the host that starts a command in one of our scripts."""
+    scripts = "\n".join(path.read_text() for path in (ROOT / "tasks").rglob("*.sh"))
+    code = re.sub(r"(?m)^\s*#.*", "", scripts)
+    first_words = set(re.findall(r"(?m)(?:^|[|;&]|\$\()\s*(?:! )?([a-z][a-z0-9-]+)(?= |$)", code))
+    for name in sorted(first_words):
+        path = site.hosts[0].exec_result(f"command -v {name}").stdout.strip()
+        if path.startswith("/usr/") and "etcd" not in name:
+            yield Fault(f"program {name}", "removed, on one host", partial(_remove_program, path), (name,))
+
+
+def _remove_program(path: str, site: Site) -> None:
+    (site.hosts[0].root / path.lstrip("/")).unlink()
+
+
+def list_worker_faults(site: Site) -> Iterator[Fault]:
+    """Remove and empty each file in the worker's state directory, and that of its client certificate."""
+    directories = {site.product.state_dir, site.client_pki_dir}
+    for path in sorted(path for directory in directories for path in directory.rglob("*") if path.is_file()):
+        part, cues = f"worker's {path.relative_to(site.product.directory)}", (path.name, str(path.parent), "key")
+        yield Fault(part, "deleted", partial(_change_worker_file, path, Path.unlink), cues)
+        yield Fault(part, "emptied", partial(_change_worker_file, path, partial(Path.write_bytes, data=b"")), cues)
+
+
+def _change_worker_file(path: Path, change: Callable[[Path], object], _site: Site) -> None:
+    change(path)
+
+
+#: Lists the faults of each kind of part.
+FAULT_TABLES: Mapping[str, Callable[[Site], Iterator[Fault]]] = {
+    "files": list_file_faults,
+    "settings": list_setting_faults,
+    "unit": list_unit_faults,
+    "ports": list_port_faults,
+    "cluster": list_cluster_faults,
+    "programs": list_program_faults,
+    "worker": list_worker_faults,
+}
