@@ -88,6 +88,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
             return plan_bootstrap(current_state, authority, identity, options.accept, nodes_to_restart)
 
     plan = compute_plan(state.facts)
+    checks.check_file_has_all_voters(state, plan)
     findings = checks.run_preflight_for_plan(state, plan, waived_checks)
     plan = checks.note_kept_version(add_waiver_notes(plan, findings), state, file_version, plan_only=options.plan_only)
     publish_plan(plan)

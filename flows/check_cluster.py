@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from flows.bootstrap_cluster import plan_bootstrap
 from flows.declarations.clusters import CheckCluster
+from flows.join_member import plan_join
 from flows.reports.checks import CheckReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.advice.live import add_lock_owner
@@ -26,7 +27,9 @@ from tasks.checks.kubernetes import check_kubernetes
 from tasks.checks.member_health import select_health_errors
 from tasks.checks.members import member_findings
 from tasks.checks.monitoring import monitoring_findings
+from tasks.checks.promises import judge_promises
 from tasks.checks.publishing import publish_check_failure, publish_health, publish_member_metrics
+from tasks.checks.survival import survival_findings
 from tasks.checks.voters import check_voters
 from tasks.config.cluster import Cluster
 
@@ -56,6 +59,7 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
             *voters.findings,
             *kubernetes.findings,
             *certificate_findings(inspection),  # expiry, addresses
+            *survival_findings(inspection, plan_join),  # each member would start again, and could be replaced
             *data.findings,
             *backups.findings,
             *monitoring_findings(inspection),  # Prometheus scrapes all members
@@ -64,5 +68,6 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
         evidence = replace(evidence, health_errors=select_health_errors(findings))
         inspection = inspection.with_evidence(add_lock_owner(evidence))
     findings += publish_member_metrics(cluster, inspection)
-    publish_health(cluster, inspection, findings)
-    return CheckReport.from_findings(cluster.name, findings, inspection.advice)
+    promises = judge_promises(inspection.evidence, inspection.advice, findings, backups)
+    publish_health(cluster, inspection, findings, promises)
+    return CheckReport.from_findings(cluster.name, findings, inspection.advice, promises)

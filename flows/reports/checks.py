@@ -8,13 +8,12 @@ from dataclasses import replace
 from pydantic import computed_field
 
 from tasks.advice.model import Advice
-from tasks.checks.data import DATA_NOT_COMPARED, has_uncompared_data
-from tasks.checks.restorability import BACKUPS_NEED_ATTENTION, need_backups_attention
+from tasks.checks.promises import Promise, PromiseState, describe_reservation
 from tasks.errors import to_single_line
 from tasks.findings import Finding, FindingLevel, worst_finding_level
 from tasks.messages import Message
 from tasks.next_steps import NextStep
-from tasks.output.blocks import Block, Headline, Notes, Text
+from tasks.output.blocks import Block, Headline, LabelledLines, Notes, Text
 from tasks.output.findings import findings_table, format_remedies
 from tasks.output.next_steps import render_steps
 from tasks.output.report import RenderOnly, Report
@@ -23,8 +22,7 @@ from tasks.output.units import plural
 #: Checks whose errors end when the right members are rebuilt or restored.
 _MEMBER_CHECKS = ("member", "membership", "leader", "data")
 _REBUILDING_FLOWS = ("add-member", "replace-member", "disaster-restore")
-#: Checks whose results are also shown if they have passed.
-_SUMMARY_CHECKS = ("data", "backups")
+_PROMISE_SIGNS: dict[PromiseState, str] = {"kept": "✓", "broken": "✗", "unknown": "?", "not made": "-"}
 
 
 class FindingsReport(Report):
@@ -90,18 +88,13 @@ class PreflightReport(FindingsReport):
         yield Notes(format_remedies(self.cluster, self.findings))
 
 
-def _find_reservation(findings: Sequence[Finding]) -> str:
-    """What is said instead of "healthy" about a cluster whose members need nothing; empty if it is healthy."""
-    if has_uncompared_data(findings):
-        return DATA_NOT_COMPARED
-    return BACKUPS_NEED_ATTENTION if need_backups_attention(findings) else ""
-
-
 class CheckReport(FindingsReport):
     """Output of check-cluster."""
 
     headline: str | Message
     """State of the cluster in one sentence."""
+    promises: tuple[Promise, ...]
+    """The cluster is healthy if none is broken or unknown."""
     details: tuple[str | Message, ...]
     """What logs, hosts and stores show about it, one line each."""
     steps: tuple[NextStep, ...]
@@ -117,14 +110,16 @@ class CheckReport(FindingsReport):
     advice: RenderOnly[Advice]
 
     @classmethod
-    def from_findings(cls, cluster_name: str, findings: Iterable[Finding], advice: Advice) -> CheckReport:
+    def from_findings(
+        cls, cluster_name: str, findings: Iterable[Finding], advice: Advice, promises: Sequence[Promise]
+    ) -> CheckReport:
         """Create the report from the findings, and from the advice on what to do next."""
-        findings = tuple(findings)
-        reservation = _find_reservation(findings) if advice.is_healthy else ""
+        reservation = describe_reservation(promises) if advice.is_healthy else ""
         return cls(
             cluster=cluster_name,
-            findings=findings,
+            findings=tuple(findings),
             headline=reservation or advice.headline,
+            promises=tuple(promises),
             details=advice.details,
             steps=advice.steps,
             command=advice.command,
@@ -169,25 +164,27 @@ class CheckReport(FindingsReport):
 
     def render_details(self) -> Iterator[Block]:
         """Yield the checks that have passed, and the errors that the diagnosis explains."""
+        if not self.advice.is_healthy:
+            yield self._list_promises()
         yield self._table_of(finding for finding in self.findings if finding.level == "ok" or self._is_symptom(finding))
 
     def _render_verdict(self) -> Iterator[Block]:
-        """For a cluster whose members need nothing: its state, and what is known about its data and its backups."""
-        if self.exit_code:
+        """For a cluster whose members need nothing: its state, and its promises."""
+        is_healthy = all(promise.holds for promise in self.promises)
+        if self.exit_code and is_healthy:  # an error that breaks no promise, as of the monitoring
             yield from self.render_first_error()
-            return
-        verdict = Message(f"{self.cluster}: ", self.headline)
-        passed = [finding for finding in self.findings if finding.level == "ok" and finding.check in _SUMMARY_CHECKS]
-        has_backup = any(finding.check == "backups" for finding in passed)
-        if has_backup and not _find_reservation(self.findings):
-            verdict += ", and can be restored"
-        warning_count = sum(finding.level == "warning" for finding in self.findings)
-        if warning_count:
-            verdict += f"; {plural(warning_count, 'warning')}"
-        yield Headline(verdict, "warning" if warning_count else "ok")
-        yield Text("")
-        yield Notes([Message(f"  {finding.check + ':':9} ", finding.text) for finding in passed])
-        yield Text("")
+        else:
+            verdict = Message(f"{self.cluster}: ", self.headline, ", and can be restored" if is_healthy else "")
+            warning_count = sum(finding.level == "warning" for finding in self.findings)
+            if warning_count:
+                verdict += f"; {plural(warning_count, 'warning')}"
+            yield Headline(verdict, "error" if self.exit_code else "warning" if warning_count else "ok")
+        yield self._list_promises()
+
+    def _list_promises(self) -> LabelledLines:
+        return LabelledLines(
+            tuple((f"{_PROMISE_SIGNS[promise.state]} {promise.name}", promise.evidence) for promise in self.promises)
+        )
 
     def _is_symptom(self, finding: Finding) -> bool:
         """Whether an error of a member only repeats the diagnosis, and ends with the advised command."""

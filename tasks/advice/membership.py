@@ -232,14 +232,28 @@ def advise_on_member_without_data(evidence: Evidence) -> Advice | None:
         if state.facts[name].data_dir.has_wal:
             text += "; its data stays on its host"
     elif member.unsaved:
-        headline = f"{name} has deleted data, which is only in the running etcd"
+        headline, text = _describe_unsaved_data(state, name), f"Restart no member, and rebuild {name}"
     elif state.quorum.membership_by_host[name].learner:
         headline = f"{name} is only a learner: adding or replacing it was interrupted"
     else:
         headline = f"{name} has {_describe_other_data(member, state.current_timeline_number)}"
     if not evidence.alarms:
         headline += "; the other members still serve clients"
-    return Advice(f"{headline}.", (rebuild_step(state.cluster, name, text),), (name,))
+    other_names = [host.name for host in state.observed.hosts if host.unsaved and host.name != name]
+    details = tuple(f"{_describe_unsaved_data(state, other_name)}, too" for other_name in other_names)
+    advice = Advice(f"{headline}.", (rebuild_step(state.cluster, name, text),), (name,), details=details)
+    if other_names and state.cluster.snapshots.stores:
+        backup = Command("snapshot-backup", cluster=state.cluster)
+        return advice.with_alternatives(run_step("A reboot would lose the data; to save it first", backup))
+    return advice
+
+
+def _describe_unsaved_data(state: ClusterState, name: str) -> str:
+    facts = state.facts[name]
+    used_dir = (facts.service.environ or {}).get("ETCD_DATA_DIR")
+    if any(directory.path == used_dir != facts.data_dir.path for directory in facts.data_dir.all):
+        return f"{name} runs on {used_dir}, but would look for its data in {facts.data_dir.path} at its next start"
+    return f"{name} has deleted data, which is only in the running etcd"
 
 
 def _describe_other_data(member: rules.HostTimelineState, current: int) -> str:

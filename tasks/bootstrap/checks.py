@@ -34,6 +34,16 @@ def check_bootstrap_can_help(state: ClusterState) -> None:
         raise diagnose_cluster(state).to_error()
 
 
+def check_file_has_all_voters(state: ClusterState, plan: Plan) -> None:
+    """Refuse to say that the cluster matches its file while a member that is not in it still votes.
+
+    A plan that changes something is not refused: it may be what the cluster needs before that member can be removed.
+    """
+    changes_nothing = all(step.name == "gate" for step in plan.steps)
+    if changes_nothing and state.quorum and state.quorum.unlisted_voters:
+        raise diagnose_cluster(state).to_error()
+
+
 def can_only_start_members(state: ClusterState) -> bool:
     """Whether members can be started or waited for, but the cluster is not healthy afterwards: other hosts are lost or
     broken.

@@ -24,11 +24,25 @@ from tasks.snapshots.catalog.newer_data import UnusableNewerData
 
 
 class BackupCheck(NamedTuple):
-    """The findings about backups, the newest one (None without a store), and the writes that the cluster lacks."""
+    """What the stores show.
 
-    findings: list[Finding]
+    Args:
+        storage: Whether backups are taken and kept; the finding about the newest one comes first.
+        restorability: Whether they could be restored.
+        comparison: Whether they have writes that the cluster lacks.
+        newest: None if the cluster file has no store.
+    """
+
+    storage: list[Finding]
+    restorability: list[Finding]
+    comparison: list[Finding]
     newest: NewestBackup | None
     missing: MissingData | None
+
+    @property
+    def findings(self) -> list[Finding]:
+        """All of them; missing data first."""
+        return [*self.comparison, *self.storage, *self.restorability]
 
 
 @task("check-backups")
@@ -41,22 +55,20 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False, do_member
     """
     cluster = inspection.cluster
     backup, catalogs = read_backups(inspection.evidence)
-    findings = [newest_backup_finding(cluster, backup)]
-    for lost_keys in list_reported_lost_keys(catalogs):
-        findings.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
-    findings += list_pin_reminders(cluster, catalogs)
-    findings += retention_findings(cluster, catalogs)
-    findings += restorability_findings(inspection, catalogs)
+    storage = [newest_backup_finding(cluster, backup), *retention_findings(cluster, catalogs)]
     missing, comparison_findings, recording_errors = compare_with_heads(
         inspection.evidence, catalogs, deep=deep and do_members_agree, do_members_agree=do_members_agree
     )
-    findings += comparison_findings
+    comparison = (
+        [Finding("error", "backups", describe_missing_heads(missing.heads, missing.serving))] if missing else []
+    )
+    for lost_keys in list_reported_lost_keys(catalogs):
+        comparison.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
+    comparison += [*list_pin_reminders(cluster, catalogs), *comparison_findings]
     for error in recording_errors:
         text = Message("later checks may not notice what this one has seen: ", error.message)
-        findings.append(Finding("warning", "backups", text, None, error.remedy or ""))
-    if missing:
-        findings.insert(0, Finding("error", "backups", describe_missing_heads(missing.heads, missing.serving)))
-    return BackupCheck(findings, backup, missing)
+        comparison.append(Finding("warning", "backups", text, None, error.remedy or ""))
+    return BackupCheck(storage, restorability_findings(inspection, catalogs), comparison, backup, missing)
 
 
 def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Finding:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -31,8 +31,6 @@ from tasks.local.state_dir import cluster_state_dir, write_file_atomically
 from tasks.messages import Command, Message
 from tasks.run import task
 
-#: What is said instead of "healthy" as long as that is unknown.
-DATA_NOT_COMPARED = "serving, but the members' data was not compared"
 #: File in the state directory. While it exists, each check is a full one, so that none reports a false recovery.
 _DIFFERENCE_NOTE = "members-differ"
 
@@ -74,11 +72,6 @@ def check_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
         return DataCheck(findings)
     sides = _find_sides(inspection.state, hashes) if inspection.state else []
     return DataCheck(findings, DataDifference(findings[0], tuple(sides)))
-
-
-def has_uncompared_data(findings: Iterable[Finding]) -> bool:
-    """Whether a member that serves was not compared with the others at all; the cluster is then not called healthy."""
-    return any(finding.check == "data" and finding.level == "warning" for finding in findings)
 
 
 def _find_sides(state: ClusterState, hashes: HashesByMember) -> list[DataSide]:

@@ -6,11 +6,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from tasks.advice.model import Advice
-from tasks.checks.data import DATA_NOT_COMPARED, has_uncompared_data
 from tasks.checks.inspection import HealthInspection, inspect_health
 from tasks.checks.member_health import select_health_errors
 from tasks.checks.members import member_findings
+from tasks.checks.promises import Promise
 from tasks.checks.summary import ClusterOverview, publish_backup_overview, publish_member_overview
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
@@ -41,13 +40,14 @@ def format_errors(cluster: Cluster, findings: Sequence[Finding]) -> list[str | M
     ]
 
 
-def describe_health(advice: Advice, findings: Sequence[Finding]) -> str | Message:
-    """Return the advice in one line; members whose data was not compared are not called healthy."""
-    return DATA_NOT_COMPARED if advice.is_healthy and has_uncompared_data(findings) else advice.text
+def publish_inspection(
+    inspection: HealthInspection, findings: Sequence[Finding], observed: datetime, promises: Sequence[Promise] = ()
+) -> None:
+    """Publish the state of the members, with the advice; if there is none, with the errors that were found.
 
-
-def publish_inspection(inspection: HealthInspection, findings: Sequence[Finding], observed: datetime) -> None:
-    """Publish the state of the members, with the advice; if there is none, with the errors that were found."""
+    Args:
+        promises: Those about the members, if a check has judged them.
+    """
     cluster, advice = inspection.cluster, inspection.advice
     overview = ClusterOverview(cluster.name, cluster.cli_argument)
     expiries = [expiry for by_cert in inspection.readable_cert_expiries.values() for expiry in by_cert.values()]
@@ -57,8 +57,9 @@ def publish_inspection(inspection: HealthInspection, findings: Sequence[Finding]
         publish_member_overview(overview, observed, advice)
         return
     overview.attention = [*format_errors(cluster, findings), *overview.list_approaching_limits()]
-    if has_uncompared_data(findings):
-        overview.attention.append(DATA_NOT_COMPARED)
+    for promise in (promise for promise in promises if not promise.holds):
+        overview.state = "degraded" if promise.state == "broken" or overview.state == "degraded" else "unknown"
+        overview.attention.append(Message(f"{promise.name}: {promise.state}: ", promise.evidence))
     publish_member_overview(overview, observed)
 
 

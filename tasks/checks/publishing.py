@@ -6,10 +6,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
-from tasks.checks.data import has_uncompared_data
 from tasks.checks.inspection import HealthInspection
-from tasks.checks.overview import describe_health, format_errors, publish_inspection, publish_unknown_state
-from tasks.checks.restorability import need_backups_attention
+from tasks.checks.overview import format_errors, publish_inspection, publish_unknown_state
+from tasks.checks.promises import Promise, describe_reservation
 from tasks.checks.summary import publish_backup_overview
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
@@ -78,15 +77,22 @@ def _prometheus_cert_finding(cluster: Cluster, host_name: str, expiry: datetime,
 
 
 @task("publish-health")
-def publish_health(cluster: Cluster, inspection: HealthInspection, findings: Sequence[Finding]) -> None:
-    """Send the event ``cluster.healthy`` or ``cluster.unhealthy``, if that is known, and update the overview page."""
-    advice = inspection.advice
-    errors = format_errors(cluster, findings)
-    payload = {"errors": errors, "diagnosis": advice.diagnosis, "advice": describe_health(advice, findings)}
-    is_healthy = not errors and advice.is_healthy
-    if not is_healthy:
+def publish_health(
+    cluster: Cluster, inspection: HealthInspection, findings: Sequence[Finding], promises: Sequence[Promise]
+) -> None:
+    """Send ``cluster.healthy`` if all promises hold, ``cluster.unhealthy`` for an error; update the overview page."""
+    advice, errors = inspection.advice, format_errors(cluster, findings)
+    reservation = describe_reservation(promises) if advice.is_healthy else ""
+    payload = {
+        "errors": errors,
+        "diagnosis": advice.diagnosis,
+        "advice": reservation or advice.text,
+        "promises": {promise.name: promise.state for promise in promises},
+    }
+    if errors or not advice.is_healthy:
         publish_event("cluster.unhealthy", cluster.name, payload)
-    elif not has_uncompared_data(findings) and not need_backups_attention(findings):
+    elif not reservation:
         publish_event("cluster.healthy", cluster.name, payload)
-    publish_inspection(inspection, findings, current_run().started)
+    member_promises = [promise for promise in promises if promise.name not in ("is backed up", "can be restored")]
+    publish_inspection(inspection, findings, current_run().started, member_promises)
     publish_backup_overview(cluster)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
@@ -15,6 +15,7 @@ from tasks.messages import Command, Message
 from tasks.pki.authority import load_ca
 from tasks.pki.plan import missing_ca_key_remedy
 from tasks.releases.etcd_tools import locate_etcd_release
+from tasks.restore.checks import predict_restore_errors
 from tasks.restore.hooks import check_hook_secrets
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_bundle import describe_bundle_damage
@@ -22,16 +23,6 @@ from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.format.signing import UNLISTED_KEY_PROBLEM, format_line_to_add, is_listed_machine, load_signing_key
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.findings import RESTORE_CHECK, stored_backup_findings
-
-#: What is said instead of "healthy" if only backups or restores are in doubt.
-BACKUPS_NEED_ATTENTION = "serving, but backups need attention"
-
-
-def need_backups_attention(findings: Iterable[Finding]) -> bool:
-    """Whether a restore might fail, or lose more than it should; the cluster is then not called healthy."""
-    return any(
-        finding.check in ("backups", RESTORE_CHECK) and finding.level in ("warning", "error") for finding in findings
-    )
 
 
 def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> list[Finding]:
@@ -46,6 +37,7 @@ def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Cata
         return findings
     findings += stored_backup_findings(cluster, catalogs)
     findings += [_to_finding("warning", error) for error in _list_missing_needs(cluster)]
+    findings += [_to_finding("error", error) for error in _predict_refusals(inspection, catalogs)]
     try:
         findings += _unlisted_key_findings(cluster)
         findings += bundle_findings(cluster, facts, catalogs)
@@ -58,6 +50,14 @@ def _to_finding(level: FindingLevel, error: EtcdFlowsError) -> Finding:
     return Finding(
         level, RESTORE_CHECK, Message("a restore could not start: ", error.message), error.host, error.remedy or ""
     )
+
+
+def _predict_refusals(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> list[EtcdFlowsError]:
+    """Those of a restore of the newest backup. While members need something else, their hosts may be in any state."""
+    backups = [catalog.newest_backup for catalog in catalogs if catalog.newest_backup]
+    if inspection.state is None or not backups or not inspection.advice.is_healthy:
+        return []
+    return predict_restore_errors(inspection.state, max(backups, key=lambda backup: backup.taken_at).manifest)
 
 
 def _list_missing_needs(cluster: Cluster) -> list[EtcdFlowsError]:

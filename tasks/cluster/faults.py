@@ -192,9 +192,7 @@ def find_damaged_members(state: ClusterState) -> dict[str, str]:
             reasons[name] = version_gap
     # If a read has succeeded without a quorum that we see, those that did not answer us serve the others.
     if state.quorum or not state.views:
-        reasons |= {
-            name: "its directory was deleted" for name in find_silent_members(state) if state.member(name).unsaved
-        }
+        reasons |= {name: "its files were deleted" for name in find_silent_members(state) if state.member(name).unsaved}
     return reasons
 
 

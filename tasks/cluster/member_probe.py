@@ -5,6 +5,7 @@ Nothing is changed. What can't be looked at is None, and is named as such in the
 
 from __future__ import annotations
 
+import ssl
 from collections import Counter
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -15,7 +16,7 @@ from tasks.bounded_http import read_response
 from tasks.cluster.member_status import hosts_with_running_member
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
-from tasks.errors import EtcdFlowsError
+from tasks.errors import AccessDenied, EtcdFlowsError
 from tasks.etcd.connect import connect_member
 from tasks.etcd.errors import LoginTimedOut, QuorumMissing
 from tasks.etcd.health import MemberMetrics, open_peer_port
@@ -43,6 +44,9 @@ _FUNCTIONS = load_script(__file__, "member_probe.sh")
 #: File descriptors that etcd keeps from each of its client ports (embed/etcd.go: reservedInternalFDNum).
 _RESERVED_FILES = 150
 _READ_TIMEOUT_SECONDS = 3.0
+#: More than a jumbo frame, so that a handshake also fails if only small packets get through.
+_LARGE_REQUEST_BYTES = 9000
+_UNUSABLE_KEY_PAIR = "its peer certificate and its key are damaged, or do not belong together"
 
 #: What a read through a client port has shown; with ``no-quorum``, the member has answered without completing it.
 PortAnswer = Literal["serves", "no-quorum", "none"]
@@ -192,13 +196,13 @@ class Handshake(NamedTuple):
     """A request from one member's host to the peer port of another one, with the first one's certificate.
 
     Args:
-        outcome: ``unknown`` if there was no connection or no answer, or if sshd does not forward.
+        outcome: ``unknown`` if there was no connection or no answer; ``not-forwarded`` if sshd does not allow it.
         reason: Why it was refused.
     """
 
     source: str
     target: str
-    outcome: Literal["accepted", "refused", "unknown"]
+    outcome: Literal["accepted", "refused", "unknown", "not-forwarded"]
     reason: str = ""
 
 
@@ -227,7 +231,11 @@ def _request_version(source: Host, target: Host) -> Handshake:
 
     try:
         with open_peer_port(source, target.peer_url) as client:
-            read_response(client, "GET", "/version")
+            read_response(client, "GET", "/version", headers={"padding": "0" * _LARGE_REQUEST_BYTES})
+    except ssl.SSLError:  # of loading them; httpx wraps those of a connection
+        return Handshake(source.name, target.name, "refused", _UNUSABLE_KEY_PAIR)
+    except AccessDenied:
+        return Handshake(source.name, target.name, "not-forwarded")
     except (EtcdFlowsError, OSError, httpx.TimeoutException):
         return Handshake(source.name, target.name, "unknown")
     except httpx.HTTPError as error:
@@ -237,10 +245,12 @@ def _request_version(source: Host, target: Host) -> Handshake:
 
 def describe_refused_handshakes(handshakes: Collection[Handshake]) -> list[str]:
     """Return one line for each member that has refused handshakes, and for each different reason."""
+    without_key_pair = sorted({handshake.source for handshake in handshakes if handshake.reason == _UNUSABLE_KEY_PAIR})
     sources_by_refusal = dict[tuple[str, str], list[str]]()
     for handshake in handshakes:
-        if handshake.outcome == "refused":
+        if handshake.outcome == "refused" and {handshake.source, handshake.target}.isdisjoint(without_key_pair):
             sources_by_refusal.setdefault((handshake.target, handshake.reason), []).append(handshake.source)
     return [
-        f"{target} refuses {', '.join(sources)}: {reason}" for (target, reason), sources in sources_by_refusal.items()
+        *(f"{name}: {_UNUSABLE_KEY_PAIR}" for name in without_key_pair),
+        *(f"{target} refuses {', '.join(sources)}: {why}" for (target, why), sources in sources_by_refusal.items()),
     ]

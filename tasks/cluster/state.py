@@ -259,7 +259,7 @@ def _build_host_state(
         etcd=0 if damaged else etcd,
         data=tuple(sorted(data.items())),
         ready=max(ready, default=()),
-        unsaved=int(bool(etcd) and not damaged and not facts.data_dir.has_wal),
+        unsaved=int(bool(etcd) and not damaged and facts.runs_on_deleted_data),
         votes=voting,
     )
 

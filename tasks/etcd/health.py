@@ -72,9 +72,15 @@ def open_peer_port(host: Host, peer_url: str) -> AbstractContextManager[httpx.Cl
 
 
 def load_key_pair_from_host(context: ssl.SSLContext, host: Host, script: str) -> None:
-    """Let the context use the certificate and the key that a script prints on a host. The key stays in memory."""
+    """Let the context use the certificate and the key that a script prints on a host. The key stays in memory.
+
+    It prints nothing for a member with ``--peer-auto-tls``, whose peers ask for no certificate.
+    """
+    key_pair = Shell(host).run(script, what="reading the member's certificate").stdout
+    if not key_pair:
+        return
     with os.fdopen(os.memfd_create("key-pair"), "wb", buffering=0) as file:  # OpenSSL only reads files
-        file.write(Shell(host).run(script, what="reading the member's certificate").stdout)
+        file.write(key_pair)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 
 

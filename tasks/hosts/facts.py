@@ -93,6 +93,10 @@ class ServiceFact:
     rejects_data: bool = False
     # Files with --force-new-cluster, or the same as a variable, that its next start reads.
     force_new_cluster_in: tuple[ForeignText, ...] = ()
+    # What the process has open, although it was deleted or replaced.
+    deleted_files: tuple[Literal["database", "log"], ...] = ()
+    # The data directory that another tool's unit would give to its next start; empty if that is unknown.
+    next_data_dir: AbsolutePathOrEmpty = ""
 
     @property
     def running(self) -> bool:
@@ -225,6 +229,19 @@ class HostFacts:
     boot: ForeignText = ""
     # The manifests of etcd and Kubernetes, and copies of them; only if etcd runs as a static pod.
     static_pods: tuple[StaticPod, ...] = ()
+
+    @property
+    def runs_on_deleted_data(self) -> bool:
+        """Whether the member has data that is only in its process.
+
+        A database counts only if it has not opened the new one: etcd replaces it itself when it gets the leader's.
+        """
+        deleted_files, in_use = self.service.deleted_files, self.data_dir.in_use
+        if not self.service.running:
+            return False
+        if in_use is None or not in_use.log or not in_use.database or "log" in deleted_files:
+            return True
+        return "database" in deleted_files and not self.data_dir.is_open
 
     def file(self, path: str) -> FileFact:
         """The fact about one path.

@@ -292,7 +292,13 @@ def _parse_service(query: FactQuery, lines: FactLines) -> ServiceFact:
     replaced = None
     if program:
         replaced = program.endswith(" (deleted)") or _runs_previous_version(program, lines.first_text("etcd_program"))
-    process_facts = {"environ": environ, "program": program.removesuffix(" (deleted)"), "exe_replaced": replaced}
+    process_facts: dict[str, object] = {
+        "environ": environ,
+        "program": program.removesuffix(" (deleted)"),
+        "exe_replaced": replaced,
+    }
+    process_facts["deleted_files"] = sorted({row[0] for row in lines.rows("service_deleted", 1)})
+    process_facts["next_data_dir"] = lines.first_text("service_next_data_dir")
     forcing_files = sorted({lines.decode_text(row[0]) for row in lines.rows("service_forces", 1)})
     return build_validated(ServiceFact, **vars(service) | process_facts | {"force_new_cluster_in": forcing_files})
 

@@ -235,6 +235,9 @@ report_process() {
     blob service_environ "$settings"
   fi
   if program=$(readlink "/proc/$1/exe" 2>/dev/null); then blob service_program "$program"; fi
+  # shellcheck disable=SC2154 # another tool's unit may run etcd from a shell; see kinds/other_setup.sh
+  find "/proc/${etcd_pid:-$1}/fd" -lname '*/snap/db (deleted)' -printf 'service_deleted\tdatabase\n' \
+    -o -lname '*/wal/*.wal (deleted)' -printf 'service_deleted\tlog\n' 2>/dev/null || :
 }
 
 # Arguments: a process, and a number of seconds. Whether it runs, and was started at most about that long ago.

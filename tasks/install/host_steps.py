@@ -119,6 +119,10 @@ def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     if static_pod_errors(host, facts):  # the manifest decides where the data is, and these errors say so
         return ()
     actual_dir = find_base_data_dir(state.data_dir)
+    if facts.service.next_data_dir == host.paths.data_dir:
+        message = f"the state file is about the data in {actual_dir}, which {host.existing} no longer uses"
+        remedy = f"if etcd has the right data in {host.paths.data_dir}, run on the host: rm {host.paths.state_file}"
+        return (DataDirChanged(message, host=host.name, state="nothing was changed", remedy=remedy),)
     return (
         DataDirChanged(
             f"etcd keeps its data in {actual_dir}, but the cluster file has {host.paths.data_dir}",

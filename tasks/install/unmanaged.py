@@ -241,11 +241,41 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
     # Not the kind of host, which an adoption changes, too: its cluster file can't have the keys for the schemes.
     if cluster.etcd.existing and (scheme_errors := tuple(_scheme_errors(host, facts))):
         return scheme_errors
+    if not kind.permits_setup_changes and (moved_errors := _moved_by_other_tool_errors(host, facts)):
+        return moved_errors
     # Below the prefix of a member that shares a machine, no other tool has set up an etcd.
     if kind.permits_shared_machine or has_managed_etcd(facts):
         return ()
+    if (data_dir := _effective_data_dir(host, facts)) != _strip_slash(host.paths.data_dir):
+        # Also of a stopped member: with our settings, it would start with an empty directory.
+        return (_other_data_dir_error(host, data_dir),)
     problems = (*_data_location_problems(host, facts), *_wal_location_problems(host, facts))
     return tuple(Refused(message, host=host.name, remedy=remedy) for message, remedy in problems)
+
+
+def _moved_by_other_tool_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+    """The cluster file says where `init` has found the data. A restore by hand usually puts it elsewhere."""
+    base = _strip_slash(host.paths.data_dir)
+    used_dir = _strip_slash((facts.service.environ or {}).get("ETCD_DATA_DIR", ""))
+    next_dir = _strip_slash(facts.service.next_data_dir)
+    is_used_dir_known = not used_dir or f"{used_dir}/".startswith(f"{base}/")
+    if next_dir in ("", base) and is_used_dir_known:
+        return ()
+    if used_dir and next_dir and used_dir != next_dir:
+        actual_dir = base if is_used_dir_known else used_dir
+        message = f"etcd keeps its data in {actual_dir}, but {host.existing} would start it in {next_dir}"
+        remedy = f"restart no member; set its data directory to {actual_dir} again in the settings of {host.existing}"
+        return (Refused(message, host=host.name, remedy=remedy),)
+    undo = f"; if the data was not moved there, undo that change in the settings of {host.existing}"
+    return (_other_data_dir_error(host, next_dir or used_dir, undo),)
+
+
+def _other_data_dir_error(host: Host, data_dir: str, alternative: str = "") -> Refused:
+    return Refused(
+        f"etcd keeps its data in {data_dir}, but the cluster file has {host.paths.data_dir}",
+        host=host.name,
+        remedy=f"set data_dir: {format_yaml_value(data_dir)} for this host, or etcd.data_dir for all{alternative}",
+    )
 
 
 def _scheme_errors(host: Host, facts: HostFacts) -> Iterator[Refused]:
@@ -271,14 +301,8 @@ def has_v2_api_enabled(host: Host, facts: HostFacts) -> bool:
 
 
 def _data_location_problems(host: Host, facts: HostFacts) -> Iterator[tuple[str, str]]:
-    """Data in another directory, also of a stopped member: with our settings it would start with an empty directory."""
-    data_dir = _effective_data_dir(host, facts)
-    if data_dir != _strip_slash(host.paths.data_dir):
-        yield (
-            f"etcd keeps its data in {data_dir}, but the cluster file has {host.paths.data_dir}",
-            f"set data_dir: {format_yaml_value(data_dir)} for this host, or etcd.data_dir for all",
-        )
-    elif facts.service.running and facts.data_dir.kind != "etcd":
+    """A member that runs without data in the directory that it should have."""
+    if facts.service.running and facts.data_dir.kind != "etcd":
         deleted = "ETCD_DATA_DIR" in effective_etcd_settings(host, facts)
         yield (
             f"etcd is running here, and its data is not in {host.paths.data_dir}",

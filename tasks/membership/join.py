@@ -276,7 +276,8 @@ def check_member_network(cluster: Cluster, host: Host, facts: Mapping[str, HostF
     if Override.BLOCKED_PEERS not in accept:
         statuses = get_member_statuses(cluster, facts)
         serving_names = {name for name, status in statuses.items() if status.leader_id != "0"}
-        raise_if_errors(blocked_peer_errors(cluster.with_only_hosts({host.name, *serving_names}), facts, host.name))
+        peers = cluster.with_only_hosts({host.name, *serving_names})
+        raise_if_errors(blocked_peer_errors(peers, facts, host.name, serving_names))
 
 
 def _describe_service(join: MemberJoin) -> str:

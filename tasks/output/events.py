@@ -94,12 +94,12 @@ EVENT_DESCRIPTIONS: Mapping[EventName, tuple[str, str]] = {
     ),
     "schedule.paused": ("a scheduled run was skipped, as the cluster's schedules are paused", "until (ISO 8601)"),
     "cluster.healthy": (
-        "a check found equal data, no error, and nothing that would stop a restore",
-        "errors (none), diagnosis, advice (state of the cluster)",
+        "a check found no error, and all five promises hold",
+        "errors (none), diagnosis, advice (state of the cluster), promises",
     ),
     "cluster.unhealthy": (
         "a check found errors, or could not run",
-        f"errors, diagnosis, advice (state of the cluster, and the next steps){_OR_WHY}",
+        f"errors, diagnosis, advice (state of the cluster, and the next steps), promises{_OR_WHY}",
     ),
 }
 

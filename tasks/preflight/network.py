@@ -183,15 +183,21 @@ def _resolved_address_findings(
         yield Finding("warning", "names", text, source, remedy)
 
 
-def connectivity_findings(cluster: Cluster, connections: Mapping[str, Sequence[ConnectionResult]]) -> Iterator[Finding]:
-    """Check which members reach each other. Peer ports must be reachable; a blocked client port may be intended."""
+def connectivity_findings(
+    cluster: Cluster, connections: Mapping[str, Sequence[ConnectionResult]], serving_names: Collection[str] = ()
+) -> Iterator[Finding]:
+    """Check which members reach each other. Peer ports must be reachable; a blocked client port may be intended.
+
+    Args:
+        serving_names: The members that have just responded, so that they listen even if nobody reaches them.
+    """
     if len(cluster.hosts) < 2:
         return
     reached = {
         connection.target
         for attempts in connections.values()
         for connection in attempts
-        if connection.outcome == "connected"
+        if connection.outcome == "connected" or connection.target.host in serving_names
     }
     for host in cluster.hosts:
         if host.name in connections:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from tasks.config.cluster import Cluster, Host
@@ -85,23 +85,34 @@ def add_waiver_notes(plan: Plan, findings: Iterable[Finding]) -> Plan:
     return replace(plan, notes=(*plan.notes, *waived_check_notes(findings)))
 
 
-def blocked_peer_findings(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Finding]:
-    """Let the hosts connect to each other; return a finding for each member whose peer port a host does not reach."""
-    findings = connectivity_findings(cluster, _probe_all_connections(cluster, facts))
+def blocked_peer_findings(
+    cluster: Cluster, facts: Mapping[str, HostFacts], serving_names: Collection[str] = ()
+) -> list[Finding]:
+    """Let the hosts connect to each other; return a finding for each member whose peer port a host does not reach.
+
+    Args:
+        serving_names: See :func:`~tasks.preflight.network.connectivity_findings`; as in the following functions.
+    """
+    findings = connectivity_findings(cluster, _probe_all_connections(cluster, facts), serving_names)
     return [finding for finding in findings if finding.level == "error" and finding.check == "connectivity"]
 
 
-def blocked_peer_errors(cluster: Cluster, facts: Mapping[str, HostFacts], member: str = "") -> list[Refused]:
+def blocked_peer_errors(
+    cluster: Cluster, facts: Mapping[str, HostFacts], member: str = "", serving_names: Collection[str] = ()
+) -> list[Refused]:
     """Errors about blocked connections between members, without which no restore or replacement can succeed.
 
     Args:
         member: Consider only its connections; empty for those between all members.
     """
-    return blocked_connection_errors(cluster, _probe_all_connections(cluster, facts), member)
+    return blocked_connection_errors(cluster, _probe_all_connections(cluster, facts), member, serving_names)
 
 
 def blocked_connection_errors(
-    cluster: Cluster, attempts_by_host: Mapping[str, Sequence[ConnectionResult]], member: str = ""
+    cluster: Cluster,
+    attempts_by_host: Mapping[str, Sequence[ConnectionResult]],
+    member: str = "",
+    serving_names: Collection[str] = (),
 ) -> list[Refused]:
     """The errors of :func:`blocked_peer_errors`, from each host's attempts to connect to the others. Pure."""
     connections = {
@@ -121,7 +132,7 @@ def blocked_connection_errors(
                 finding.remedy, "; if etcd can connect nevertheless, add ", Options("--accept", Override.BLOCKED_PEERS)
             ),
         )
-        for finding in connectivity_findings(cluster, connections)
+        for finding in connectivity_findings(cluster, connections, serving_names)
         if finding.level == "error"
     ]
 

@@ -7,13 +7,15 @@ from contextlib import suppress
 from dataclasses import replace
 
 from tasks.advice.live import diagnose_cluster
+from tasks.cluster.disk_space import required_bytes_to_restore
 from tasks.cluster.faults import find_ended_members, find_silent_members, usable_timelines
 from tasks.cluster.fencing import check_old_members_fenced, unfenced_members_error
 from tasks.cluster.member_probe import describe_refused_handshakes, try_handshakes
+from tasks.cluster.restart import foreign_setup_errors
 from tasks.cluster.state import ClusterState, dead_host_args
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, raise_if_errors
-from tasks.install.binaries import plan_install_etcd
+from tasks.install.binaries import plan_install_etcd, resolve_etcd_version
 from tasks.install.identity import find_cluster_uuid
 from tasks.install.unmanaged import user_change_errors
 from tasks.messages import Command, Message, Options
@@ -21,6 +23,7 @@ from tasks.next_steps import NextStep, run_step
 from tasks.overrides import Override
 from tasks.pki.client import client_cert_paths
 from tasks.preflight.run import blocked_peer_errors
+from tasks.releases.etcd_tools import release_for_snapshot
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, parse_version, version_features
 from tasks.restore.contents import corrupt_snapshot_errors
 from tasks.restore.fetch_source import check_store_configured
@@ -33,6 +36,7 @@ from tasks.shared_steps.host_checks import disk_space_errors, host_ownership_err
 from tasks.snapshots.catalog.find import check_snapshot_listed
 from tasks.snapshots.catalog.recovery_target import parse_recovery_target
 from tasks.snapshots.catalog.repository import open_cluster_stores, read_repository
+from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.timelines import rules
 
@@ -84,6 +88,7 @@ def check_restore_allowed(state: ClusterState, request: RestoreRequest) -> None:
     """
     _check_all_hosts_accounted_for(state, request.lost_hosts)
     raise_if_errors(user_change_errors(state.cluster.with_only_hosts(state.facts), state.facts))
+    raise_if_errors(foreign_setup_errors(state))
     if any(host.reach == "cut" for host in state.observed.hosts):
         raise diagnose_cluster(state).to_error()
     if not request.choice.is_explicit:
@@ -91,7 +96,7 @@ def check_restore_allowed(state: ClusterState, request: RestoreRequest) -> None:
     if rules.has_split_brain_risk(state.observed) and Override.OLD_MEMBERS_OFF not in request.accept:
         raise unfenced_members_error(", ".join(request.lost_hosts) or "the cluster's previous machines")
     if Override.BLOCKED_PEERS not in request.accept:
-        raise_if_errors(blocked_peer_errors(state.cluster, state.facts))
+        raise_if_errors(blocked_peer_errors(state.cluster, state.facts, serving_names=state.views))
         _check_peers_accept_each_other(state)
 
 
@@ -175,16 +180,35 @@ def check_hosts_can_restore(restore: Restore) -> None:
     Raises:
         Refused: A host belongs to another cluster, does not have enough disk space, or can't get this version of etcd.
     """
-    cluster, errors = restore.cluster, list[EtcdFlowsError]()
+    raise_if_errors(_restore_host_errors(restore.cluster, restore.state, restore.data.required_disk_bytes))
+
+
+def _restore_host_errors(cluster: Cluster, state: ClusterState, required_disk_bytes: int) -> list[EtcdFlowsError]:
+    errors = list[EtcdFlowsError]()
     purpose = "for the snapshot, the restored data and etcd's log"
     for host in cluster.hosts:
-        facts = restore.state.facts[host.name]
+        facts = state.facts[host.name]
         install = plan_install_etcd(cluster, host, facts, replaces_data=True)
         if isinstance(install, Refused):
             errors.append(install)
         errors += host_ownership_errors(cluster, host, facts)
-        errors += disk_space_errors(host, facts, restore.data.required_disk_bytes, purpose)
-    raise_if_errors(errors)
+        errors += disk_space_errors(host, facts, required_disk_bytes, purpose)
+    return errors
+
+
+def predict_restore_errors(state: ClusterState, manifest: Manifest) -> list[EtcdFlowsError]:
+    """Return why a restore of a backup would be refused, as far as the facts and its manifest show that. Pure.
+
+    Args:
+        state: Of a cluster whose hosts all respond.
+    """
+    release = release_for_snapshot(state.cluster.release, manifest.etcd_version)
+    cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
+    return [
+        *user_change_errors(cluster, state.facts),
+        *_version_errors(cluster, manifest.id, manifest.etcd_version, "", accept=()),
+        *_restore_host_errors(cluster, state, required_bytes_to_restore(manifest.db_bytes)),
+    ]
 
 
 def restore_source_errors(
@@ -205,7 +229,8 @@ def restore_source_errors(
     if Override.OTHER_CLUSTER not in accept:
         errors += _other_cluster_errors(cluster, source, uuid, known_members)
     errors += missing_login_errors(cluster, source)
-    return (*errors, *_version_errors(cluster, source, accept), *corrupt_snapshot_errors(source, accept))
+    errors += _version_errors(cluster, source.name, source.version, source.contents.storage_version, accept)
+    return (*errors, *corrupt_snapshot_errors(source, accept))
 
 
 def _other_cluster_errors(
@@ -228,7 +253,10 @@ def _other_cluster_errors(
     )
 
 
-def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[str]) -> Iterator[Refused]:
+def _version_errors(
+    cluster: Cluster, name: str, source_version: str, storage_version: str, accept: Collection[str]
+) -> Iterator[Refused]:
+    """The versions are those of the member that the data was read from, and of the data; empty if unknown."""
     version = cluster.release.version
     if not version_features(version).bump_revision and Override.NO_BUMP not in accept:
         yield Refused(
@@ -242,16 +270,15 @@ def _version_errors(cluster: Cluster, source: RestoreSource, accept: Collection[
         )
     # The version of the data counts, not that of the member that it was read from: it may have been newer, in an
     # upgrade that was abandoned.
-    storage_version = source.contents.storage_version
-    cluster_minor, source_minor = parse_version(version)[:2], parse_version(source.version or version)[:2]
+    cluster_minor, source_minor = parse_version(version)[:2], parse_version(source_version or version)[:2]
     if storage_version and parse_version(f"{storage_version}.0")[:2] > cluster_minor:
         newest = NEWEST_ETCD_VERSIONS.get(storage_version, storage_version)
         yield Refused(
-            f"{source.name} can only be read by etcd {storage_version} or later, this cluster has {version}",
+            f"{name} can only be read by etcd {storage_version} or later, this cluster has {version}",
             remedy=f'set `version: "{newest}"` below `etcd` in the cluster file',
         )
         return
-    message = f"the snapshot is from etcd {source.version}, this cluster has {version}"
+    message = f"the snapshot is from etcd {source_version}, this cluster has {version}"
     # Unlike an upgrade, a restore may skip minor versions: it starts a new log (seen: 3.5.36 to 3.7.4). The trial start
     # shows before the outage whether this etcd opens the data.
     if source_minor < cluster_minor and Override.OTHER_VERSION not in accept:

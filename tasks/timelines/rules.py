@@ -29,7 +29,7 @@ class HostTimelineState(NamedTuple):
         etcd: Timeline of the running etcd; 0 if none runs.
         data: Data directories that etcd has used.
         ready: A complete directory that etcd has not used yet: its timeline, and revision and timeline of its source.
-        unsaved: Revision of a running etcd whose directory was deleted: its data is only in that process.
+        unsaved: Revision of a running etcd whose files were deleted: its data is only in that process.
         votes: Timelines that have this host as a voting member.
         restore: The last restore that has prepared data here.
     """

@@ -16,6 +16,7 @@ from flows.reports.checks import CheckReport, PreflightReport
 from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from tasks.advice.model import Advice
+from tasks.checks.promises import Promise
 from tasks.findings import Finding
 from tasks.monitoring.verification import ScrapeTarget
 from tasks.output.report import Report
@@ -24,6 +25,7 @@ from tests.support.cli.outputs import assert_matches_schema
 from tests.support.cli.subprocess_runner import VALID_CLUSTER_FILE, run_cli
 
 PLAN = Plan("replace-member", "prod-a", ())
+PROMISES = (Promise("serves", "kept", "3 of 3 members"),)
 FINDINGS = (Finding("ok", "clock", "right"), Finding("error", "disk", "full", "a", "make room"))
 
 
@@ -59,7 +61,10 @@ def test_each_schema_accepts_errors_but_not_any_document(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "report"),
     [
-        ("check-cluster", CheckReport.from_findings("prod-a", FINDINGS, Advice("healthy", diagnosis="healthy"))),
+        (
+            "check-cluster",
+            CheckReport.from_findings("prod-a", FINDINGS, Advice("healthy", diagnosis="healthy"), PROMISES),
+        ),
         ("preflight-cluster", PreflightReport(cluster="prod-a", findings=())),
         ("enable-monitoring", MonitoringReport(plan=PlanModel.from_plan(PLAN), applied=False)),
         (

@@ -20,7 +20,10 @@ from tasks.config.cluster import Cluster, Host
 from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import HostFacts, ServiceFact
 from tasks.hosts.kinds.kill_timer import RUNNING_VERSION_SCRIPT, with_kill_timer
-from tasks.ssh.scripts import FileWrite
+from tasks.ssh.scripts import FileWrite, load_script
+
+#: Shell functions for the kinds whose members root manages.
+MEMBER_SETTINGS_FUNCTIONS = load_script(__file__, "member_settings.sh")
 
 MAX_SERVICE_RESTARTS = 3  # automatic restarts after which flows stop waiting for a member; its manager never gives up
 #: etcd gets SIGTERM, flushes and ends in a few seconds; both managers kill it within this time.
@@ -115,6 +118,10 @@ class HostKind(ABC):
         Raises:
             ValueError: The output is damaged.
         """
+
+    @abstractmethod
+    def report_next_start_script(self) -> str:
+        """Return the commands that report what a restart would find, with ``../next_start.sh``; empty if it can't."""
 
     @abstractmethod
     def get_settings(self, facts: HostFacts) -> dict[str, str]:

@@ -14,7 +14,7 @@ from abc import abstractmethod
 from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.hosts.facts import HostFacts
-from tasks.hosts.kinds.base import HostKind, MemberPort
+from tasks.hosts.kinds.base import MEMBER_SETTINGS_FUNCTIONS, HostKind, MemberPort
 from tasks.ssh.scripts import DURABLE_FUNCTIONS, FileWrite, load_script, shell_assignments
 
 _FUNCTIONS = load_script(__file__, "other_setup.sh")
@@ -52,7 +52,7 @@ class OtherSetupHost(HostKind):
             etcd_runs=host.existing,
             etcd_data_functions=DURABLE_FUNCTIONS + _DATA_FUNCTIONS,
         )
-        return values + _DATA_FUNCTIONS + _FUNCTIONS + self._functions_script()
+        return values + _DATA_FUNCTIONS + MEMBER_SETTINGS_FUNCTIONS + _FUNCTIONS + self._functions_script()
 
     @abstractmethod
     def _functions_script(self) -> str:

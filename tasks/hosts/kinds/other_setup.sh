@@ -1,7 +1,7 @@
 # shellcheck shell=sh
 # Functions for hosts where another tool has set up etcd. Its unit or manifest is never changed, so etcd always uses
 # "$etcd_base/member". That becomes a link to the data of the current timeline, and is replaced only while etcd is
-# stopped. other_setup.py sets the variables.
+# stopped. other_setup.py sets the variables, and puts member_settings.sh first.
 #
 # The file of each kind, such as static_pod.sh, defines these functions:
 #   etcd_user            prints the user that etcd runs as; nothing if there is no such member
@@ -12,26 +12,6 @@
 #   etcd_given           prints the settings of the next start
 : "${etcd_base?}" "${etcd_state?}" "${etcd_bin?}" "${etcd_port?}" "${etcd_runs?}" "${etcd_data_functions?}"
 
-# Prints the user of a unit; nothing if there is no such unit. While it runs, that is a number, since the name of a
-# DynamicUser is unknown to other programs unless nss-systemd is installed.
-unit_user() {
-  etcd_name=$(systemctl show -p LoadState -p User -p UID -- "$1" 2>/dev/null) || return 0
-  case $etcd_name in *LoadState=loaded*) ;; *) return 0 ;; esac
-  case $etcd_name in *UID=[0-9]*) etcd_key=UID ;; *) etcd_key=User ;; esac
-  etcd_name=$(printf '%s\n' "$etcd_name" | sed -n "s/^$etcd_key=//p")
-  case $etcd_name in '' | root) echo 0 ;; *) echo "$etcd_name" ;; esac
-}
-
-# Prints the numbers of the groups that the unit gives to a user, separated by commas.
-etcd_groups() {
-  {
-    id -G -- "$1" 2>/dev/null | tr ' ' '\n'
-    etcd_unit_settings Group SupplementaryGroups | cut -d = -f 2 | tr ' ' '\n' | while read -r etcd_group; do
-      getent group "$etcd_group" | cut -d : -f 3
-    done
-  } | paste -s -d , -
-}
-
 # Replaces the function of privileges.sh. If etcd runs as root, its files are root's, whoever owns their directory; that
 # user can already make etcd write anywhere.
 working_user() (
@@ -39,51 +19,6 @@ working_user() (
   [ "$owner" = 0 ] || case $1/ in "$etcd_base"/*) user=$(etcd_user) ;; esac
   case $user,$owner in 0,* | ?*,*:*) echo "$user" ;; *) echo "$owner" ;; esac
 )
-
-# Prints a file with the rights of etcd, which may have chosen its name, or replaced it with a link. A path below the root
-# of the running member is read with that process's groups, any other with the unit's. The unit's user counts first: the
-# process can be any program by now, also one with the setuid bit.
-read_as_member() (
-  user=$(etcd_user) path=$1 root=/proc/${etcd_pid:-0}/root
-  case $path in
-    "$root"/*)
-      [ "${user:-0}" != 0 ] || user=$(awk '$1 == "Uid:" { print $2 }' "${root%/*}/status")
-      groups=$(awk '$1 == "Gid:" { printf "%s", $2 } $1 == "Groups:" { for (n = 2; n <= NF; n++) printf ",%s", $n }' \
-        "${root%/*}/status")
-      user=${user:?}:${groups:?} path=/proc/self/fd/6${path#"$root"}
-      exec 6<"$root" ;;
-    *) [ "${user:-0}" = 0 ] || user=$user:$(etcd_groups "$user") ;;
-  esac
-  as_user "${user:-0}" timeout 10 head -c 1048576 -- "$path" </dev/null
-)
-
-# Reads words, one a line: variables, `--flag=value` or `--flag value`. Prints all settings as ETCD_NAME=value. If there
-# is a configuration file, etcd uses nothing else; the arguments, if any, are the root and the working directory that
-# its path is for.
-etcd_settings() {
-  etcd_all=$(awk '
-    /^ETCD_[A-Z0-9_]+=/ { print; next }
-    /^--?[a-z]/ {
-      if (name) print name "=true"
-      at = index($0, "="); name = at ? substr($0, 1, at - 1) : $0
-      sub(/^--?/, "", name); gsub(/-/, "_", name); name = "ETCD_" toupper(name)
-      if (at) { print name "=" substr($0, at + 1); name = "" }
-      next
-    }
-    name { print name "=" $0; name = "" }
-    END { if (name) print name "=true" }')
-  etcd_conf=$(printf '%s\n' "$etcd_all" | sed -n 's/^ETCD_CONFIG_FILE=//p' | tail -n 1)
-  if [ -z "$etcd_conf" ]; then printf '%s\n' "$etcd_all"; return 0; fi
-  case $etcd_conf in /*) ;; *) etcd_conf=${2-}/$etcd_conf ;; esac
-  read_as_member "${1-}$etcd_conf" | awk '
-    { sub(/[ \t]+#.*/, "") }
-    /^[a-z]/ { section = /^peer-transport-security:/ ? "PEER_" : "" }
-    /^ *[a-z-]+: *[^ ]/ {
-      at = index($0, ":"); name = substr($0, 1, at - 1); value = substr($0, at + 1)
-      gsub(/ /, "", name); gsub(/-/, "_", name); gsub(/^ +["\047]?|["\047]? *$/, "", value)
-      print "ETCD_" section toupper(name) "=" value
-    }'
-}
 
 # Whether a process is the main process of a unit, or its child: a unit may run etcd from a shell.
 is_in_unit() {
@@ -103,8 +38,7 @@ etcd_find() {
     etcd_pid=${etcd_comm%/comm} etcd_pid=${etcd_pid#/proc/}
     [ "/proc/$etcd_pid/ns/net" -ef /proc/self/ns/net ] || continue
     etcd_is_member "$etcd_pid" || continue
-    etcd_used=$(cat "/proc/$etcd_pid/environ" "/proc/$etcd_pid/cmdline" | tr '\000' '\n' \
-      | etcd_settings "/proc/$etcd_pid/root" "$(readlink "/proc/$etcd_pid/cwd")")
+    etcd_used=$(etcd_process_settings)
     ! printf '%s\n' "$etcd_used" | grep -qE "_CLIENT_URLS=.*:$etcd_port(,|\$)" || return 0
   done 2>/dev/null
   etcd_pid=0 etcd_used=

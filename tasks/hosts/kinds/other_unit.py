@@ -7,7 +7,7 @@ files are never changed.
 from __future__ import annotations
 
 from tasks.hosts.kinds.other_setup import OtherSetupHost
-from tasks.hosts.kinds.systemd import SystemdHost
+from tasks.hosts.kinds.systemd import UNIT_SETTINGS_FUNCTIONS, SystemdHost
 from tasks.ssh.scripts import load_script
 
 _FUNCTIONS = load_script(__file__, "other_unit.sh")
@@ -22,7 +22,15 @@ class OtherUnitHost(SystemdHost, OtherSetupHost):
         return self.host.existing
 
     def _functions_script(self) -> str:
-        return _FUNCTIONS
+        return UNIT_SETTINGS_FUNCTIONS + _FUNCTIONS
+
+    def report_service_script(self) -> str:
+        """Also where its next start would keep the data: the other tool may have changed that."""
+        return f"{super().report_service_script()}\nreport_next_data_dir"
+
+    def report_next_start_script(self) -> str:
+        """All files of the unit count."""
+        return "etcd_find\nreport_unit_start ''\n"
 
     def _shows_removal(self, exit_status: str) -> bool:
         """Never: the unit may run a wrapper, which also exits when etcd is stopped."""

@@ -1,13 +1,7 @@
 # shellcheck shell=sh
-# Functions for another tool's systemd unit, "$etcd_runs". other_setup.sh says what each has to do.
+# Functions for another tool's systemd unit, "$etcd_runs". other_setup.sh says what each has to do; the others are in
+# unit_settings.sh.
 : "${etcd_runs?}"
-
-etcd_user() { unit_user "$etcd_runs"; }
-
-# Arguments: settings of the unit. Prints those that have a value, one a line, as in a unit file.
-etcd_unit_settings() {
-  for etcd_key; do systemctl show -p "$etcd_key" -- "$etcd_runs"; done | sed '/=$/d; s/=!/=-/'
-}
 
 etcd_is_started_by_setup() { is_in_unit "$1" "$etcd_runs"; }
 
@@ -18,55 +12,11 @@ etcd_given_version() {
   as_user "$(etcd_user)" timeout 10 "$etcd_name" --version
 }
 
-# Reads NAME=value lines in the syntax of systemd's environment files. Arguments: a unit's Environment, and its command
-# line. Prints the variables of etcd, then the words of that command, one a line. Only variables are expanded.
-etcd_unit_words() {
-  etcd_environment=$1 etcd_command=$2 awk '
-    # Removes quotes and backslashes; with `separate`, blanks end a word. Fills `words`, and sets `quote` if one is open.
-    function unquote(text, separate,    count, at, char) {
-      split("", words); count = 1; quote = ""
-      for (at = 1; at <= length(text); at++) {
-        char = substr(text, at, 1)
-        if (char == "\\" && quote != "\047") words[count] = words[count] substr(text, ++at, 1)
-        else if (char == quote) quote = ""
-        else if (!quote && char ~ /["\047]/ && (separate || words[count] == "")) quote = char
-        else if (!quote && separate && char ~ /[ \t]/) count += (words[count] != "")
-        else words[count] = words[count] char
-      }
-      return count
-    }
-    BEGIN {
-      count = unquote(ENVIRON["etcd_environment"], 1)
-      for (n = 1; n <= count; n++) if (at = index(words[n], "=")) values[substr(words[n], 1, at - 1)] = substr(words[n], at + 1)
-    }
-    /^[ \t]*[A-Za-z_][A-Za-z0-9_]*[ \t]*=/ {
-      at = index($0, "="); name = substr($0, 1, at - 1); value = substr($0, at + 1)
-      gsub(/[ \t]/, "", name); gsub(/^[ \t]+|[ \t\r]+$/, "", value)
-      while (1) {
-        continued = sub(/\\$/, "", value); unquote(value, 0)
-        if (!continued && !quote || (getline line) <= 0) break
-        value = value (continued ? "" : " ") line
-      }
-      values[name] = words[1]
-    }
-    END {
-      for (name in values) if (name ~ /^ETCD_/) print name "=" values[name]
-      rest = ENVIRON["etcd_command"]; command = ""
-      while (match(rest, /\$[{]?[A-Za-z_][A-Za-z0-9_]*[}]?/)) {
-        name = substr(rest, RSTART, RLENGTH); gsub(/[${}]/, "", name)
-        command = command substr(rest, 1, RSTART - 1) values[name]; rest = substr(rest, RSTART + RLENGTH)
-      }
-      count = unquote(command rest, 1)
-      for (n = 1; n <= count; n++) if (words[n] != "") print words[n]
-    }'
-}
-
-etcd_given() {
-  etcd_name=$(systemctl show -p ExecStart --value "$etcd_runs")
-  etcd_name=${etcd_name#*argv\[\]=} etcd_name=${etcd_name%% ; ignore_errors=*}
-  systemctl show -p EnvironmentFiles --value "$etcd_runs" | sed 's/ (ignore_errors=.*//' | while IFS= read -r etcd_file; do
-    [ ! -f "$etcd_file" ] || head -c 1048576 -- "$etcd_file"
-    echo
-  done | etcd_unit_words "$(systemctl show -p Environment --value "$etcd_runs")" "$etcd_name" |
-    etcd_settings '' "$(etcd_unit_settings WorkingDirectory | sed 's/^[^=]*=-*//')"
+# Reports the data directory of the unit's next start, with the functions of ../observe.sh; nothing if it is unknown.
+report_next_data_dir() {
+  has_plain_command || return 0
+  dir=$(etcd_given 2>/dev/null | sed -n 's/^ETCD_DATA_DIR=//p' | tail -n 1)
+  # shellcheck disable=SC2154 # set in other_setup.sh
+  if [ "$dir" -ef "$etcd_base" ]; then dir=$etcd_base; fi
+  case $dir in /*) blob service_next_data_dir "$dir" ;; esac
 }

@@ -13,8 +13,9 @@ import shlex
 
 from tasks.config.cluster import Cluster, Host
 from tasks.hosts.data_dir_files import START_EMPTY_MARKER
+from tasks.hosts.kinds.base import MEMBER_SETTINGS_FUNCTIONS
 from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER, OwnSetupHost, start_guard_script
-from tasks.hosts.kinds.systemd import SystemdHost
+from tasks.hosts.kinds.systemd import UNIT_SETTINGS_FUNCTIONS, SystemdHost
 from tasks.hosts.systemd_units import SYSTEMD_UNIT, systemd_hardening_settings
 from tasks.ssh.scripts import FileWrite, load_script, shell_assignments, shell_function
 
@@ -46,6 +47,12 @@ class OwnUnitHost(SystemdHost, OwnSetupHost):
     def report_version_script(self, program: str, user: str) -> str:
         """That of the installed program, and whether the unit's user may execute it."""
         return f"report_etcd {shlex.join([program, user])}"
+
+    def report_next_start_script(self) -> str:
+        """Our own unit file is left out: it is compared with the cluster file, and may be written without a restart."""
+        find_member = 'etcd_pid=$(systemctl show -p MainPID --value -- "$etcd_runs")\n'
+        functions = shell_assignments(etcd_runs=self.unit) + MEMBER_SETTINGS_FUNCTIONS + UNIT_SETTINGS_FUNCTIONS
+        return f"{functions}{find_member}report_unit_start {shlex.quote(self.unit_file)}\n"
 
     def _shows_removal(self, exit_status: str) -> bool:
         """A member that the others have removed exits with status 0; one that is stopped kills itself."""

@@ -45,6 +45,10 @@ class StaticPodHost(OtherSetupHost):
         """The state of the pod, and the manifests of etcd and Kubernetes."""
         return f"{REPORT_FUNCTIONS}report_pod\nreport_manifests"
 
+    def report_next_start_script(self) -> str:
+        """The kubelet restarts a pod whose manifest has changed, so the next start has the same settings."""
+        return 'etcd_find\n[ "$etcd_pid" = 0 ] || report_needed_files "$etcd_used" "$(print_running_program)"\n'
+
     def parse_service(self, lines: FactLines) -> ServiceFact:
         """Parse the state of the pod. It counts as enabled while its manifest is in place."""
         if lines.first("service_pod") is None:  # only the data was observed

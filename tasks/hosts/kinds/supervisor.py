@@ -87,6 +87,10 @@ up() {{ ctl pid >/dev/null 2>&1; }}
         arguments = shlex.join([self._config_path, self._log_dir, *supervisorctl_command(self.host)])
         return f"{REPORT_FUNCTIONS}{_REPORT_PROGRAM_FUNCTIONS}report_supervisor etcd {arguments}"
 
+    def report_next_start_script(self) -> str:
+        """Nothing: all its files are ours, and are compared with the cluster file."""
+        return ""
+
     def parse_service(self, lines: FactLines) -> ServiceFact:
         """Translate the status line to the states of systemd."""
         if lines.first("service_supervisor") in (None, "none"):

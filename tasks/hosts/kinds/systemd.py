@@ -16,6 +16,8 @@ from tasks.hosts.systemd_units import SYSTEMCTL_STOP
 from tasks.ssh.scripts import load_script
 
 _REPORT_UNIT_FUNCTIONS = load_script(__file__, "systemd.sh")
+#: Shell functions that read what a unit would start.
+UNIT_SETTINGS_FUNCTIONS = load_script(__file__, "unit_settings.sh")
 
 #: By systemd's ExecMainCode, which is si_code of waitid(2).
 _PROCESS_ENDINGS = {"1": "exited", "2": "killed", "3": "exited"}

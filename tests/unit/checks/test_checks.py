@@ -16,7 +16,7 @@ from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.checks.backups import newest_backup_finding
 from tasks.checks.certificates import certificate_findings, first_expiry_finding
-from tasks.checks.data import check_data, has_uncompared_data
+from tasks.checks.data import check_data
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.member_health import member_health_findings
 from tasks.cluster.member_status import get_member_reports, get_member_statuses
@@ -116,7 +116,7 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -
     views = {host.name: ClusterView(status, (), ()) for host in cluster.hosts}
     inspection = HealthInspection(Evidence.from_client_ports(cluster, views, {}))
     (finding,), difference = check_data(inspection, deep=False)
-    assert (difference, has_uncompared_data([finding])) == (None, True)
+    assert (difference, finding.level) == (None, "warning")
     assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", auth_remedy())
     assert "user name not found" in finding.text
 

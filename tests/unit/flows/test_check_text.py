@@ -35,7 +35,7 @@ CLOCKS = Finding("ok", "clock", "clocks agree")
     ],
 )
 def test_no_remedy_contradicts_the_advised_command(advice: Advice, first: str, remedies: list[Finding]) -> None:
-    report = CheckReport.from_findings("prod-a", (STOPPED, OVERDUE, FULL, CLOCKS), advice)
+    report = CheckReport.from_findings("prod-a", (STOPPED, OVERDUE, FULL, CLOCKS), advice, ())
     text = str(report)
     assert text.splitlines()[0] == first
     assert [finding for finding in (STOPPED, OVERDUE, FULL) if str(finding.remedy) in text] == remedies
@@ -49,14 +49,14 @@ def test_the_log_of_a_member_that_only_lacks_a_quorum_is_not_recommended() -> No
         "etcd-03": CommandFailed("its certificate is unknown", remedy="renew it"),
     }
     findings = member_health_findings(specs.make_cluster(specs.make_host()), {}, errors, {})
-    text = str(CheckReport.from_findings("prod-a", findings, replace(BRING_BACK, members=("etcd-02",))))
+    text = str(CheckReport.from_findings("prod-a", findings, replace(BRING_BACK, members=("etcd-02",)), ()))
     assert [name for name, error in errors.items() if str(error.remedy) in text] == ["etcd-02", "etcd-03"]
 
 
 def test_a_finding_on_some_hosts_is_not_reported_for_all() -> None:
     serving = Finding("ok", "service", "etcd is running", "etcd-01")
     findings = (serving, STOPPED, replace(STOPPED, host="etcd-03"))
-    assert "all hosts" not in str(CheckReport.from_findings("prod-a", findings, START))
+    assert "all hosts" not in str(CheckReport.from_findings("prod-a", findings, START, ()))
 
 
 def test_causes_come_first_and_then_one_numbered_line_for_each_step() -> None:
@@ -70,7 +70,7 @@ def test_causes_come_first_and_then_one_numbered_line_for_each_step() -> None:
         "  3. Start etcd: etcd-flows bootstrap-cluster prod-a",
         "  Or: If it is lost: etcd-flows locks prod-a",
     ]
-    report = CheckReport.from_findings("prod-a", (), advice)
+    report = CheckReport.from_findings("prod-a", (), advice, ())
     lines = str(report).splitlines()
     assert (lines[:3], lines[-4:]) == (["prod-a: etcd-02 stopped.", "", "  - etcd-02: no space | 1. left"], steps)
     refusal = format_plain(render_error(advice.to_error()))

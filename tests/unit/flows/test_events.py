@@ -17,6 +17,7 @@ from flows.runtime.cluster_flow import get_direct_flow
 from flows.verify_snapshots import verify_snapshots
 from tasks.advice.evidence import Evidence
 from tasks.checks.inspection import HealthInspection
+from tasks.checks.promises import Promise
 from tasks.checks.publishing import publish_health
 from tasks.errors import InputError
 from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, EventName
@@ -54,7 +55,7 @@ def check_healthy_cluster(_directory: Path) -> None:
     inspection = HealthInspection(
         Evidence(make_cluster_state("runs", "runs", "runs", cluster=load_cluster_text(MINIMAL)))
     )
-    publish_health(inspection.cluster, inspection, [])
+    publish_health(inspection.cluster, inspection, [], [Promise("serves", "kept", "3 of 3 members")])
 
 
 @pytest.mark.parametrize(

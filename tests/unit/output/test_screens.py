@@ -29,8 +29,10 @@ from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.backup.phases import Backup
 from tasks.backup.run import PublishedBackup
+from tasks.checks.backups import BackupCheck
 from tasks.checks.hosts import host_health_findings
 from tasks.checks.member_health import member_health_findings
+from tasks.checks.promises import judge_promises
 from tasks.config.current_cluster import use_cluster
 from tasks.findings import Finding
 from tasks.messages import Command
@@ -137,14 +139,20 @@ def make_restore_run() -> FinishedRun:
 def make_check_run(conditions: Sequence[Condition]) -> FinishedRun:
     state = make_cluster_state(*conditions)
     backup = NewestBackup(SNAPSHOT_ID, BACKUP_TIME.timestamp(), BACKUP_TIME.timestamp() + 3600, data_position=(1, 1))
+    backups = BackupCheck([Finding("ok", "backups", f"the newest is {backup.text}")], [], [], backup, None)
     findings = [
         *host_health_findings(CLUSTER, state.facts, state.host_errors),
         *member_health_findings(CLUSTER, state.views, state.member_errors, {}),
-        Finding("ok", "backups", f"the newest is {backup.text}"),
+        *backups.findings,
     ]
     if state.quorum:
         findings.append(Finding("ok", "data", "all members have the same data at revision 100"))
-    report = CheckReport.from_findings(CLUSTER.name, findings, diagnose(Evidence(state, backup=backup)))
+        findings += [Finding("ok", "restart", "it would start again as it runs now", name) for name in state.views]
+    evidence = Evidence(state, backup=backup)
+    advice = diagnose(evidence)
+    report = CheckReport.from_findings(
+        CLUSTER.name, findings, advice, judge_promises(evidence, advice, findings, backups)
+    )
     return FinishedRun((INSPECTION,), None, report)
 
 

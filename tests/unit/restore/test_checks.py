@@ -134,7 +134,7 @@ def test_blocked_peers_stop_a_restore_unless_accepted(
     accept: tuple[str, ...], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The end-to-end tests block real ports."""
-    monkeypatch.setattr(checks, "blocked_peer_errors", lambda cluster, facts: [Refused("the port is blocked")])
+    monkeypatch.setattr(checks, "blocked_peer_errors", lambda *_, **__: [Refused("the port is blocked")])
     with refused_with(message):
         checks.check_restore_allowed(make_state("emptied", "emptied", "emptied"), RestoreRequest(NAMED, accept=accept))
 

@@ -1,0 +1,160 @@
+"""What "healthy" means: five promises, each of which is kept only with evidence (rule 80). Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from tasks.advice.evidence import Evidence
+from tasks.advice.model import Advice
+from tasks.checks.backups import BackupCheck
+from tasks.checks.survival import CONNECTIVITY_CHECK, MIN_MEMBERS_TO_SURVIVE, REPLACEMENT_CHECK
+from tasks.cluster.restart import RESTART_CHECK
+from tasks.findings import Finding
+from tasks.host_names import format_host_names
+from tasks.messages import Message
+from tasks.output.units import plural
+
+PromiseName = Literal["serves", "survives a failure", "has its data", "is backed up", "can be restored"]
+PromiseState = Literal["kept", "broken", "unknown", "not made"]
+
+#: The checks whose errors break the promise to survive a failure. Warnings of the first ones make it unknown.
+_SURVIVAL_CHECKS = (RESTART_CHECK, CONNECTIVITY_CHECK, REPLACEMENT_CHECK)
+_HOST_CHECKS = ("reachable", "service", "settings", "disk", "member", "membership", "voters", "certificates", "drift")
+
+#: What is said instead of "healthy" if the members need nothing, by the first promise that does not hold.
+DATA_NOT_COMPARED = "serving, but the members' data was not compared"
+BACKUPS_NEED_ATTENTION = "serving, but backups need attention"
+_RESERVATIONS: dict[tuple[PromiseName, PromiseState], str] = {
+    ("serves", "broken"): "not serving",
+    ("serves", "unknown"): "not known to serve",
+    ("survives a failure", "broken"): "serving, but would not survive a failure",
+    ("survives a failure", "unknown"): "serving, but may not survive a failure",
+    ("has its data", "broken"): "serving, but without all of its data",
+    ("has its data", "unknown"): DATA_NOT_COMPARED,
+}
+
+
+@dataclass(frozen=True)
+class Promise:
+    """A statement about the cluster's future."""
+
+    name: PromiseName
+    state: PromiseState
+    """`kept`, `broken`, `unknown`, or `not made`: one or two members never promise to survive a failure."""
+    evidence: str | Message
+    """What shows it; for one that is broken or unknown, the first cause."""
+
+    @property
+    def holds(self) -> bool:
+        """Whether it allows to call the cluster healthy."""
+        return self.state in ("kept", "not made")
+
+
+def judge_promises(
+    evidence: Evidence, advice: Advice, findings: Sequence[Finding], backups: BackupCheck
+) -> tuple[Promise, ...]:
+    """Return the five promises, in the order of their urgency.
+
+    Args:
+        findings: Of all checks.
+    """
+    return (
+        _judge_service(evidence, advice, findings),
+        _judge_survival(evidence, advice, findings),
+        _judge_data(evidence, findings, backups),
+        _judge_backups(backups),
+        _judge_restore(evidence, advice, findings, backups),
+    )
+
+
+def describe_reservation(promises: Iterable[Promise]) -> str:
+    """Return what is said instead of "healthy"; empty if all promises hold."""
+    for promise in promises:
+        if not promise.holds:
+            return _RESERVATIONS.get((promise.name, promise.state), BACKUPS_NEED_ATTENTION)
+    return ""
+
+
+def _select(findings: Iterable[Finding], level: str, checks: Sequence[str] = ()) -> list[Finding]:
+    return [finding for finding in findings if finding.level == level and (not checks or finding.check in checks)]
+
+
+def _describe_first(findings: Sequence[Finding]) -> str | Message:
+    """The first finding, with all hosts that share it."""
+    text = findings[0].text
+    hosts = [finding.host for finding in findings if finding.host and finding.text == text]
+    return Message(f"{format_host_names(hosts)}: ", text) if hosts else text
+
+
+def _judge_service(evidence: Evidence, advice: Advice, findings: Sequence[Finding]) -> Promise:
+    if evidence.is_quorum_lost:
+        return Promise("serves", "broken", "there is no quorum")
+    if errors := _select(findings, "error", ("alarms", "access")):
+        return Promise("serves", "broken", _describe_first(errors))
+    leader = _select(findings, "ok", ("leader",))
+    if not leader or (evidence.has_hosts and not evidence.state.has_serving_majority):
+        return Promise("serves", "unknown", advice.headline)
+    members = f"{len(evidence.state.views)} of {plural(len(evidence.cluster.members), 'member')}"
+    return Promise("serves", "kept", Message(f"{members}; ", leader[0].text))
+
+
+def _judge_survival(evidence: Evidence, advice: Advice, findings: Sequence[Finding]) -> Promise:
+    name: PromiseName = "survives a failure"
+    member_count = len(evidence.cluster.members)
+    if not advice.is_healthy:  # the members were not looked at any further
+        is_member_lost = bool(advice.members) and not evidence.lock_owner
+        return Promise(name, "broken" if is_member_lost else "unknown", advice.headline)
+    errors = [*_select(findings, "error", _SURVIVAL_CHECKS), *_select(findings, "error", _HOST_CHECKS)]
+    if errors := errors or _select(findings, "warning", ("service",)):
+        return Promise(name, "broken", _describe_first(errors))
+    if warnings := _select(findings, "warning", _SURVIVAL_CHECKS):
+        return Promise(name, "unknown", _describe_first(warnings))
+    if evidence.has_hosts and not _select(findings, "ok", (RESTART_CHECK,)):
+        return Promise(name, "unknown", "it was not checked whether the members would start again")
+    if member_count < MIN_MEMBERS_TO_SURVIVE:
+        return Promise(name, "not made", f"it has only {plural(member_count, 'member')}")
+    if not evidence.has_hosts:
+        return Promise(name, "kept", "any one member may fail, as far as their client ports show")
+    return Promise(name, "kept", "each member would start again, and could be replaced")
+
+
+def _judge_data(evidence: Evidence, findings: Sequence[Finding], backups: BackupCheck) -> Promise:
+    name: PromiseName = "has its data"
+    if errors := [*_select(findings, "error", ("data",)), *_select(backups.comparison, "error")]:
+        return Promise(name, "broken", _describe_first(errors))
+    if not evidence.state.views or evidence.lock_owner:
+        return Promise(name, "unknown", "the members' data was not compared")
+    if warnings := _select(findings, "warning", ("data",)):
+        return Promise(name, "unknown", _describe_first(warnings))
+    comparisons = _select(findings, "ok", ("data",))
+    return Promise(
+        name, "kept", comparisons[0].text if comparisons else "no copy is known to have writes that it lacks"
+    )
+
+
+def _judge_backups(backups: BackupCheck) -> Promise:
+    if warnings := _select(backups.storage, "warning"):
+        return Promise("is backed up", "broken", _describe_first(warnings))
+    return Promise("is backed up", "kept", backups.storage[0].text)
+
+
+def _judge_restore(evidence: Evidence, advice: Advice, findings: Sequence[Finding], backups: BackupCheck) -> Promise:
+    name: PromiseName = "can be restored"
+    if backups.newest is None or not backups.newest.name:
+        is_unknown = backups.newest is not None and bool(backups.newest.unreadable)
+        return Promise(name, "unknown" if is_unknown else "broken", "there is no backup that can be used")
+    if problems := [*_select(backups.restorability, "error"), *_select(backups.restorability, "warning")]:
+        return Promise(name, "broken", _describe_first(problems))
+    if evidence.cluster.is_externally_managed and (errors := _select(findings, "error", (RESTART_CHECK,))):
+        return Promise(name, "broken", _describe_first(errors))  # a restore repairs only our own setup
+    if not advice.is_healthy:
+        return Promise(
+            name, "unknown", "the hosts were not checked for it, since the members need something else first"
+        )
+    if warnings := _select(backups.comparison, "warning"):  # the operator has yet to decide which data is right
+        return Promise(name, "unknown", _describe_first(warnings))
+    if not evidence.has_hosts:
+        return Promise(name, "kept", "nothing is known against the backups; without SSH, they are restored by hand")
+    return Promise(name, "kept", "a restore of the newest backup would not be refused")

@@ -1,0 +1,104 @@
+"""Whether the cluster survives a failure: each member would start again, reach the others, and could be replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from tasks.advice.live import find_lock_owner
+from tasks.checks.inspection import HealthInspection
+from tasks.cluster.member_probe import describe_refused_handshakes, try_handshakes
+from tasks.cluster.needs import check_needs
+from tasks.cluster.restart import RESTART_CHECK, restart_findings
+from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.config.cluster import Host
+from tasks.errors import EtcdFlowsError, MultipleErrors
+from tasks.findings import Finding
+from tasks.install.binaries import with_installed_version
+from tasks.membership.join import MemberJoin, prepare_join
+from tasks.messages import Message
+from tasks.parallel import ContextThreadPool
+from tasks.pki.authority import load_ca_without_key
+from tasks.plans.model import Plan
+from tasks.preflight.run import blocked_peer_findings
+from tasks.run import task
+from tasks.shared_steps.first_timeline import ClusterIdentity
+
+#: Computes the plan of replace-member, whose list of phases is in that flow's file.
+JoinPlanner = Callable[[MemberJoin], Plan]
+CONNECTIVITY_CHECK, REPLACEMENT_CHECK = "connectivity", "replacement"
+#: With fewer members, the others have no quorum when one fails.
+MIN_MEMBERS_TO_SURVIVE = 3
+
+
+@task("check-survival")
+def survival_findings(inspection: HealthInspection, plan_join: JoinPlanner) -> list[Finding]:
+    """Check what a restart and a replacement of each member need; not while the cluster has a more urgent problem."""
+    state = inspection.state
+    if not inspection.advice.is_healthy:
+        return []
+    if state is None:
+        text = "without SSH, it is unknown whether the members would start again, and could be replaced"
+        return [Finding("skipped", RESTART_CHECK, text)]
+    with ContextThreadPool(1) as pool:
+        connections = pool.submit(connection_findings, state)
+        findings = [*restart_findings(state), *connections.result(), *replacement_findings(state, plan_join)]
+    has_problems = any(finding.level in ("warning", "error") for finding in findings)
+    if has_problems and (lock_owner := find_lock_owner(state)):  # it may be between two of its steps
+        return [Finding("warning", RESTART_CHECK, f"not checked, since {lock_owner} is changing the hosts")]
+    return findings
+
+
+def connection_findings(state: ClusterState) -> list[Finding]:
+    """Let each member open a new connection to each other one. Those that they have outlast a firewall or a lost key.
+
+    Ports are tried by themselves only if a handshake has no result, since etcd logs each such attempt as a warning.
+    """
+    handshakes = try_handshakes(state, state.views)
+    if refusals := describe_refused_handshakes(handshakes):
+        remedy = "restart no member before you have corrected the peer certificates, their keys, or the clocks"
+        return [Finding("error", CONNECTIVITY_CHECK, refusal, None, remedy) for refusal in refusals]
+    if not handshakes:
+        return []
+    if all(handshake.outcome == "accepted" for handshake in handshakes):
+        return [Finding("ok", CONNECTIVITY_CHECK, "the members can open new connections to each other")]
+    if blocked_connections := blocked_peer_findings(state.cluster, state.facts, state.views):
+        return blocked_connections
+    if unanswered := [handshake for handshake in handshakes if handshake.outcome == "unknown"]:
+        remedy = "check again; if it stays so, check the network between them, and the files of their peer certificates"
+        return [
+            Finding("warning", CONNECTIVITY_CHECK, f"a request to {target} got no answer", source, remedy)
+            for source, target, *_ in unanswered
+        ]
+    text = "no peer port is seen to be blocked, but no TLS handshake was tried, since sshd does not forward"
+    return [Finding("skipped", CONNECTIVITY_CHECK, text)]
+
+
+def replacement_findings(state: ClusterState, plan_join: JoinPlanner) -> Iterator[Finding]:
+    """Plan replace-member for each member as if it had lost its data, and yield the refusals. No host is asked."""
+    if len(state.cluster.hosts) < MIN_MEMBERS_TO_SURVIVE:
+        return
+    for host in state.cluster.hosts:
+        try:
+            _plan_replacement(_assume_data_lost(state, host), host, plan_join)
+        except EtcdFlowsError as refusal:
+            for error in refusal.errors if isinstance(refusal, MultipleErrors) else (refusal,):
+                text = Message("replace-member would be refused: ", error.message)
+                yield Finding("error", REPLACEMENT_CHECK, text, error.host or host.name, error.remedy or "")
+        else:
+            yield Finding("ok", REPLACEMENT_CHECK, "it could be replaced", host.name)
+
+
+def _assume_data_lost(state: ClusterState, host: Host) -> ClusterState:
+    facts = state.facts[host.name]
+    service = replace(facts.service, active="inactive", main_pid=0, environ=None)
+    data_dir = replace(facts.data_dir, kind="empty", entries=(), users=(), all=(), ids=None)
+    all_facts = {**state.facts, host.name: replace(facts, service=service, data_dir=data_dir)}
+    views = {name: view for name, view in state.views.items() if name != host.name}
+    return build_cluster_state(with_installed_version(state.cluster, state.facts), all_facts, views=views)
+
+
+def _plan_replacement(state: ClusterState, host: Host, plan_join: JoinPlanner) -> None:
+    authority = load_ca_without_key(state.cluster)
+    if join := prepare_join("replace-member", state, host, authority, ClusterIdentity.generate()):
+        check_needs(state.cluster, plan_join(join), state.facts, plan_only=False)
