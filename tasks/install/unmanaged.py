@@ -241,7 +241,8 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
     # Not the kind of host, which an adoption changes, too: its cluster file can't have the keys for the schemes.
     if cluster.etcd.existing and (scheme_errors := tuple(_scheme_errors(host, facts))):
         return scheme_errors
-    if not kind.permits_setup_changes and (moved_errors := _moved_by_other_tool_errors(host, facts)):
+    is_other_unit = not kind.permits_setup_changes and not host.is_kubeadm_node  # a pod has static_pod_errors
+    if is_other_unit and (moved_errors := _moved_by_other_tool_errors(host, facts)):
         return moved_errors
     # Below the prefix of a member that shares a machine, no other tool has set up an etcd.
     if kind.permits_shared_machine or has_managed_etcd(facts):
