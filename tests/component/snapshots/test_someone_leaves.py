@@ -205,6 +205,7 @@ def test_a_backup_that_alice_signs_after_she_has_left_does_not_count(team: Team)
 def test_the_advice_ends_all_warnings_about_added_objects_although_the_bucket_locks_them(team: Team) -> None:
     ops = team.ops
     ops.set_snapshot_settings(stores=yaml.safe_load(ops.file.read_text())["snapshots"]["stores"][1:])
+    ops.run("snapshots undelete prod-a")
     ops.run("snapshot-backup prod-a")
     for folder in ("manifests/", "marks/", "changes/"):
         *_, newest = team.bucket.list(folder)
