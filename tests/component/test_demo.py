@@ -25,7 +25,8 @@ from tests.lab.system import wait_until
 from tests.support.ci.wheel import install_from_readme
 from tests.support.skips import NOT_RUN
 
-pytestmark = [pytest.mark.component, pytest.mark.timeout(400)]
+# The first test may have to install the program, for which a slow package index has taken seven minutes.
+pytestmark = [pytest.mark.component, pytest.mark.timeout(1200)]
 
 _EXPECTED_STEPS = (
     r"== Build a cluster",

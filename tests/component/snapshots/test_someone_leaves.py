@@ -32,7 +32,8 @@ from tests.support.existing_clusters.secured_etcd import SecuredEtcd, run_secure
 from tests.support.s3.server import S3Server
 from tests.support.snapshots.tampering import list_plausible_keys
 
-pytestmark = [pytest.mark.component, pytest.mark.timeout(600)]
+# The first test may have to install the program, for which a slow package index has taken seven minutes.
+pytestmark = [pytest.mark.component, pytest.mark.timeout(1200)]
 
 PAGE, TESTER = "docs/operations.md", "tests/component/snapshots/test_someone_leaves.py"
 
@@ -76,7 +77,7 @@ class Team:
     bucket: SnapshotStore
     bucket_options: str  # with which `snapshots bundle` finds it
     snapshot_of_alice: str = ""
-    revision: int = 0  # the last that Alice's machine has stored
+    revision: int = 0  # the last that was stored
 
 
 def find_recipient(output: str) -> str:
@@ -84,14 +85,14 @@ def find_recipient(output: str) -> str:
     return str(recipient)
 
 
-def record_one_change(team: Team) -> None:
-    """Have Alice's machine store a change in both stores."""
+def record_one_change(team: Team, machine: Machine, *stores: SnapshotStore) -> None:
+    """Have a machine store a change in these stores."""
     argv = ["etcd-flows", "continuous-backup", "prod-a"]
-    with subprocess.Popen(argv, cwd=team.alice.home, env=team.alice.guide.environ) as recorder:
+    with subprocess.Popen(argv, cwd=machine.home, env=machine.guide.environ) as recorder:
         try:
             team.etcd.etcdctl("put", "greeting", "after the snapshot")
             team.revision = team.etcd.read_revision()
-            for store in (team.local, team.bucket):
+            for store in stores:
                 wait_until(f"{store.name} has the change", partial(has_revision, store, team.revision), 120)
         finally:
             recorder.terminate()
@@ -132,7 +133,7 @@ def team(tmp_path_factory: pytest.TempPathFactory, shared_s3: S3Server, etcd_rel
         etcd.etcdctl("put", "greeting", "hello")
         team.snapshot_of_alice = alice.run("snapshot-backup prod-a")["snapshot"]
         alice.run(f"snapshots pin prod-a {team.snapshot_of_alice} --reason audit")
-        record_one_change(team)
+        record_one_change(team, alice, team.local, team.bucket)
         ops.run("verify-snapshots prod-a")
         yield team
 
@@ -207,6 +208,7 @@ def test_the_advice_ends_all_warnings_about_added_objects_although_the_bucket_lo
     ops.set_snapshot_settings(stores=yaml.safe_load(ops.file.read_text())["snapshots"]["stores"][1:])
     ops.run("snapshots undelete prod-a")
     ops.run("snapshot-backup prod-a")
+    record_one_change(team, ops, team.bucket)
     for folder in ("manifests/", "marks/", "changes/"):
         *_, newest = team.bucket.list(folder)
         for key in list_plausible_keys(newest.key):
@@ -216,7 +218,8 @@ def test_the_advice_ends_all_warnings_about_added_objects_although_the_bucket_lo
     def list_warnings() -> list[Any]:
         return [finding for finding in ops.run("check-cluster prod-a")["findings"] if finding["level"] == "warning"]
 
-    assert len(list_warnings()) > 2
+    warnings_before = list_warnings()
+    assert len(warnings_before) > 2, warnings_before
     ops.run("snapshot-backup prod-a")
     for warning in list_warnings():
         for command in re.findall(r"snapshots unpin [^`;]+", warning["remedy"]):
