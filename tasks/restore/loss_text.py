@@ -96,10 +96,11 @@ def _describe_undone_writes(loss: Loss, with_revisions: bool) -> Iterator[str]:
 def _describe_writes(history: PreviousHistory, loss: Loss, with_revisions: bool) -> str:
     """Each write, which may be a transaction with many keys, has its own revision; a restore skips many."""
     first_revision, last_revision = history.first_lost_revision, history.newest.revision
-    if first_revision is None or last_revision - first_revision >= MIN_REVISION_BUMP:
+    revision_count = None if first_revision is None else last_revision - first_revision + 1
+    if revision_count is None or revision_count >= MIN_REVISION_BUMP:
         text = "an unknown number of writes"
     else:
-        text = plural(last_revision - first_revision + 1, "write")
+        text = plural(revision_count, "write")
     if not history.is_on_all_members:
         text += f" of {_describe_owners(history)}"
     if with_revisions and first_revision:

@@ -76,7 +76,7 @@ def _count_writes(entry: Document) -> str:
     if entry["first_revision"] is None:
         return "unknown number"
     count = entry["last_revision"] - entry["first_revision"] + 1
-    return "unknown number" if count > MIN_REVISION_BUMP else plural(count, "write")
+    return "unknown number" if count >= MIN_REVISION_BUMP else plural(count, "write")
 
 
 def _check_previous_data(report: Document, text: str) -> None:

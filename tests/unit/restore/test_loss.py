@@ -68,6 +68,10 @@ REPORTS = {
         compare(member("a", 1_000_000_030, snapshot="s1")),
         ["undone: an unknown number of writes, revisions 21 to 1000000030; kept in snapshot s1"],
     ),
+    "rolled back past an earlier restore, after which nobody wrote": (
+        compare(member("a", 1_000_000_020, snapshot="s1")),
+        ["undone: an unknown number of writes, revisions 21 to 1000000020; kept in snapshot s1"],
+    ),
     "two histories": (
         compare(
             member("a", 30, snapshot="s1"),
