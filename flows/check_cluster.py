@@ -22,14 +22,14 @@ from tasks.checks.backups import check_backups
 from tasks.checks.certificates import certificate_findings
 from tasks.checks.data import check_data
 from tasks.checks.drift import configuration_findings
-from tasks.checks.inspection import inspect_health
+from tasks.checks.inspection import HealthInspection, inspect_health
 from tasks.checks.kubernetes import check_kubernetes
 from tasks.checks.member_health import select_health_errors
 from tasks.checks.members import member_findings
 from tasks.checks.monitoring import monitoring_findings
-from tasks.checks.promises import judge_promises
 from tasks.checks.publishing import publish_check_failure, publish_health, publish_member_metrics
 from tasks.checks.survival import survival_findings
+from tasks.checks.verdict import Verdict
 from tasks.checks.voters import check_voters
 from tasks.config.cluster import Cluster
 
@@ -37,37 +37,44 @@ from tasks.config.cluster import Cluster
 @cluster_flow(CheckCluster)
 def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
     with publish_check_failure(cluster):
-        inspection = inspect_health(cluster)
-        is_deep = options.deep and not inspection.evidence.lock_owner  # no member is stalled during another run
-        data = check_data(inspection, deep=is_deep)  # all members have the same data
-        # Not overdue; this machine could restore it; no copy has writes that the cluster lacks.
-        backups = check_backups(inspection, deep=is_deep, do_members_agree=data.do_members_agree)
-        voters = check_voters(inspection)  # raft has the members of the member list
-        kubernetes = check_kubernetes(inspection)  # with kubeadm: /readyz, one Secret, and its certificates
-        evidence = replace(
-            inspection.evidence,
-            data_difference=data.difference,
-            backup=backups.newest,
-            missing_data=backups.missing,
-            wrong_voters=voters.wrong_voters,
-            api_servers=kubernetes.statuses,
-            kubernetes_certificates=kubernetes.certificates,
-        )
-        inspection = inspection.with_evidence(evidence)
-        findings = [
-            *member_findings(inspection),  # services, disks, clocks, quorum, alarms, latency, hooks
-            *voters.findings,
-            *kubernetes.findings,
-            *certificate_findings(inspection),  # expiry, addresses
-            *survival_findings(inspection, plan_join),  # each member would start again, and could be replaced
-            *data.findings,
-            *backups.findings,
-            *monitoring_findings(inspection),  # Prometheus scrapes all members
-            *configuration_findings(inspection, plan_bootstrap),  # a bootstrap would change nothing
-        ]
-        evidence = replace(evidence, health_errors=select_health_errors(findings))
-        inspection = inspection.with_evidence(add_lock_owner(evidence))
-    findings += publish_member_metrics(cluster, inspection)
-    promises = judge_promises(inspection.evidence, inspection.advice, findings, backups)
-    publish_health(cluster, inspection, findings, promises)
-    return CheckReport.from_findings(cluster.name, findings, inspection.advice, promises)
+        verdict = judge_cluster(inspect_health(cluster), deep=options.deep)
+    verdict = verdict.with_findings(publish_member_metrics(cluster, verdict.inspection))
+    publish_health(verdict)
+    return CheckReport.from_findings(cluster.name, verdict.findings, verdict.advice, verdict.promises)
+
+
+def judge_cluster(inspection: HealthInspection, *, deep: bool = False) -> Verdict:
+    """Run all checks. ``status`` and the overview page use this, too, so that there is one verdict.
+
+    Args:
+        deep: Compare all data, even if that stalls the clients of a large database.
+    """
+    is_deep = deep and not inspection.evidence.lock_owner  # no member is stalled during another run
+    data = check_data(inspection, deep=is_deep)  # all members have the same data
+    # Not overdue; this machine could restore it; no copy has writes that the cluster lacks.
+    backups = check_backups(inspection, deep=is_deep, do_members_agree=data.do_members_agree)
+    voters = check_voters(inspection)  # raft has the members of the member list
+    kubernetes = check_kubernetes(inspection)  # with kubeadm: /readyz, one Secret, and its certificates
+    evidence = replace(
+        inspection.evidence,
+        data_difference=data.difference,
+        backup=backups.stores.newest,
+        missing_data=backups.missing,
+        wrong_voters=voters.wrong_voters,
+        api_servers=kubernetes.statuses,
+        kubernetes_certificates=kubernetes.certificates,
+    )
+    inspection = inspection.with_evidence(evidence)
+    findings = [
+        *member_findings(inspection),  # services, disks, clocks, quorum, alarms, latency, hooks
+        *voters.findings,
+        *kubernetes.findings,
+        *certificate_findings(inspection),  # expiry, addresses
+        *survival_findings(inspection, plan_join),  # each member would start again, and could be replaced
+        *data.findings,
+        *backups.findings,
+        *monitoring_findings(inspection),  # Prometheus scrapes all members
+        *configuration_findings(inspection, plan_bootstrap),  # a bootstrap would change nothing
+    ]
+    evidence = replace(evidence, health_errors=select_health_errors(findings))
+    return Verdict(inspection.with_evidence(add_lock_owner(evidence)), findings, backups)

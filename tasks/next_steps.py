@@ -10,7 +10,7 @@ from tasks.messages import NO_COMMAND, Command, Message, join_messages
 
 #: In the order in which they have to be done.
 NextStepKind = Literal[
-    "wait",  # until another run has ended
+    "wait",  # until another run, or something else that ends by itself, has ended
     "bring-back",  # hosts that do not respond
     "stop",  # a process, or one of two clusters
     "connect",  # the members with each other

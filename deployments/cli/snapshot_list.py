@@ -37,7 +37,7 @@ def _publish_backups() -> None:
     use_prefect_api(api, verbose=False)
 
     from flows.runtime.prefect.run import PrefectRun
-    from tasks.checks.summary import publish_backup_overview
+    from tasks.checks.overview import publish_backup_overview
 
     with PrefectRun() as run:
         publish_backup_overview(cluster)

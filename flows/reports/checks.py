@@ -8,7 +8,7 @@ from dataclasses import replace
 from pydantic import computed_field
 
 from tasks.advice.model import Advice
-from tasks.checks.promises import Promise, PromiseState, describe_reservation
+from tasks.checks.promises import describe_reservation
 from tasks.errors import to_single_line
 from tasks.findings import Finding, FindingLevel, worst_finding_level
 from tasks.messages import Message
@@ -16,13 +16,13 @@ from tasks.next_steps import NextStep
 from tasks.output.blocks import Block, Headline, LabelledLines, Notes, Text
 from tasks.output.findings import findings_table, format_remedies
 from tasks.output.next_steps import render_steps
+from tasks.output.promises import PROMISE_SIGNS, Promise
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import plural
 
 #: Checks whose errors end when the right members are rebuilt or restored.
 _MEMBER_CHECKS = ("member", "membership", "leader", "data")
 _REBUILDING_FLOWS = ("add-member", "replace-member", "disaster-restore")
-_PROMISE_SIGNS: dict[PromiseState, str] = {"kept": "✓", "broken": "✗", "unknown": "?", "not made": "-"}
 
 
 class FindingsReport(Report):
@@ -183,7 +183,7 @@ class CheckReport(FindingsReport):
 
     def _list_promises(self) -> LabelledLines:
         return LabelledLines(
-            tuple((f"{_PROMISE_SIGNS[promise.state]} {promise.name}", promise.evidence) for promise in self.promises)
+            tuple((f"{PROMISE_SIGNS[promise.state]} {promise.name}", promise.evidence) for promise in self.promises)
         )
 
     def _is_symptom(self, finding: Finding) -> bool:

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from flows.runtime.approval import approval_needed_error, require_approval
 from flows.runtime.approval_model import ApprovalRequest
-from tasks.checks.summary import announce_change
+from tasks.checks.overview import announce_change
 from tasks.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
 from tasks.cluster.locking import Locked
 from tasks.config.cluster import Cluster

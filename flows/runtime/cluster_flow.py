@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from flows.declarations.options import FlowOptions
@@ -127,7 +128,7 @@ def _publish_store_changes(cluster: Cluster) -> Iterator[None]:
     def publish_changes() -> None:
         while not ended.wait(STORE_CHANGE_DELAY_SECONDS):
             if run.unpublished_store_change.is_set():
-                from tasks.checks.summary import publish_backup_overview  # takes time, and most runs end earlier
+                from tasks.checks.overview import publish_backup_overview  # takes time, and most runs end earlier
 
                 run.unpublished_store_change.clear()
                 publish_backup_overview(cluster)
@@ -144,7 +145,8 @@ def _update_overview(cluster: Cluster) -> None:
     if current_run().has_ui and current_run().changed:
         from tasks.checks.overview import update_overview  # takes time, and runs without Prefect don't need it
 
-        update_overview(cluster)
+        # By name, as Prefect loads a flow: that module imports this one.
+        update_overview(cluster, resolve_name("flows.check_cluster:judge_cluster"))
 
 
 _skips_prefect: ContextVar[bool] = ContextVar("skips_prefect", default=False)

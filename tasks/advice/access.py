@@ -8,6 +8,7 @@ from tasks.advice.steps import describe_reasons, join_names, remedy_steps
 from tasks.errors import AccessDenied, TransientHostError
 from tasks.etcd.errors import EtcdctlUnusable, LoginFailed, list_auth_steps
 from tasks.hosts.lock import UNTIL_LOCK_IS_FREE
+from tasks.hosts.programs import describe_missing_programs, format_install_remedy
 from tasks.messages import Message
 from tasks.next_steps import NextStep
 
@@ -77,3 +78,18 @@ def advise_on_no_response(evidence: Evidence) -> Advice | None:
         return None
     step = NextStep("bring-back", "Check the network of this machine, and whether etcd is running", members=names)
     return Advice("No member responds on its client port, so the state of the cluster is unknown.", (step,), names)
+
+
+def advise_on_missing_programs(evidence: Evidence) -> Advice | None:
+    """Advise to install what our scripts call: without it, no flow runs, and the other facts may be wrong."""
+    member_facts = {
+        name: facts
+        for name, facts in evidence.state.facts.items()
+        if facts.missing_tools and (facts.service.known or facts.data_dir.kind == "etcd" or facts.state)
+    }
+    if not member_facts:
+        return None
+    programs = sorted({program for facts in member_facts.values() for program in facts.missing_tools})
+    names = tuple(member_facts)
+    step = NextStep("fix", f"On {join_names(names)}, {format_install_remedy(programs)}", members=names)
+    return Advice(f"{join_names(names)}: {describe_missing_programs(programs)}.", (step,), names)

@@ -36,7 +36,6 @@ from tasks.etcd.errors import is_auth_error, list_auth_steps
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
-from tasks.overrides import Override
 
 COMPARE_KEYS = "on each member, read keys whose correct values you know (with `etcdctl get`)"
 
@@ -52,7 +51,7 @@ def advise_on_corrupt_alarm(evidence: Evidence) -> Advice | None:
         return None
     comparison = NextStep("fix", COMPARE_KEYS.capitalize(), members=quorum.healthy)
     sources = sorted(quorum.healthy, key=lambda name: name in {*state.damaged, *quorum.blamed_members})
-    restores = tuple(member_restore_step(state, name, "--accept", Override.CORRUPT) for name in sources)
+    restores = tuple(member_restore_step(state, name) for name in sources)
     details = describe_unconfirmed_blame(quorum)
     return Advice(
         "no majority of its members agrees.", (comparison, CHOOSE_DATA_STEP), quorum.healthy, restores, details
@@ -66,12 +65,23 @@ def advise_on_left_over_alarm(evidence: Evidence) -> Advice | None:
         return None
     if len(quorum.healthy) < len(quorum.voters) or evidence.data_difference:
         return None
-    disarm = run_step("Clear the alarm", Command("etcdctl", "--", "alarm", "disarm", cluster=evidence.cluster))
+    headline = "all voting members have the same data now."
+    if learner := next((member for member in quorum.members if member.learner and member.client_urls), None):
+        text = (
+            f"Remove the learner {learner.name}: it was not compared, and other data on it would raise the alarm again"
+        )
+        return Advice(headline, (remove_member_step(evidence.cluster, learner.member_id, text),), quorum.healthy)
+    steps = [run_step("Clear the alarm", Command("etcdctl", "--", "alarm", "disarm", cluster=evidence.cluster))]
+    if evidence.have_compactions_differed:
+        revision = max(member_hash.revision for member_hash in quorum.alarm_hashes.values())
+        compaction = Command("etcdctl", "--", "compact", str(revision), cluster=evidence.cluster)
+        reason = "The members differed at their last compaction, which etcd compares again: compact right after that"
+        steps.append(NextStep("fix", Message(f"{reason}, with ", compaction)))
     rebuilds = tuple(
         rebuild_step(evidence.cluster, name, f"If the alarm returns, rebuild {name}, which it names")
         for name in quorum.blamed_members
     )
-    return Advice("all voting members have the same data now.", (disarm,), quorum.healthy, rebuilds)
+    return Advice(headline, tuple(steps), quorum.healthy, rebuilds)
 
 
 def advise_on_full_database(evidence: Evidence) -> Advice | None:

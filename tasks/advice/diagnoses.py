@@ -47,6 +47,12 @@ _THIS_MACHINE = (
         access.advise_on_lock,
     ),
     Diagnosis(
+        "programs-missing",
+        "A member's host lacks a program that etcd-flows calls there.",
+        "Install it.",
+        access.advise_on_missing_programs,
+    ),
+    Diagnosis(
         "login-failed",
         "etcd requires a user and a password, and rejects ours.",
         "Correct `client_login` in the cluster file.",
@@ -94,8 +100,8 @@ _HOSTS = (
     ),
     Diagnosis(
         "host-blocked",
-        "A host refuses our login, is too slow to be checked, belongs to another cluster or tool, has "
-        "`--force-new-cluster` in its settings, or is in the middle of an adoption.",
+        "A host refuses our login, is too slow to be checked, can't run our script, belongs to another cluster "
+        "or tool, has `--force-new-cluster` in its settings, or is in the middle of an adoption.",
         "Correct what the error names; finish an adoption with `adopt-cluster`, or undo it with `destroy-cluster`.",
         hosts.advise_on_blocked_hosts,
     ),
@@ -172,7 +178,8 @@ _NETWORK = (
     ),
     Diagnosis(
         "peers-unreachable",
-        "A member does not serve, and a host does not reach the peer port of another one, or only with small packets.",
+        "A member does not serve, and a host does not reach the peer port of another one, or only with small packets; "
+        "or a member that has to join would connect from an address that is not in its certificate.",
         "Repair the network; then start stopped members with `bootstrap-cluster`.",
         network.advise_on_blocked_connections,
     ),
@@ -241,7 +248,7 @@ _PROCESSES = (
     Diagnosis(
         "setup-differs",
         "A member exits or does not answer, and its user, programs, settings or certificates differ from the file.",
-        "`bootstrap-cluster`.",
+        "`bootstrap-cluster`, after you have dealt with files that it would not replace.",
         processes.advise_on_drift,
     ),
     Diagnosis(
@@ -274,13 +281,15 @@ _PROCESSES = (
     Diagnosis(
         "peers-refuse",
         "A member does not answer, and a real TLS handshake between it and a peer fails.",
-        "Correct the clocks or the peer certificates.",
+        "Correct the clocks, the peer certificates, or the address from which its host connects.",
         network.advise_on_refused_handshakes,
     ),
     Diagnosis(
         "member-busy",
-        "Enough members run for a quorum; one has just been started, defragments, or copies the leader's database.",
-        "`bootstrap-cluster` waits for it.",
+        "Enough members run for a quorum; one has just been started, defragments, copies the leader's database, or "
+        "still has connections that an earlier fault of the network has stalled.",
+        "`bootstrap-cluster` waits for it. After a fault of the network, or if another member needs a repair, "
+        "wait, and check again.",
         processes.advise_on_busy_members,
     ),
     Diagnosis(
@@ -321,7 +330,8 @@ _MEMBERS = (
     Diagnosis(
         "alarm-left-over",
         "etcd has raised a CORRUPT alarm, but all members agree now, as after one was repaired by hand.",
-        "Clear the alarm with `etcdctl`. If it returns, `replace-member`.",
+        "Clear the alarm with `etcdctl`, after you have removed a learner that was not compared; and compact, if the "
+        "members differed at their last compaction. If it returns, `replace-member`.",
         data.advise_on_left_over_alarm,
     ),
     Diagnosis(

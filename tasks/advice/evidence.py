@@ -41,6 +41,7 @@ class NewestBackup:
         has_snapshots: With problems, whether a store shows snapshots of this cluster nevertheless.
         unreadable: Why stores, which may have newer data, can't be read; empty if all were.
         db_bytes: Size of its database.
+        changes_seconds: The time that stored changes add to its snapshot.
     """
 
     name: str = ""
@@ -53,6 +54,12 @@ class NewestBackup:
     has_snapshots: bool = False
     unreadable: tuple[EtcdFlowsError, ...] = ()
     db_bytes: int = 0
+    changes_seconds: float = 0.0
+
+    @property
+    def taken_at(self) -> float:
+        """Unix time of its snapshot."""
+        return self.as_of - self.changes_seconds
 
     @property
     def text(self) -> str:
@@ -137,6 +144,7 @@ class Evidence:
         probes: Of the members that do not serve, by name.
         blocked_connections: One finding for each host and member that it does not reach.
         handshakes: Between the silent members and their peers.
+        have_compactions_differed: During a CORRUPT alarm, whether the hashes of the last compaction are not equal.
         rotation_stage: The next stage of rotate-ca.
         backup: None if the cluster file has no store, or if none was read.
         unfinished_nodes: Names of the new nodes of a control plane whose restore is unfinished.
@@ -153,6 +161,7 @@ class Evidence:
     probes: Mapping[str, MemberProbe] = field(default_factory=dict)
     blocked_connections: tuple[Finding, ...] = ()
     handshakes: tuple[Handshake, ...] = ()
+    have_compactions_differed: bool = False
     rotation_stage: str = "trust"
     backup: NewestBackup | None = None
     unfinished_nodes: tuple[str, ...] = ()

@@ -12,6 +12,7 @@ from tasks.advice.kubeadm import is_control_plane, list_rejoin_steps
 from tasks.advice.model import Advice
 from tasks.advice.steps import (
     bootstrap_step,
+    bring_back_steps,
     describe_newest_backup,
     describe_reasons,
     join_names,
@@ -21,7 +22,7 @@ from tasks.advice.steps import (
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import bracket_ipv6
-from tasks.errors import EtcdFlowsError
+from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.kinds import get_host_kind
 from tasks.install.host_steps import DataDirChanged
 from tasks.install.unmanaged import StartedByHand
@@ -49,7 +50,11 @@ def advise_on_changed_data_dir(evidence: Evidence) -> Advice | None:
 
 def advise_on_blocked_hosts(evidence: Evidence) -> Advice | None:
     """Advise on all other hosts that no flow may change, with the remedies of their errors."""
-    return _advise_on_errors(evidence.state, evidence.state.blocking_errors)
+    advice = _advise_on_errors(evidence.state, evidence.state.blocking_errors)
+    if advice and (names := tuple(_select_errors(evidence, CommandFailed))):
+        text = f"If {join_names(names)} is beyond repair, switch it off, and check again"
+        return advice.with_alternatives(NextStep("stop", text, members=names))
+    return advice
 
 
 def _select_errors(evidence: Evidence, error_class: type[EtcdFlowsError]) -> dict[str, EtcdFlowsError]:
@@ -72,6 +77,8 @@ def _advise_on_errors(state: ClusterState, errors: Mapping[str, EtcdFlowsError])
     for remedy, names in names_by_remedy.items():
         steps += remedy_steps(Message(f"for {join_names(names)}: ", remedy) if len(problems) > 1 else remedy, names)
     advice = advice.with_steps(*steps)
+    if state.quorum:  # a remedy may restart a member, which the others have to make up for
+        advice = advice.with_steps(*bring_back_steps(state))
     if error_with_steps := _select_error_with_steps(state, errors):
         return advice.with_steps(*error_with_steps.steps).with_alternatives(*error_with_steps.alternatives)
     return advice
@@ -178,7 +185,7 @@ def advise_on_taken_ports(evidence: Evidence) -> Advice | None:
 def advise_on_file_owners(evidence: Evidence) -> Advice | None:
     """Advise on members that do not start on files of another user, where bootstrap-cluster changes no owner."""
     state = evidence.state
-    names = {*faults.find_ended_members(state)} - state.hosts_with_drift
+    names = {*faults.find_ended_members(state)} - state.drift.keys()
     owners = {name: users for name, users in faults.find_files_of_other_users(state).items() if name in names}
     if not owners:
         return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from tasks.advice.diagnoses import diagnose
@@ -11,13 +12,15 @@ from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.newest_backup import find_newest_backup, read_backups
 from tasks.advice.renewal import read_next_rotation_stage
 from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
-from tasks.cluster.member_probe import probe_members, try_handshakes
+from tasks.cluster.hashes import get_compaction_hashes
+from tasks.cluster.member_probe import probe_members, source_address_findings, try_handshakes
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.copies.host_copies import read_running_members
 from tasks.copies.missing_data import ClusterComparison, compare_serving_cluster
 from tasks.copies.survey import CopySurvey
-from tasks.errors import join_reasons
+from tasks.errors import EtcdFlowsError, join_reasons
+from tasks.etcd.members import cluster_with_running_settings
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
 from tasks.messages import Message
 from tasks.output.progress import emit
@@ -89,6 +92,8 @@ def look_closer(evidence: Evidence) -> Evidence:
         return evidence
     if state.facts.keys() - set(state.serving_members):
         evidence = _add_probes(evidence)
+    if state.quorum and state.quorum.agrees_despite_alarm:
+        evidence = replace(evidence, have_compactions_differed=_have_compactions_differed(state, state.quorum))
     if state.quorum is None:
         rotation_stage = read_next_rotation_stage(state.cluster)
         evidence = replace(evidence, rotation_stage=rotation_stage)
@@ -97,12 +102,22 @@ def look_closer(evidence: Evidence) -> Evidence:
     return evidence
 
 
+def _have_compactions_differed(state: ClusterState, quorum: Quorum) -> bool:
+    hosts = cluster_with_running_settings(state.cluster, state.facts).with_only_hosts(quorum.healthy).hosts
+    with suppress(EtcdFlowsError):  # the advice says what to do if the alarm returns
+        return len(set(get_compaction_hashes(hosts).values())) > 1
+    return False
+
+
 def _add_probes(evidence: Evidence) -> Evidence:
     state, silent_names = evidence.state, evidence.silent_members
     if state.blocking_errors or state.unmounted:  # these come first, whatever else would be found
         return evidence
     probes = probe_members(state, silent_names)
     blocked_connections = tuple(blocked_peer_findings(state.cluster, state.facts))
+    if not blocked_connections and (name := evidence.member_to_rebuild) and name in probes:
+        host = state.cluster.host(name)
+        blocked_connections = tuple(source_address_findings(state.cluster, host, state.facts[name]))
     # One that serves on any port has a quorum.
     lonely_names = [name for name in silent_names if name in probes and not probes[name].serves_anywhere]
     handshakes = try_handshakes(state, lonely_names) if lonely_names and not blocked_connections else ()

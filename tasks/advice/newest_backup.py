@@ -78,6 +78,7 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
         (head.timeline, head.revision),
         unreadable=_find_unreadable_data(repository, entry),
         db_bytes=entry.manifest.db_bytes,
+        changes_seconds=entry.as_of - entry.snapshot_time,
     )
 
 

@@ -98,9 +98,7 @@ def advise_on_first_start(evidence: Evidence) -> Advice | None:
         return None
     headline = f"The cluster was created, but etcd has never served on {join_names(names)}."
     advice = Advice(headline, (bootstrap_step(state.cluster, "Finish the bootstrap"),), names)
-    if failing := tuple(
-        name for name in names if state.facts[name].service.exits and name not in state.hosts_with_drift
-    ):
+    if failing := tuple(name for name in names if state.facts[name].service.exits and name not in state.drift):
         return advice.with_steps(
             NextStep("fix", "Correct the cause, in the cluster file or on the host", members=failing)
         )
@@ -168,7 +166,13 @@ def advise_on_drift(evidence: Evidence) -> Advice | None:
     if not names:
         return None
     headline = f"etcd does not serve on {join_names(names)}, whose setup differs from the cluster file."
-    return Advice(headline, (bootstrap_step(state.cluster, "Repair what differs, and start etcd"),), names)
+    findings = [finding for name in names for finding in state.drift[name]]
+    repair = bootstrap_step(state.cluster, "Repair what differs, and start etcd")
+    advice = Advice(headline, (repair,), names, details=tuple(finding.summary for finding in findings))
+    for conflict in (finding for finding in findings if finding.remedy):
+        text = Message(conflict.summary, ": ", conflict.remedy)
+        advice = advice.with_steps(NextStep("fix", text, members=(conflict.host or "",)))
+    return advice
 
 
 def _list_exiting_members(evidence: Evidence) -> tuple[str, ...]:
@@ -215,12 +219,26 @@ def advise_on_blocked_client_ports(evidence: Evidence) -> Advice | None:
 def advise_on_busy_members(evidence: Evidence) -> Advice | None:
     """Advise to wait for members that are doing something which ends by itself."""
     activities = {name: _describe_activity(evidence.probes.get(name)) for name in evidence.silent_members}
+    if not any(activities.values()):
+        return _advise_on_stalled_connections(evidence)
     names = tuple(name for name, activity in activities.items() if activity)
-    if not names:
-        return None
     details = describe_reasons({name: activities[name] for name in names})
     step = bootstrap_step(evidence.cluster, "Wait until it is ready")
+    if rules.next_replace_step(evidence.timelines):  # bootstrap-cluster refuses while a member has to be rebuilt
+        step = NextStep("wait", "Wait some seconds, and check again")
     return Advice(f"etcd is not ready yet on {join_names(names)}.", (step,), names, details=details)
+
+
+def _advise_on_stalled_connections(evidence: Evidence) -> Advice | None:
+    """Members keep their connections during a partition, and TCP waits ever longer before it sends again."""
+    names = evidence.silent_members
+    is_stalled = any(process.stalled_peer_connections for process in _list_processes(evidence).values())
+    outcomes = {handshake.outcome for handshake in evidence.handshakes}
+    if not is_stalled or evidence.state.unreachable_hosts or outcomes != {"accepted"}:
+        return None
+    headline = f"etcd on {join_names(names)} still waits for connections that a fault of the network has stalled."
+    step = NextStep("wait", "Wait until TCP sends again, which takes two minutes at most, and check again")
+    return Advice(headline, (step,), names, details=("new connections between the members work",))
 
 
 def _describe_activity(probe: MemberProbe | None) -> str:

@@ -14,6 +14,7 @@ from tasks.errors import EtcdFlowsError, join_remedies
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_size
+from tasks.overrides import Override
 from tasks.snapshots.catalog.newer_data import UnusableNewerData
 
 CHOOSE_DATA_STEP = NextStep("choose", "Choose the data to keep")
@@ -72,10 +73,13 @@ def describe_unconfirmed_blame(quorum: Quorum) -> tuple[str, ...]:
     return tuple(f"etcd's alarm names {name}, but no majority of the members disagrees with it" for name in names)
 
 
-def member_restore_step(state: ClusterState, name: str, *options: str) -> NextStep:
-    """Return the step that keeps the data of one member; ``options`` are further ones of disaster-restore."""
-    command = state.restore_command(*from_data_dir_args(name, state.facts[name].data_dir.path), *options)
-    return run_step(f"To keep the data of {name}, restore it on all members", command)
+def member_restore_step(state: ClusterState, name: str) -> NextStep:
+    """Return the step that keeps the data of one member. During a CORRUPT alarm, that data has the alarm, too."""
+    options = from_data_dir_args(name, state.facts[name].data_dir.path)
+    overrides = ("--accept", Override.CORRUPT) if state.quorum and state.quorum.has_any_corrupt_alarm else ()
+    return run_step(
+        f"To keep the data of {name}, restore it on all members", state.restore_command(*options, *overrides)
+    )
 
 
 def bring_back_steps(state: ClusterState) -> tuple[NextStep, ...]:

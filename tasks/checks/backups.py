@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from tasks.advice.evidence import NewestBackup
@@ -17,32 +17,79 @@ from tasks.copies.missing_data import MissingData, describe_missing_heads, list_
 from tasks.errors import EtcdFlowsError, join_reasons, join_remedies
 from tasks.findings import Finding
 from tasks.messages import Command, Message
+from tasks.monitoring.flow_metrics import max_backup_age_seconds
+from tasks.output.units import format_time
 from tasks.run import task
-from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
+from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.newer_data import UnusableNewerData
+from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.snapshots.verify.findings import stored_backup_findings
+
+#: Age of the newest stored change above which a cluster is not backed up, as for the alert EtcdChangesNotStored.
+#: continuous-backup stores something each minute, also if nothing is written.
+MAX_CHANGES_AGE_SECONDS = 900.0
+
+
+class StoreCheck(NamedTuple):
+    """What the stores show, without a look at hosts or members.
+
+    Args:
+        newest: None if the cluster file has no store.
+        storage: Whether backups are taken and kept; the finding about the newest one comes first.
+        restorability: What is known against the backups.
+        lost_keys: Deletions of many keys, about which the operator has not decided.
+        catalogs: Of the stores that could be read.
+    """
+
+    newest: NewestBackup | None
+    storage: Sequence[Finding]
+    restorability: Sequence[Finding] = ()
+    lost_keys: Sequence[Finding] = ()
+    catalogs: Sequence[Catalog] = ()
+
+    @property
+    def findings(self) -> list[Finding]:
+        """All of them."""
+        return [*self.lost_keys, *self.storage, *self.restorability]
 
 
 class BackupCheck(NamedTuple):
-    """What the stores show.
+    """What the stores show, and what that means for this cluster.
 
     Args:
-        storage: Whether backups are taken and kept; the finding about the newest one comes first.
-        restorability: Whether they could be restored.
-        comparison: Whether they have writes that the cluster lacks.
-        newest: None if the cluster file has no store.
+        restorability: Whether this machine and the hosts have what a restore needs.
+        comparison: Whether any copy has writes that the cluster lacks.
     """
 
-    storage: list[Finding]
-    restorability: list[Finding]
-    comparison: list[Finding]
-    newest: NewestBackup | None
-    missing: MissingData | None
+    stores: StoreCheck
+    restorability: Sequence[Finding] = ()
+    comparison: Sequence[Finding] = ()
+    missing: MissingData | None = None
 
     @property
     def findings(self) -> list[Finding]:
         """All of them; missing data first."""
-        return [*self.comparison, *self.storage, *self.restorability]
+        return [*self.comparison, *self.stores.findings, *self.restorability]
+
+
+def check_stores(cluster: Cluster, backup: NewestBackup | None, catalogs: Sequence[Catalog]) -> StoreCheck:
+    """Judge the listings of the stores.
+
+    Args:
+        backup: The newest one; None if the cluster file has no store.
+        catalogs: Of the stores that could be read.
+    """
+    storage = [
+        newest_backup_finding(cluster, backup),
+        *store_lag_findings(cluster, catalogs, time.time()),
+        *retention_findings(cluster, catalogs),
+    ]
+    lost_keys = [
+        Finding("warning", "backups", report.text, None, report.remedy(cluster))
+        for report in list_reported_lost_keys(catalogs)
+    ]
+    return StoreCheck(backup, storage, list(stored_backup_findings(cluster, catalogs)), lost_keys, catalogs)
 
 
 @task("check-backups")
@@ -55,20 +102,18 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False, do_member
     """
     cluster = inspection.cluster
     backup, catalogs = read_backups(inspection.evidence)
-    storage = [newest_backup_finding(cluster, backup), *retention_findings(cluster, catalogs)]
+    stores = check_stores(cluster, backup, catalogs)
     missing, comparison_findings, recording_errors = compare_with_heads(
         inspection.evidence, catalogs, deep=deep and do_members_agree, do_members_agree=do_members_agree
     )
     comparison = (
         [Finding("error", "backups", describe_missing_heads(missing.heads, missing.serving))] if missing else []
     )
-    for lost_keys in list_reported_lost_keys(catalogs):
-        comparison.append(Finding("warning", "backups", lost_keys.text, None, lost_keys.remedy(cluster)))
     comparison += [*list_pin_reminders(cluster, catalogs), *comparison_findings]
     for error in recording_errors:
         text = Message("later checks may not notice what this one has seen: ", error.message)
         comparison.append(Finding("warning", "backups", text, None, error.remedy or ""))
-    return BackupCheck(storage, restorability_findings(inspection, catalogs), comparison, backup, missing)
+    return BackupCheck(stores, restorability_findings(inspection, catalogs), comparison, missing)
 
 
 def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Finding:
@@ -93,9 +138,9 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
     text = Message(f"the newest is {backup.text}")
     if backup.unreadable:
         text += Message(": ", join_reasons(backup.unreadable))
-    schedule = cluster.snapshots.schedule
-    if schedule and time.time() - backup.as_of > max_backup_age_for_cron(schedule).total_seconds():
-        text += f"; the scheduled backup ({schedule}) is overdue"
+    if time.time() - backup.taken_at > max_backup_age_seconds(cluster):
+        schedule = cluster.snapshots.schedule
+        text += f"; the scheduled backup ({schedule}) is overdue" if schedule else "; that is too long ago"
         return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, backup_command))
     if backup.unreadable and all(isinstance(error, UnusableNewerData) for error in backup.unreadable):
         remedy = Message(join_remedies(backup.unreadable), "; a new backup ends this warning: ", backup_command)
@@ -103,6 +148,31 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
     if backup.unreadable:
         return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, list_command))
     return Finding("ok", "backups", text)
+
+
+def store_lag_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: float) -> Iterator[Finding]:
+    """Yield the stores that lack the newest backup, or recent changes if the cluster file asks for those.
+
+    Args:
+        now: Unix time.
+    """
+    backup_ids_by_store = {
+        catalog.store: {entry.id for entry in catalog.entries if entry.is_regular_backup} for catalog in catalogs
+    }
+    newest_id = max((backup_id for ids in backup_ids_by_store.values() for backup_id in ids), default=None)
+    if store_names := [store for store, ids in backup_ids_by_store.items() if newest_id and newest_id not in ids]:
+        text = f"the newest backup is not in {', '.join(store_names)}"
+        yield Finding("warning", "backups", text, None, Command("snapshot-backup", cluster=cluster))
+    if cluster.snapshots.continuous.interval is None:
+        return
+    for catalog in catalogs:
+        if catalog.newest_backup is None:
+            continue
+        stored_until = extend_entry_to_last_change(catalog.newest_backup, catalog.segments).as_of
+        if now - stored_until > MAX_CHANGES_AGE_SECONDS:
+            text = f"{catalog.store} has no changes after {format_time(stored_until)}"
+            remedy = Message("find out why this does not run: ", Command("continuous-backup", cluster=cluster))
+            yield Finding("warning", "backups", text, None, remedy)
 
 
 def _run_after_remedies(errors: Sequence[EtcdFlowsError], command: Command) -> Message:

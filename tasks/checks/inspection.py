@@ -111,6 +111,13 @@ def _inspect_endpoints(cluster: Cluster) -> HealthInspection:
 
 @report_phase("check hosts and members")
 def _inspect_hosts(cluster: Cluster) -> HealthInspection:
+    inspection = _read_hosts_and_members(cluster)
+    if any(probe.client_port == "serves" for probe in inspection.evidence.probes.values()):
+        return _read_hosts_and_members(cluster)  # as after an election: the advice would be for a state that has ended
+    return inspection
+
+
+def _read_hosts_and_members(cluster: Cluster) -> HealthInspection:
     cluster, facts, host_errors = gather_facts(cluster)
     hook_findings = tuple(restart_hook_findings(cluster, facts))
     state = inspect_members(cluster, facts, host_errors, get_member_reports(cluster, facts))

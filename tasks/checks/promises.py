@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import Literal
 
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
-from tasks.checks.backups import BackupCheck
-from tasks.checks.survival import CONNECTIVITY_CHECK, MIN_MEMBERS_TO_SURVIVE, REPLACEMENT_CHECK
+from tasks.checks.backups import BackupCheck, StoreCheck
+from tasks.checks.survival import (
+    CLIENT_PORT_CHECK,
+    CONNECTIVITY_CHECK,
+    MIN_MEMBERS_TO_SURVIVE,
+    PREFLIGHT_CHECK,
+    REPLACEMENT_CHECK,
+)
 from tasks.cluster.restart import RESTART_CHECK
 from tasks.findings import Finding
 from tasks.host_names import format_host_names
 from tasks.messages import Message
+from tasks.output.promises import Promise, PromiseName, PromiseState
 from tasks.output.units import plural
 
-PromiseName = Literal["serves", "survives a failure", "has its data", "is backed up", "can be restored"]
-PromiseState = Literal["kept", "broken", "unknown", "not made"]
-
 #: The checks whose errors break the promise to survive a failure. Warnings of the first ones make it unknown.
-_SURVIVAL_CHECKS = (RESTART_CHECK, CONNECTIVITY_CHECK, REPLACEMENT_CHECK)
+_SURVIVAL_CHECKS = (RESTART_CHECK, PREFLIGHT_CHECK, CONNECTIVITY_CHECK, REPLACEMENT_CHECK)
 _HOST_CHECKS = ("reachable", "service", "settings", "disk", "member", "membership", "voters", "certificates", "drift")
 
 #: What is said instead of "healthy" if the members need nothing, by the first promise that does not hold.
@@ -28,7 +30,7 @@ DATA_NOT_COMPARED = "serving, but the members' data was not compared"
 BACKUPS_NEED_ATTENTION = "serving, but backups need attention"
 _RESERVATIONS: dict[tuple[PromiseName, PromiseState], str] = {
     ("serves", "broken"): "not serving",
-    ("serves", "unknown"): "not known to serve",
+    ("serves", "unknown"): "not known to serve new clients",
     ("survives a failure", "broken"): "serving, but would not survive a failure",
     ("survives a failure", "unknown"): "serving, but may not survive a failure",
     ("has its data", "broken"): "serving, but without all of its data",
@@ -36,26 +38,10 @@ _RESERVATIONS: dict[tuple[PromiseName, PromiseState], str] = {
 }
 
 
-@dataclass(frozen=True)
-class Promise:
-    """A statement about the cluster's future."""
-
-    name: PromiseName
-    state: PromiseState
-    """`kept`, `broken`, `unknown`, or `not made`: one or two members never promise to survive a failure."""
-    evidence: str | Message
-    """What shows it; for one that is broken or unknown, the first cause."""
-
-    @property
-    def holds(self) -> bool:
-        """Whether it allows to call the cluster healthy."""
-        return self.state in ("kept", "not made")
-
-
-def judge_promises(
+def judge_members(
     evidence: Evidence, advice: Advice, findings: Sequence[Finding], backups: BackupCheck
 ) -> tuple[Promise, ...]:
-    """Return the five promises, in the order of their urgency.
+    """Return what hosts, members and this machine show about the promises; nothing about "is backed up".
 
     Args:
         findings: Of all checks.
@@ -64,9 +50,13 @@ def judge_promises(
         _judge_service(evidence, advice, findings),
         _judge_survival(evidence, advice, findings),
         _judge_data(evidence, findings, backups),
-        _judge_backups(backups),
         _judge_restore(evidence, advice, findings, backups),
     )
+
+
+def judge_stores(stores: StoreCheck) -> tuple[Promise, ...]:
+    """Return what the stores alone show about the last two promises. A restore needs both them and the hosts."""
+    return _judge_backups(stores), _judge_stored_data(stores)
 
 
 def describe_reservation(promises: Iterable[Promise]) -> str:
@@ -81,10 +71,14 @@ def _select(findings: Iterable[Finding], level: str, checks: Sequence[str] = ())
     return [finding for finding in findings if finding.level == level and (not checks or finding.check in checks)]
 
 
+def _select_problems(findings: Sequence[Finding]) -> list[Finding]:
+    return [*_select(findings, "error"), *_select(findings, "warning")]
+
+
 def _describe_first(findings: Sequence[Finding]) -> str | Message:
     """The first finding, with all hosts that share it."""
     text = findings[0].text
-    hosts = [finding.host for finding in findings if finding.host and finding.text == text]
+    hosts = sorted({finding.host for finding in findings if finding.host and finding.text == text})
     return Message(f"{format_host_names(hosts)}: ", text) if hosts else text
 
 
@@ -96,6 +90,8 @@ def _judge_service(evidence: Evidence, advice: Advice, findings: Sequence[Findin
     leader = _select(findings, "ok", ("leader",))
     if not leader or (evidence.has_hosts and not evidence.state.has_serving_majority):
         return Promise("serves", "unknown", advice.headline)
+    if warnings := _select(findings, "warning", (CLIENT_PORT_CHECK,)):
+        return Promise("serves", "unknown", _describe_first(warnings))
     members = f"{len(evidence.state.views)} of {plural(len(evidence.cluster.members), 'member')}"
     return Promise("serves", "kept", Message(f"{members}; ", leader[0].text))
 
@@ -116,7 +112,7 @@ def _judge_survival(evidence: Evidence, advice: Advice, findings: Sequence[Findi
     if member_count < MIN_MEMBERS_TO_SURVIVE:
         return Promise(name, "not made", f"it has only {plural(member_count, 'member')}")
     if not evidence.has_hosts:
-        return Promise(name, "kept", "any one member may fail, as far as their client ports show")
+        return Promise(name, "not made", "only SSH shows whether the members would start again")
     return Promise(name, "kept", "each member would start again, and could be replaced")
 
 
@@ -134,21 +130,32 @@ def _judge_data(evidence: Evidence, findings: Sequence[Finding], backups: Backup
     )
 
 
-def _judge_backups(backups: BackupCheck) -> Promise:
-    if warnings := _select(backups.storage, "warning"):
+def _judge_backups(stores: StoreCheck) -> Promise:
+    if warnings := _select(stores.storage, "warning"):
         return Promise("is backed up", "broken", _describe_first(warnings))
-    return Promise("is backed up", "kept", backups.storage[0].text)
+    return Promise("is backed up", "kept", stores.storage[0].text)
+
+
+def _judge_stored_data(stores: StoreCheck) -> Promise:
+    name: PromiseName = "can be restored"
+    if stores.newest is None or not stores.newest.name:
+        is_unknown = stores.newest is not None and bool(stores.newest.unreadable)
+        return Promise(name, "unknown" if is_unknown else "broken", "there is no backup that can be used")
+    if problems := _select_problems(stores.restorability):
+        return Promise(name, "broken", _describe_first(problems))
+    if stores.lost_keys:  # the operator has yet to decide which data is right
+        return Promise(name, "unknown", _describe_first(stores.lost_keys))
+    return Promise(name, "kept", "no kept backup is damaged, or has gone unread")
 
 
 def _judge_restore(evidence: Evidence, advice: Advice, findings: Sequence[Finding], backups: BackupCheck) -> Promise:
     name: PromiseName = "can be restored"
-    if backups.newest is None or not backups.newest.name:
-        is_unknown = backups.newest is not None and bool(backups.newest.unreadable)
-        return Promise(name, "unknown" if is_unknown else "broken", "there is no backup that can be used")
-    if problems := [*_select(backups.restorability, "error"), *_select(backups.restorability, "warning")]:
+    if problems := _select_problems(backups.restorability):
         return Promise(name, "broken", _describe_first(problems))
     if evidence.cluster.is_externally_managed and (errors := _select(findings, "error", (RESTART_CHECK,))):
         return Promise(name, "broken", _describe_first(errors))  # a restore repairs only our own setup
+    if errors := _select(findings, "error", (PREFLIGHT_CHECK,)):
+        return Promise(name, "broken", _describe_first(errors))
     if not advice.is_healthy:
         return Promise(
             name, "unknown", "the hosts were not checked for it, since the members need something else first"
@@ -156,5 +163,5 @@ def _judge_restore(evidence: Evidence, advice: Advice, findings: Sequence[Findin
     if warnings := _select(backups.comparison, "warning"):  # the operator has yet to decide which data is right
         return Promise(name, "unknown", _describe_first(warnings))
     if not evidence.has_hosts:
-        return Promise(name, "kept", "nothing is known against the backups; without SSH, they are restored by hand")
+        return Promise(name, "kept", "no kept backup is damaged, or has gone unread; without SSH, restore by hand")
     return Promise(name, "kept", "a restore of the newest backup would not be refused")

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 from tasks.checks.inspection import HealthInspection
-from tasks.checks.overview import format_errors, publish_inspection, publish_unknown_state
-from tasks.checks.promises import Promise, describe_reservation
-from tasks.checks.summary import publish_backup_overview
+from tasks.checks.overview import publish_backup_overview, publish_member_overview, publish_unknown_state
+from tasks.checks.promises import describe_reservation
+from tasks.checks.verdict import Verdict
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.errors import EtcdFlowsError, InputError
@@ -77,22 +77,19 @@ def _prometheus_cert_finding(cluster: Cluster, host_name: str, expiry: datetime,
 
 
 @task("publish-health")
-def publish_health(
-    cluster: Cluster, inspection: HealthInspection, findings: Sequence[Finding], promises: Sequence[Promise]
-) -> None:
-    """Send ``cluster.healthy`` if all promises hold, ``cluster.unhealthy`` for an error; update the overview page."""
-    advice, errors = inspection.advice, format_errors(cluster, findings)
-    reservation = describe_reservation(promises) if advice.is_healthy else ""
+def publish_health(verdict: Verdict) -> None:
+    """Send ``cluster.healthy`` or ``cluster.unhealthy``, and update the overview page."""
+    cluster, advice, promises = verdict.inspection.cluster, verdict.advice, verdict.promises
+    errors = [finding for finding in verdict.findings if finding.level == "error"]
+    summary: str | Message = advice.text
+    if advice.is_healthy and (reservation := describe_reservation(promises)):
+        summary = Message(f"{reservation}: ", next(promise.evidence for promise in promises if not promise.holds))
     payload = {
-        "errors": errors,
+        "errors": [Message(f"{error.host or cluster.name}: ", error.text) for error in errors],
         "diagnosis": advice.diagnosis,
-        "advice": reservation or advice.text,
+        "advice": summary,
         "promises": {promise.name: promise.state for promise in promises},
     }
-    if errors or not advice.is_healthy:
-        publish_event("cluster.unhealthy", cluster.name, payload)
-    elif not reservation:
-        publish_event("cluster.healthy", cluster.name, payload)
-    member_promises = [promise for promise in promises if promise.name not in ("is backed up", "can be restored")]
-    publish_inspection(inspection, findings, current_run().started, member_promises)
+    publish_event("cluster.healthy" if verdict.health == "healthy" else "cluster.unhealthy", cluster.name, payload)
+    publish_member_overview(verdict, current_run().started)
     publish_backup_overview(cluster)

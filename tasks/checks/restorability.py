@@ -6,11 +6,12 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
-from tasks.cluster.needs import check_any_store_writable, check_snapshot_keys, collect_error, missing_program_errors
+from tasks.cluster.needs import check_any_store_writable, check_snapshot_keys, collect_error
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
+from tasks.local.state_dir import cluster_state_dir, local_command_lock_path
 from tasks.messages import Command, Message
 from tasks.pki.authority import load_ca
 from tasks.pki.plan import missing_ca_key_remedy
@@ -22,21 +23,19 @@ from tasks.snapshots.catalog.recovery_bundle import describe_bundle_damage
 from tasks.snapshots.catalog.repository import open_cluster_stores
 from tasks.snapshots.format.signing import UNLISTED_KEY_PROBLEM, format_line_to_add, is_listed_machine, load_signing_key
 from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.verify.findings import RESTORE_CHECK, stored_backup_findings
+from tasks.snapshots.verify.findings import RESTORE_CHECK
 
 
 def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> list[Finding]:
-    """Report what would stop a restore: in the stores, on this machine, or on the hosts.
+    """Report what would stop a restore on this machine, on the hosts, or on a second machine.
 
     Args:
         catalogs: Of the stores that could be read, with this cluster's snapshots.
     """
     cluster, facts = inspection.cluster, inspection.facts
-    findings = [_to_finding("error", error) for error in missing_program_errors(facts)]
     if not cluster.snapshots.stores:
-        return findings
-    findings += stored_backup_findings(cluster, catalogs)
-    findings += [_to_finding("warning", error) for error in _list_missing_needs(cluster)]
+        return []
+    findings = [_to_finding("warning", error) for error in _list_missing_needs(cluster)]
     findings += [_to_finding("error", error) for error in _predict_refusals(inspection, catalogs)]
     try:
         findings += _unlisted_key_findings(cluster)
@@ -53,11 +52,15 @@ def _to_finding(level: FindingLevel, error: EtcdFlowsError) -> Finding:
 
 
 def _predict_refusals(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> list[EtcdFlowsError]:
-    """Those of a restore of the newest backup. While members need something else, their hosts may be in any state."""
-    backups = [catalog.newest_backup for catalog in catalogs if catalog.newest_backup]
-    if inspection.state is None or not backups or not inspection.advice.is_healthy:
+    """Those of a restore of the newest backup; without one, of the first. Only if the members need nothing else."""
+    state = inspection.state
+    if state is None or state.quorum is None or not inspection.advice.is_healthy:
         return []
-    return predict_restore_errors(inspection.state, max(backups, key=lambda backup: backup.taken_at).manifest)
+    backups = [catalog.newest_backup for catalog in catalogs if catalog.newest_backup]
+    if not backups:
+        return predict_restore_errors(state, "the first backup", state.quorum.versions[0], state.quorum.db_bytes)
+    manifest = max(backups, key=lambda backup: backup.taken_at).manifest
+    return predict_restore_errors(state, manifest.id, manifest.etcd_version, manifest.db_bytes)
 
 
 def _list_missing_needs(cluster: Cluster) -> list[EtcdFlowsError]:
@@ -73,6 +76,15 @@ def _unlisted_key_findings(cluster: Cluster) -> Iterator[Finding]:
     key = load_signing_key(cluster)
     if key and not is_listed_machine(cluster):
         yield Finding("warning", RESTORE_CHECK, UNLISTED_KEY_PROBLEM, None, format_line_to_add(cluster, key))
+    elif key is None and _has_taken_backups(cluster):
+        text = f"the signing key in {cluster.pki.state_dir} is gone, so other machines would ignore the next backups"
+        remedy = Message("create one, and add the line that this prints: ", Command("snapshots key", cluster=cluster))
+        yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+
+
+def _has_taken_backups(cluster: Cluster) -> bool:
+    """A colleague's machine that only checks and restores needs no listed key."""
+    return local_command_lock_path(cluster_state_dir(cluster), "snapshot-backup").exists()
 
 
 def bundle_findings(cluster: Cluster, facts: Mapping[str, HostFacts], catalogs: Sequence[Catalog]) -> Iterator[Finding]:

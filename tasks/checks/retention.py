@@ -1,4 +1,4 @@
-"""Whether retention has stopped in a store, and which snapshots are dated in the future; also for ``status``."""
+"""Whether retention has stopped in a store, and which snapshots are dated in the future."""
 
 from __future__ import annotations
 

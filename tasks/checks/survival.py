@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
@@ -13,6 +14,7 @@ from tasks.cluster.restart import RESTART_CHECK, restart_findings
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.config.cluster import Host
 from tasks.errors import EtcdFlowsError, MultipleErrors
+from tasks.etcd.members import cluster_with_running_settings
 from tasks.findings import Finding
 from tasks.install.binaries import with_installed_version
 from tasks.membership.join import MemberJoin, prepare_join
@@ -20,15 +22,19 @@ from tasks.messages import Message
 from tasks.parallel import ContextThreadPool
 from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import Plan
-from tasks.preflight.run import blocked_peer_findings
+from tasks.preflight.checks import member_host_errors
+from tasks.preflight.run import blocked_peer_findings, probe_all_connections, probe_hosts_of_members
 from tasks.run import task
 from tasks.shared_steps.first_timeline import ClusterIdentity
 
 #: Computes the plan of replace-member, whose list of phases is in that flow's file.
 JoinPlanner = Callable[[MemberJoin], Plan]
-CONNECTIVITY_CHECK, REPLACEMENT_CHECK = "connectivity", "replacement"
+CONNECTIVITY_CHECK, CLIENT_PORT_CHECK = "connectivity", "client port"
+PREFLIGHT_CHECK, REPLACEMENT_CHECK = "preflight", "replacement"
 #: With fewer members, the others have no quorum when one fails.
 MIN_MEMBERS_TO_SURVIVE = 3
+#: A firewall that drops the connections of this machine is common, and must not make the check slow.
+_CLIENT_PORT_SECONDS = 1.0
 
 
 @task("check-survival")
@@ -40,13 +46,69 @@ def survival_findings(inspection: HealthInspection, plan_join: JoinPlanner) -> l
     if state is None:
         text = "without SSH, it is unknown whether the members would start again, and could be replaced"
         return [Finding("skipped", RESTART_CHECK, text)]
-    with ContextThreadPool(1) as pool:
-        connections = pool.submit(connection_findings, state)
-        findings = [*restart_findings(state), *connections.result(), *replacement_findings(state, plan_join)]
+    with ContextThreadPool(3) as pool:
+        checks = [pool.submit(check, state) for check in (host_findings, connection_findings, client_port_findings)]
+        findings = [*restart_findings(state), *dict.fromkeys(replacement_findings(state, plan_join))]
+        findings += [finding for check in checks for finding in check.result()]
     has_problems = any(finding.level in ("warning", "error") for finding in findings)
     if has_problems and (lock_owner := find_lock_owner(state)):  # it may be between two of its steps
         return [Finding("warning", RESTART_CHECK, f"not checked, since {lock_owner} is changing the hosts")]
     return findings
+
+
+def host_findings(state: ClusterState) -> list[Finding]:
+    """Run the preflight checks whose errors keep a member from starting again, or from getting other data."""
+    probes, errors = probe_hosts_of_members(state.cluster, state.facts)
+    findings = [
+        Finding("warning", PREFLIGHT_CHECK, Message("not checked: ", error.message), name, error.remedy or "")
+        for name, error in errors.items()
+    ]
+    findings += [
+        replace(error, check=PREFLIGHT_CHECK) for error in member_host_errors(state.cluster, state.facts, probes)
+    ]
+    return findings or [Finding("ok", PREFLIGHT_CHECK, "addresses, ports and directories are usable on all hosts")]
+
+
+def client_port_findings(state: ClusterState) -> list[Finding]:
+    """Check that each member accepts new clients from another machine: our own requests are made on its host.
+
+    A firewall may admit only some machines, so it is enough if this one or another member's host can connect.
+    """
+    cluster = cluster_with_running_settings(state.cluster, state.facts)
+    findings = []
+    with ContextThreadPool(len(cluster.hosts)) as pool:
+        are_open = list(pool.map(_accepts_connection, cluster.hosts))
+    closed_hosts = [host for host, is_open in zip(cluster.hosts, are_open, strict=True) if not is_open]
+    if not closed_hosts:
+        return [Finding("ok", CLIENT_PORT_CHECK, "all members accept new connections from this machine")]
+    if len(cluster.hosts) == 1:
+        return [Finding("skipped", CLIENT_PORT_CHECK, "this machine can't connect to it, and no other one was tried")]
+    attempts = [attempt for attempts in probe_all_connections(cluster, state.facts).values() for attempt in attempts]
+    for host in closed_hosts:
+        outcomes = {
+            attempt.outcome
+            for attempt in attempts
+            if (attempt.target.host, attempt.target.kind) == (host.name, "client")
+        }
+        if "connected" in outcomes:
+            findings.append(Finding("ok", CLIENT_PORT_CHECK, "it accepts new connections from other hosts", host.name))
+            continue
+        if not outcomes - {"unknown"}:
+            text = "this machine can't connect to it, and the other hosts could not try"
+            findings.append(Finding("skipped", CLIENT_PORT_CHECK, text, host.name))
+            continue
+        text = f"neither this machine nor another member's host can open a new connection to port {host.client_port}"
+        remedy = "check its firewall; if that admits only the clients, also admit this machine or the other members"
+        findings.append(Finding("warning", CLIENT_PORT_CHECK, text, host.name, remedy))
+    return findings
+
+
+def _accepts_connection(host: Host) -> bool:
+    try:
+        with socket.create_connection((host.address, host.client_port), _CLIENT_PORT_SECONDS):
+            return True
+    except OSError:
+        return False
 
 
 def connection_findings(state: ClusterState) -> list[Finding]:

@@ -7,19 +7,22 @@ data is damaged only if its files show that, or if etcd has said so (rule 57).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError
+from tasks.errors import Refused
 from tasks.etcd.members import MemberListEntry, count_voters, match_hosts_to_members
+from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import is_log_error
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import is_too_old, plan_install_etcd, with_installed_version, with_member_version
-from tasks.pki.plan import plan_certificates
+from tasks.messages import Message
+from tasks.pki.plan import plan_certificate_repairs
+from tasks.plans.model import Step
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, direct_upgrade_error, minor_version_of, parse_version
 from tasks.snapshots.database.bolt_file import parse_meta_pages
 from tasks.timelines import rules
@@ -28,12 +31,13 @@ from tasks.timelines import rules
 _WAL_SEGMENT_BYTES = 64_000_000
 
 
-def find_hosts_with_drift(
+def find_drift(
     cluster: Cluster, facts: Mapping[str, HostFacts], names: Collection[str], now: datetime
-) -> frozenset[str]:
-    """Return the hosts on which bootstrap-cluster would repair something that etcd needs.
+) -> dict[str, tuple[Finding, ...]]:
+    """Return what etcd needs and differs from the cluster file, for each host that has such a difference.
 
-    That is its user, programs, settings, certificates, or the owner of its data.
+    That is its user, programs, settings, certificates, or the owner of its data. A finding has a remedy only if
+    bootstrap-cluster would not repair it.
 
     Args:
         facts: Of all hosts that respond.
@@ -41,24 +45,27 @@ def find_hosts_with_drift(
     """
     cluster = with_installed_version(cluster, facts)  # only upgrade-cluster installs the cluster file's
     hosts = [host for host in cluster.with_only_hosts(names).hosts if get_host_kind(host).permits_setup_changes]
-    return frozenset(host.name for host in hosts if _has_drift(cluster, host, facts, now))
+    drift = {host.name: tuple(_drift_findings(cluster, host, facts[host.name], now)) for host in hosts}
+    return {name: findings for name, findings in drift.items() if findings}
 
 
-def _has_drift(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts], now: datetime) -> bool:
-    host_facts = facts[host.name]
-    try:
-        certificate_steps = plan_certificates(cluster.with_only_hosts([host.name]), facts, None, now=now).steps
-    except EtcdFlowsError:  # new ones need the CA
-        return True
-    repairs = (
-        certificate_steps,
-        host_steps.plan_system_user(cluster, host, host_facts),
-        plan_install_etcd(with_member_version(cluster, host, host_facts), host, host_facts),
-        host_steps.plan_write_config(cluster, host, host_facts),
-        host_steps.restart_reasons(cluster, host, host_facts),
-        unmanaged.required_data_owner(cluster, host, host_facts),
+def _drift_findings(cluster: Cluster, host: Host, facts: HostFacts, now: datetime) -> Iterator[Finding]:
+    repairs: tuple[Step | Refused | None, ...] = (
+        host_steps.plan_system_user(cluster, host, facts),
+        plan_install_etcd(with_member_version(cluster, host, facts), host, facts),
+        host_steps.plan_write_config(cluster, host, facts),
+        *plan_certificate_repairs(cluster, host, facts, now),
     )
-    return any(repairs)
+    for repair in repairs:
+        if isinstance(repair, Refused):
+            yield Finding("error", "drift", repair.message, host.name, repair.remedy or "")
+        elif repair:
+            text = Message(f"{repair.summary} (", repair.why, ")") if repair.why else repair.summary
+            yield Finding("warning", "drift", Message("to do: ", text), host.name)
+    for reason in host_steps.restart_reasons(cluster, host, facts):
+        yield Finding("warning", "drift", f"it runs with other settings or files: {reason}", host.name)
+    if not facts.service.running and (owner := unmanaged.required_data_owner(cluster, host, facts)):
+        yield Finding("warning", "drift", f"{host.paths.data_dir} does not belong to {owner}", host.name)
 
 
 def find_silent_members(state: ClusterState) -> tuple[str, ...]:
@@ -272,7 +279,7 @@ def has_never_served(host: Host, facts: HostFacts) -> bool:
 def find_members_to_repair(state: ClusterState) -> tuple[str, ...]:
     """Return the members that exit or do not answer, and whose setup differs from the cluster file."""
     failing = {*find_exiting_members(state), *find_silent_members(state)} - find_damaged_members(state).keys()
-    return tuple(name for name in state.facts if name in failing and name in state.hosts_with_drift)
+    return tuple(name for name in state.facts if name in failing and name in state.drift)
 
 
 def _start_undamaged_members(state: ClusterState) -> rules.ObservedTimelines:

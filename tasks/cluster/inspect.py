@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.cluster.facts import gather_facts
-from tasks.cluster.faults import find_hosts_with_drift
+from tasks.cluster.faults import find_drift
 from tasks.cluster.fencing import find_responding_urls
 from tasks.cluster.hashes import (
     HashesByMember,
@@ -102,8 +102,8 @@ def inspect_members(
     unasked = {name: error for name, error in member_errors.items() if isinstance(error, EtcdctlUnusable)}
     state = replace(state, blocking_errors={**unasked, **state.blocking_errors})
     started_in_vain = [name for name in facts.keys() - views.keys() if facts[name].service.active != "inactive"]
-    hosts_with_drift = find_hosts_with_drift(cluster, facts, started_in_vain, datetime.now(UTC))
-    return replace(state, hosts_with_drift=hosts_with_drift, member_errors=member_errors)
+    drift = find_drift(cluster, facts, started_in_vain, datetime.now(UTC))
+    return replace(state, drift=drift, member_errors=member_errors)
 
 
 def _get_alarm_hashes(state: ClusterState) -> HashesByMember | None:

@@ -5,28 +5,36 @@ Nothing is changed. What can't be looked at is None, and is named as such in the
 
 from __future__ import annotations
 
+import ipaddress
+import shlex
 import ssl
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from tasks.bounded_http import read_response
 from tasks.cluster.member_status import hosts_with_running_member
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Host
+from tasks.config.cluster import Cluster, Host, is_ip_address
 from tasks.errors import AccessDenied, EtcdFlowsError
 from tasks.etcd.connect import connect_member
 from tasks.etcd.errors import LoginTimedOut, QuorumMissing
 from tasks.etcd.health import MemberMetrics, open_peer_port
 from tasks.etcd.members import find_loopback_address, with_running_settings
 from tasks.etcd.tasks import read_host_metrics
+from tasks.findings import Finding
 from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import find_failure_in_log
+from tasks.messages import Message, Options
+from tasks.overrides import Override
 from tasks.parallel import ContextThreadPool, run_on_hosts
+from tasks.pki.certificates import certificate_sans, host_sans
+from tasks.pki.renewal import read_host_certificates
 from tasks.preflight.probe import (
     ListeningSocket,
     listening_sockets_script,
@@ -61,6 +69,7 @@ class ProcessProbe:
         is_blocked: Whether one of its threads has waited for one and the same request to a disk for three seconds.
         max_open_files: 0 if there is no limit.
         connections_by_client: Number of connections to its client port, by the address of the client.
+        stalled_peer_connections: Number of connections with other members on which TCP is sending again.
     """
 
     age_seconds: int
@@ -69,6 +78,7 @@ class ProcessProbe:
     open_files: int = 0
     max_open_files: int = 0
     connections_by_client: Mapping[str, int] = field(default_factory=dict)
+    stalled_peer_connections: int = 0
 
     @property
     def is_out_of_connections(self) -> bool:
@@ -142,7 +152,7 @@ def probe_member(host: Host, facts: HostFacts, *, is_silent: bool) -> MemberProb
 def _probe_host(host: Host, facts: HostFacts, *, is_silent: bool) -> MemberProbe:
     script = listening_sockets_script((host.client_port, host.peer_port, host.metrics_port)) + own_addresses_script()
     if facts.service.running:
-        script += f"{_FUNCTIONS}\nlook_process {facts.service.main_pid} {host.client_port:04X}\n"
+        script += f"{_FUNCTIONS}\nlook_process {facts.service.main_pid} {host.client_port:04X} {host.peer_port:04X}\n"
     with open_shell(host) as shell:
         output = shell.run(script, what="looking at the member")
         report = shell.run(get_host_kind(host).report_failure_script(), check=False).text if is_silent else ""
@@ -172,6 +182,7 @@ def _parse_process(lines: FactLines, is_big_endian: bool) -> ProcessProbe | None
         open_files=int(lines.first_number("open_files") or 0),
         max_open_files=int(lines.first_number("max_open_files") or 0),
         connections_by_client=dict(connections_by_client),
+        stalled_peer_connections=int(lines.first_number("stalled") or 0),
     )
 
 
@@ -213,17 +224,59 @@ def try_handshakes(state: ClusterState, names: Collection[str]) -> tuple[Handsha
     pairs = [(source, target) for source in hosts for target in hosts if source != target]
     with ContextThreadPool(len(pairs) or 1) as pool:
         attempts = [
-            pool.submit(_try_handshake, source, target)
+            pool.submit(_try_handshake, source, target, state.facts[source.name])
             for source, target in pairs
             if source.name in names or target.name in names
         ]
     return tuple(attempt.result() for attempt in attempts)
 
 
-def _try_handshake(source: Host, target: Host) -> Handshake:
-    """A member that ends at that moment also closes the connection; then the second attempt gets none."""
+def _try_handshake(source: Host, target: Host, source_facts: HostFacts) -> Handshake:
     handshake = _request_version(source, target)
-    return _request_version(source, target) if handshake.outcome == "refused" else handshake
+    if handshake.outcome == "refused":  # a member that ends closes the connection, too; a second attempt gets none
+        handshake = _request_version(source, target)
+    if handshake.outcome != "refused" or handshake.reason == _UNUSABLE_KEY_PAIR:
+        return handshake
+    address, chain = _find_source_address(source, target), read_host_certificates(source, source_facts, "peer")
+    if address and chain and address not in certificate_sans(chain[0]):
+        return handshake._replace(reason=f"the connection comes from {address}, which is not in the peer certificate")
+    return handshake
+
+
+def source_address_findings(cluster: Cluster, host: Host, facts: HostFacts) -> Iterator[Finding]:
+    """Yield the other members that would refuse a new member on this host because of the address it connects from.
+
+    Only for our own certificates: another tool's members may be set up to skip that verification. Behind NAT, the
+    peers see another address than the host knows of, so one with a listen address of its own is not judged either.
+    """
+    if cluster.is_externally_managed or host.peer_scheme != "https" or host.connection == "local":
+        return
+    if host.peer_listen_address != host.peer_address:
+        return
+    chain = read_host_certificates(host, facts, "peer")
+    known_addresses = {*host_sans(host, cluster.pki.extra_sans), *(certificate_sans(chain[0]) if chain else ())}
+    for peer in cluster.hosts:
+        if peer.name != host.name and (address := _find_source_address(host, peer)) and address not in known_addresses:
+            text = f"connects to {peer.name} from {address}, which is not in its peer certificate"
+            remedy = Message(
+                f"correct the routes of {host.name}, so that it connects from {host.peer_address}; if etcd accepts "
+                "the other address nevertheless, add or replace the member with ",
+                Options("--accept", Override.BLOCKED_PEERS),
+            )
+            yield Finding("error", "connectivity", text, host.name, remedy)
+
+
+def _find_source_address(source: Host, target: Host) -> str:
+    """Return the address from which one host connects to another; empty if it is unknown, or if names are used.
+
+    The other member refuses the connection unless the peer certificate has it (source: transport.checkCertSAN).
+    """
+    if not is_ip_address(source.peer_address) or not is_ip_address(target.peer_address):
+        return ""
+    with suppress(EtcdFlowsError, ValueError), open_shell(source) as shell:
+        words = shell.run(f"ip route get {shlex.quote(target.peer_address)}").text.split()
+        return str(ipaddress.ip_address(dict(pairwise(words)).get("src", "")))
+    return ""
 
 
 def _request_version(source: Host, target: Host) -> Handshake:

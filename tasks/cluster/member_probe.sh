@@ -8,9 +8,9 @@ list_blocked_threads() {
     grep '^State:.D' || :
 }
 
-# Arguments: a process, and its client port in hexadecimal, as in /proc/net/tcp (proc(5)).
+# Arguments: a process, and its client port and its peer port in hexadecimal, as in /proc/net/tcp (proc(5)).
 look_process() {
-  process=$1 port=$2
+  process=$1 port=$2 peer_port=$3
   read -r process_stat 2>/dev/null <"/proc/$process/stat" || return 0
   # shellcheck disable=SC2086 # the fields after the program's name: the state, and as the 20th the start, in 1/100 s
   set -- ${process_stat##*) }
@@ -22,6 +22,9 @@ look_process() {
   cat "/proc/$process/net/tcp" "/proc/$process/net/tcp6" 2>/dev/null |
     sed -nE "s/^ *[0-9]+: [0-9A-F]+:$port ([0-9A-F]+):[0-9A-F]+ (01|08) .*/\\1/p" | sort | uniq -c |
     while read -r count address; do printf 'client\t%s\t%s\n' "$address" "$count"; done
+  # Connections from or to a peer port whose last segment was sent repeatedly, and is not acknowledged.
+  printf 'stalled\t%s\n' "$(cat "/proc/$process/net/tcp" "/proc/$process/net/tcp6" 2>/dev/null |
+    awk -v port=":$peer_port\$" '($2 ~ port || $3 ~ port) && $4 == "01" && $7 ~ /[1-9A-F]/' | wc -l)"
   blocked=$(list_blocked_threads "$process")
   [ -n "$blocked" ] || return 0
   sleep 3

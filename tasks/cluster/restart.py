@@ -16,6 +16,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.next_start import NeededFile, NextStart, read_next_start
 from tasks.messages import Command, Message
+from tasks.output.progress import emit
 from tasks.parallel import run_on_hosts
 from tasks.pki.certificates import is_issued_by, parse_pem_certificates
 
@@ -33,7 +34,7 @@ _PROBLEM_TEXTS = {"missing": "is missing", "empty": "is empty", "denied": "is cl
 def restart_findings(state: ClusterState) -> list[Finding]:
     """Compare each member that serves with what its next start would find. Nothing is changed."""
     hosts = state.cluster.with_only_hosts(state.views).hosts
-    next_starts, errors = run_on_hosts(hosts, read_next_start.submit)
+    next_starts, errors = run_on_hosts(hosts, lambda host: read_next_start.submit(host, state.facts[host.name]))
     findings = [
         Finding("warning", RESTART_CHECK, Message("not checked: ", error.message), name, error.remedy or "")
         for name, error in errors.items()
@@ -50,7 +51,9 @@ def foreign_setup_errors(state: ClusterState) -> list[Refused]:
         for host in state.cluster.with_only_hosts(state.views).hosts
         if not get_host_kind(host).permits_setup_changes
     ]
-    next_starts, _ = run_on_hosts(hosts, read_next_start.submit)
+    next_starts, errors = run_on_hosts(hosts, lambda host: read_next_start.submit(host, state.facts[host.name]))
+    for name, error in errors.items():
+        emit("warning", Message("not checked whether etcd would start again: ", error.message), host=name)
     return [
         Refused(f"etcd would not start again: {problem}", host=name, remedy="put that right on the host first")
         for name, next_start in next_starts.items()
@@ -69,9 +72,11 @@ def compare_with_next_start(host: Host, facts: HostFacts, next_start: NextStart 
         problems.append("its database or its log was deleted or replaced, and is only in the running process")
     if next_start:
         problems += _list_setup_problems(next_start)
+        problems += [f"the kubelet is {problem}" for problem in next_start.kubelet_problems]
         problems += [_describe_file(file) for file in next_start.files if file.problem and file.kind == "data"][:1]
         if (data_dir := next_start.settings.get("ETCD_DATA_DIR")) != next_start.used_settings.get("ETCD_DATA_DIR"):
-            problems.append(f"it would look for its data in {data_dir or 'its working directory'}")
+            place = data_dir or "its working directory"
+            problems.append(f"it would look for its data in {place}{_name_settings_files(next_start)}")
     if problems:
         text = f"it would not start again: {'; '.join(problems)}"
         return [
@@ -97,12 +102,17 @@ def _advise(host: Host, remedy: str) -> str | Message:
     return Message(f"{remedy}; ", plan.in_backticks, " shows what etcd-flows can repair")
 
 
+def _name_settings_files(next_start: NextStart) -> str:
+    return f" (see {' and '.join(next_start.settings_files)})" if next_start.settings_files else ""
+
+
 def _describe_file(file: NeededFile) -> str:
     return f"{file.path} {_PROBLEM_TEXTS[file.problem or '']}"
 
 
 def _list_setup_problems(next_start: NextStart) -> list[str]:
     problems = [f"{path} is missing" for path in next_start.missing_unit_files]
+    problems += [f"{path} is no longer the directory that its pod has mounted" for path in next_start.replaced_volumes]
     if next_start.missing_user:
         problems.append(f"the user {next_start.missing_user} does not exist")
     problems += [_describe_file(file) for file in next_start.files if file.problem and file.kind != "data"]
@@ -141,4 +151,4 @@ def _list_doubts(facts: HostFacts, next_start: NextStart | None) -> Iterator[str
         yield f"{path} was changed after its start"
     different_items = next_start.settings.items() ^ next_start.used_settings.items()
     if names := sorted({name for name, _ in different_items if not name.startswith(_UNUSED_SETTINGS)}):
-        yield f"it would have other values of {', '.join(names)}"
+        yield f"it would have other values of {', '.join(names)}{_name_settings_files(next_start)}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from statistics import multimode
@@ -11,9 +11,11 @@ from tasks.cluster.hashes import HashesByMember
 from tasks.cluster.member_ids import find_copied_members, find_members_with_other_ids
 from tasks.cluster.quorum import Quorum, find_quorum
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import AccessDenied, CommandTimeout, EtcdFlowsError, Refused
+from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, Refused
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match_hosts_to_members
+from tasks.findings import Finding
 from tasks.hosts.facts import DataDir, HostFacts
+from tasks.hosts.kinds import get_host_kind
 from tasks.install.host_steps import force_new_cluster_errors, moved_data_dir_errors, unmounted_data_disk
 from tasks.install.previous_setup import find_unfinished_setup
 from tasks.install.unmanaged import adoption_error, has_unmanaged_etcd, member_conflict_errors, unmanageable_data_errors
@@ -48,8 +50,7 @@ class ClusterState:
         lost_hosts: Hosts that the operator has declared permanently lost.
         host_errors: Why there are no facts of a host, by name.
         member_list: As running members know it without a quorum; empty if there is a quorum, or if none responds.
-        hosts_with_drift: Of the members that do not serve, those on whose host bootstrap-cluster has to repair
-            something.
+        drift: What differs from the cluster file on the host of each member that was started, and does not serve.
         member_errors: Why a running member has no view, by name.
         copies: The members that have a copy of another one's data, each with the name of that one.
     """
@@ -66,7 +67,7 @@ class ClusterState:
     lost_hosts: tuple[str, ...] = ()
     host_errors: Mapping[str, EtcdFlowsError] = field(default_factory=dict)
     member_list: tuple[MemberListEntry, ...] = ()
-    hosts_with_drift: frozenset[str] = frozenset()
+    drift: Mapping[str, Sequence[Finding]] = field(default_factory=dict)
     member_errors: Mapping[str, EtcdFlowsError] = field(default_factory=dict)
     copies: Mapping[str, str] = field(default_factory=dict)
 
@@ -144,19 +145,24 @@ def build_cluster_state(
     )
     views = {name: view for name, view in views.items() if name not in copies}  # they would count twice
     quorum = find_quorum(cluster, views, alarm_hashes)
-    # A host that is only slow must not be offered as lost: its member may be running.
+    # A host that is only slow, or on which our script fails, must not be offered as lost: its member may be running.
     blocking_errors: dict[str, EtcdFlowsError] = {
-        name: error for name, error in errors.items() if isinstance(error, AccessDenied | CommandTimeout | Refused)
+        name: error
+        for name, error in errors.items()
+        if isinstance(error, AccessDenied | CommandFailed | CommandTimeout | Refused)
     }
     blocking_errors |= _find_blocking_errors(cluster, facts)
-    damaged = {name: reason for name, reason in _find_corrupt_members(quorum).items() if name in facts}
+    damaged = _find_corrupt_members(quorum, facts)
     damaged = find_members_with_other_ids(cluster, facts, views, quorum) | damaged
     damaged |= {name: f"the data is a copy of that of {original}" for name, original in copies.items()}
+    misdirected = _find_misdirected_members(cluster, facts) if quorum else {}
+    damaged |= misdirected
     unmanaged = unmanaged_timeline_number(facts.values())
     votes = _voters_by_timeline(cluster, facts, views, member_list, unmanaged)
     hosts = [
         _build_host_state(host, facts.get(host.name), host.name in damaged, votes, unmanaged) for host in cluster.hosts
     ]
+    hosts = [_without_current_data(host) if host.name in misdirected else host for host in hosts]
     hosts = _trust_quorum(hosts, quorum, damaged) if quorum else _mark_partitioned_hosts(hosts, facts, views)
     unmounted = {host.name: unmounted_data_disk(host, facts[host.name]) for host in cluster.hosts if host.name in facts}
     return ClusterState(
@@ -191,11 +197,47 @@ def _find_blocking_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> d
     return blocking_errors
 
 
-def _find_corrupt_members(quorum: Quorum | None) -> dict[str, str]:
-    """The members with other data during a CORRUPT alarm, each with that as a reason."""
+def _find_corrupt_members(quorum: Quorum | None, facts: Mapping[str, HostFacts]) -> dict[str, str]:
+    """The members whose data must not be used during a CORRUPT alarm, each with the reason.
+
+    If those that run agree, and the alarm names no other, one that is stopped is the only possible cause, as after an
+    interrupted replacement. Starting it to be sure would take minutes, in which the cluster refuses writes; rebuilding
+    it keeps its data.
+    """
     if quorum is None:
         return {}
-    return dict.fromkeys(quorum.corrupt_members, "it differs from that of the others (alarm CORRUPT)")
+    reasons = dict[str, str]()
+    if quorum.agrees_despite_alarm and not quorum.corrupt_members:
+        stopped_names = [
+            name for name in facts if name in quorum.membership_by_host and not facts[name].service.running
+        ]
+        names_with_data = [name for name in stopped_names if facts[name].data_dir.has_wal]
+        reasons = dict.fromkeys(names_with_data, "it is stopped, and the others agree in spite of the alarm CORRUPT")
+    corrupt_names = [name for name in quorum.corrupt_members if name in facts]
+    return reasons | dict.fromkeys(corrupt_names, "it differs from that of the others (alarm CORRUPT)")
+
+
+def _find_misdirected_members(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, str]:
+    """The members whose state file names a directory without data, while another one has that of its timeline.
+
+    They are rebuilt, not pointed to it: it may be an older copy, and a member must not forget its votes.
+    """
+    reasons = dict[str, str]()
+    for host in cluster.with_only_hosts(facts).hosts:
+        host_facts = facts[host.name]
+        state_file, data_dir = get_state_file(host_facts), host_facts.data_dir
+        if state_file is None or host_facts.service.running or not get_host_kind(host).reads_state_file:
+            continue
+        if data_dir.has_wal or (data_dir.in_use and data_dir.in_use.start_empty):
+            continue
+        for directory in data_dir.all:
+            if directory.log and data_dir_timeline_number(directory, host_facts, 0) == state_file.timeline:
+                reasons[host.name] = f"its state file names {state_file.data_dir}, but the data is in {directory.path}"
+    return reasons
+
+
+def _without_current_data(host: HostTimelineState) -> HostTimelineState:
+    return host._replace(data=tuple(version for version in host.data if version[0] != host.runs))
 
 
 def from_data_dir_args(host: str, path: str) -> tuple[str, str]:

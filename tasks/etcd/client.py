@@ -120,16 +120,23 @@ def connect_etcd(
     if parts.scheme == "http":
         return EtcdClient(etcd3.client(**channel_args), endpoint, timeout, host, login)
     for path in filter(None, (ca, cert, key)):
-        try:
-            path.open("rb").close()
-        except OSError as error:
-            raise PkiError(
-                f"{path} can't be read: {error.strerror}",
-                host=host,
-                remedy="copy the file there, or run this as a user that can read it",
-            ) from error
+        _check_pem_file(path, host)
     etcd3_client = etcd3.client(**channel_args, ca_cert=str(ca), cert_cert=cert, cert_key=key)
     return EtcdClient(etcd3_client, endpoint, timeout, host, login)
+
+
+def _check_pem_file(path: Path, host: str | None) -> None:
+    """If a certificate or a key is empty, gRPC aborts the whole process (seen)."""
+    try:
+        content = path.read_bytes()
+    except OSError as error:
+        raise PkiError(
+            f"{path} can't be read: {error.strerror}",
+            host=host,
+            remedy="copy the file there, or run this as a user that can read it",
+        ) from error
+    if b"-----BEGIN " not in content:
+        raise PkiError(f"{path} has no certificate or key in PEM format", host=host, remedy="copy the file there again")
 
 
 def connect_etcd_socket(socket: Path, timeout: float) -> EtcdClient:

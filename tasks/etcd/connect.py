@@ -219,6 +219,8 @@ def _rank_choices(members: ReachableMembers) -> tuple[int, int]:
 
 
 def _explain_ssh(direct: ReachableMembers) -> str | Message:
+    if direct.choices and direct.choices[0].is_blamed:
+        return f"a CORRUPT alarm names {direct.choices[0].name}, which could be read through its client port"
     if direct.choices:
         return f"{direct.choices[0].name}, which could be read through its client port, is not in the largest cluster"
     reason = next((error.message for error in direct.member_errors.values()), "each is a learner")

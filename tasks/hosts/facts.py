@@ -51,6 +51,7 @@ class FileFact:
     sha256: str | None = None  # of a regular file's content; None if not requested, absent or unreadable
     # Content of a regular file; None unless it was requested. Never requested for private keys.
     content: bytes | None = None
+    public_key: bytes | None = None  # of a private key, in PEM; None if it is unknown
 
     @property
     def present(self) -> bool:

@@ -218,6 +218,7 @@ def _parse_files(query: FactQuery, lines: FactLines) -> dict[str, FileFact]:
     contents = {int(index): lines.decode_bytes(value) for index, value in lines.rows("content", 2)}
     checksums = {number: hashlib.sha256(content).hexdigest() for number, content in contents.items()}
     checksums |= {int(index): value for index, value in lines.rows("sha256", 2)}
+    public_keys = {int(index): lines.decode_bytes(value) for index, value in lines.rows("public_key", 2)}
     files: dict[str, FileFact] = {}
     for index, kind, *fields in lines.rows("file"):
         number = int(index)
@@ -226,6 +227,7 @@ def _parse_files(query: FactQuery, lines: FactLines) -> dict[str, FileFact]:
             mode, owner, group, size = fields[0].split(" ")
             attributes = {"mode": int(mode, 8), "owner": owner, "group": group, "size": size}
             attributes |= {"sha256": checksums.get(number), "content": contents.get(number)}
+            attributes["public_key"] = public_keys.get(number)
         files[path] = build_validated(FileFact, path=path, kind=kind, **attributes)
     if len(files) < len(paths):
         raise ValueError("a file is missing")

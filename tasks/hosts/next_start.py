@@ -7,6 +7,7 @@ from typing import Literal
 
 from tasks.config.cluster import Host
 from tasks.hosts.fact_lines import FactLines
+from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.run import task
 from tasks.ssh.errors import is_transient_host_error
@@ -43,6 +44,9 @@ class NextStart:
         missing_unit_files: The unit's own file, and the files with variables and the programs that it requires first.
         changed_unit_files: Those that were changed after the process had started, if the settings don't show how.
         missing_user: The unit's user, if the host no longer has it.
+        settings_files: The unit's files with variables.
+        replaced_volumes: The host's directories that are no longer those which the running pod has mounted.
+        kubelet_problems: Why the kubelet would not start the pod.
     """
 
     settings: dict[ForeignText, ForeignText]
@@ -51,10 +55,13 @@ class NextStart:
     missing_unit_files: tuple[ForeignText, ...] = ()
     changed_unit_files: tuple[ForeignText, ...] = ()
     missing_user: ForeignText = ""
+    settings_files: tuple[ForeignText, ...] = ()
+    replaced_volumes: tuple[ForeignText, ...] = ()
+    kubelet_problems: tuple[Literal["disabled", "stopped"], ...] = ()
 
 
 @task("read-next-start", "next start {host.name}", is_transient_host_error)
-def read_next_start(host: Host) -> NextStart | None:
+def read_next_start(host: Host, facts: HostFacts) -> NextStart | None:
     """Observe the next start of a host's member; nothing is changed.
 
     Returns:
@@ -63,7 +70,7 @@ def read_next_start(host: Host) -> NextStart | None:
     Raises:
         HostError: The host does not respond, or the script has failed.
     """
-    script = get_host_kind(host).report_next_start_script()
+    script = get_host_kind(host).report_next_start_script(facts)
     if not script:
         return NextStart({}, {})
     with open_shell(host) as shell:
@@ -97,6 +104,9 @@ def _parse_next_start(lines: FactLines) -> NextStart | None:
         missing_unit_files=[lines.decode_text(path) for (path,) in lines.rows("missing_unit_file", 1)],
         changed_unit_files=sorted({lines.decode_text(path) for (path,) in lines.rows("changed_unit_file", 1)}),
         missing_user=lines.first_text("missing_user"),
+        settings_files=[lines.decode_text(path) for (path,) in lines.rows("settings_file", 1)],
+        replaced_volumes=[lines.decode_text(path) for (path,) in lines.rows("replaced_volume", 1)],
+        kubelet_problems=[problem for (problem,) in lines.rows("kubelet", 1)],
     )
 
 

@@ -102,6 +102,9 @@ report_unit_start() {
   programs=$(list_unit_programs ExecStart) used=$(etcd_process_settings)
   if has_plain_command && [ "$programs" -ef "/proc/$etcd_pid/exe" ]; then
     given=$(etcd_given)
+    for path in $(unit_property EnvironmentFiles | sed 's/ (ignore_errors=.*//'); do
+      printf 'settings_file\t%s\n' "$(encode "$path")"
+    done
   else
     has_plain_command || programs=$(printf '%s\n' "$programs"; print_running_program)
     given=$used unit_files="$unit_files $(unit_property EnvironmentFiles | sed 's/ (ignore_errors=.*//')"
@@ -113,4 +116,20 @@ report_unit_start() {
       printf 'changed_unit_file\t%s\n' "$(encode "$path")"
   done
   report_needed_files "$given" "$programs"
+}
+
+# Arguments: for each hostPath volume of a static pod, its path in the container and that on the host. A container keeps
+# a directory that is moved or replaced on the host; the next one gets whatever has that name then.
+report_pod_start() {
+  [ "$etcd_pid" != 0 ] || return 0
+  systemctl -q is-enabled kubelet 2>/dev/null || printf 'kubelet\tdisabled\n'
+  systemctl -q is-active kubelet || printf 'kubelet\tstopped\n'
+  while [ $# -gt 0 ]; do
+    if [ ! "/proc/$etcd_pid/root" -ef / ] && [ ! "/proc/$etcd_pid/root$1" -ef "$2" ]; then
+      printf 'replaced_volume\t%s\n' "$(encode "$2")"
+    fi
+    shift 2
+  done
+  # shellcheck disable=SC2154 # set in kinds/other_setup.sh
+  report_needed_files "$etcd_used" "$(print_running_program)"
 }

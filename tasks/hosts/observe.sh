@@ -36,6 +36,12 @@ report_programs() {
   programs=$(cat -- "$1" 2>/dev/null) || programs=
 }
 
+# Arguments: number, path of a private key. Only its public half leaves the host; without openssl, that is unknown.
+report_public_key() {
+  public_key=$(openssl pkey -pubout -passin pass: <"$2" 2>/dev/null) || return 0
+  printf 'public_key\t%s\t%s\n' "$1" "$(printf %s "$public_key" | base64 -w0)"
+}
+
 # Arguments: number, what is wanted (stat, content), path; optionally a function that prints a file which root must not
 # open. With stat, links are followed: etcd's programs are links.
 report_file() {
@@ -66,6 +72,7 @@ report_file() {
       *) sum=$(sha256 "$3" "${attributes##* }") || return 0 ;;
     esac
     printf 'sha256\t%s\t%s\n' "$1" "${sum%%[!0-9a-f]*}"
+    case $kind,$3 in file,*.key) report_public_key "$1" "$3" ;; esac
   fi
 }
 

@@ -6,11 +6,15 @@ from collections.abc import Sequence
 
 _PROGRAMS_BY_PACKAGE = {
     "coreutils": (
-        "base64 cat chmod chown date dd df dirname env head id install ln mkdir mktemp mv nproc readlink rm rmdir "
-        "sha256sum sleep sort stat sync tail timeout touch tr uname wc"
+        "base64 cat chmod chown cut date dd df dirname env head id install ln ls mkdir mktemp mv nproc paste readlink "
+        "rm rmdir sha256sum sleep sort stat sync tail timeout touch tr uname uniq wc"
     ),
     "findutils": "find",
+    "gawk": "awk",
+    "grep": "grep",
     "gzip": "gzip",
+    "libc-bin (glibc-common on RHEL)": "getent",
+    "sed": "sed",
     "tar": "tar",
     "util-linux": "flock setpriv",
 }
@@ -31,4 +35,4 @@ def describe_missing_programs(programs: Sequence[str]) -> str:
 def format_install_remedy(programs: Sequence[str]) -> str:
     """Say which packages have these programs."""
     packages = dict.fromkeys(_PACKAGE_BY_PROGRAM.get(program, program) for program in programs)
-    return f"install {', '.join(packages)} there"
+    return f"install {', '.join(packages)}"

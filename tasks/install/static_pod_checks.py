@@ -63,7 +63,8 @@ def _other_manifest_errors(host: Host, facts: HostFacts, etcd_pod: StaticPod) ->
         yield Refused(
             f"the kubelet also runs copies of manifests, so their pods could not be stopped: {', '.join(copies)}",
             host=host.name,
-            remedy=f"one host at a time, since the kubelet then restarts these pods, run on the host: {move}",
+            remedy="one host at a time, since the kubelet then restarts these pods, which stops the cluster for that "
+            f"time unless the other members are a quorum, run on the host: {move}",
         )
 
 

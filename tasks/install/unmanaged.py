@@ -74,7 +74,8 @@ def data_dir_in_use_errors(host: Host, facts: HostFacts) -> tuple[EtcdFlowsError
         return ()
     has_unit, is_managed = facts.file(host.paths.unit_file).present, has_managed_config(host, facts)
     processes = {process.pid: process for process in facts.data_dir.users}.values()  # a link may show one twice
-    if has_unit and is_managed:
+    runs_our_program = facts.service.program.startswith(f"{host.paths.install_dir}/etcd-v")  # also if its unit is gone
+    if is_managed and (has_unit or runs_our_program):
         return tuple(
             _other_process_error(host, facts, process)
             for process in processes

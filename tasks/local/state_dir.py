@@ -187,6 +187,11 @@ def lock_directory(directory: Path) -> Iterator[None]:
             on_change()
 
 
+def local_command_lock_path(directory: Path, command: str) -> Path:
+    """Return the file that a command locks in a cluster's state directory. It stays after the command has ended."""
+    return directory / f"{command}.lock"
+
+
 @contextmanager
 def hold_local_command_lock(directory: Path, command: str, timeout: float = 0.0) -> Iterator[None]:
     """Hold a lock that the kernel releases when the process ends.
@@ -200,7 +205,7 @@ def hold_local_command_lock(directory: Path, command: str, timeout: float = 0.0)
         LockHeld: Another process holds the lock.
         InputError: The directory can't be written.
     """
-    path = directory / f"{command}.lock"
+    path = local_command_lock_path(directory, command)
     try:
         make_private_dir(directory)
         file = open_regular_file(path, create_mode=0o600)

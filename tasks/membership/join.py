@@ -14,6 +14,7 @@ from tasks.advice.live import diagnose_cluster
 from tasks.cluster.faults import usable_timelines
 from tasks.cluster.hashes import different_data_error, find_diverged_members, has_equal_hashes, require_full_hashes
 from tasks.cluster.inspect import check_not_running_elsewhere
+from tasks.cluster.member_probe import source_address_findings
 from tasks.cluster.member_status import get_member_statuses
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
@@ -29,13 +30,16 @@ from tasks.membership.checks import joining_host_errors, membership_change_error
 from tasks.messages import Message
 from tasks.output.units import plural
 from tasks.overrides import Override
-from tasks.parallel import run_on_hosts
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, is_issuing_peer_cert, plan_certificates
 from tasks.plans.model import AuthorityChange, Phase, Step
-from tasks.preflight.network import port_and_address_findings
-from tasks.preflight.probe import ProbeQuery
-from tasks.preflight.run import blocked_peer_errors, log_preflight_findings, probe_host, run_preflight_checks
+from tasks.preflight.checks import member_host_errors
+from tasks.preflight.run import (
+    blocked_peer_errors,
+    log_preflight_findings,
+    probe_hosts_of_members,
+    run_preflight_checks,
+)
 from tasks.run import task
 from tasks.shared_steps.first_timeline import ClusterIdentity, current_or_adopted_timeline, plan_first_timeline
 from tasks.shared_steps.phases import format_fault_tolerance
@@ -215,7 +219,7 @@ def _can_learner_resume(state: ClusterState, host: Host, entry: MemberListEntry 
     """Whether an earlier run has started the host's etcd as the learner in the member list, and nothing is amiss."""
     facts = state.facts[host.name]
     state_file = get_state_file(facts)
-    if state_file is None or entry is None or host.name in {*state.damaged, *state.hosts_with_drift}:
+    if state_file is None or entry is None or host.name in {*state.damaged, *state.drift}:
         return False
     return state_file.joins and entry.learner and running_timeline_number(facts) == state.current_timeline_number
 
@@ -258,26 +262,33 @@ def run_join_preflight(
 
 @task("check-network")
 def check_member_network(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts], accept: Collection[str]) -> None:
-    """Check that a new member could listen on its addresses and reach the others, before the old one is stopped.
+    """Check that a new member could write, listen, and reach the others, before the old one is stopped.
 
     Args:
         cluster: With only the reachable hosts.
         accept: With ``blocked-peers``, the connections to the other members are not checked.
 
     Raises:
-        Refused: An address or a port is not usable, or a connection is blocked.
+        Refused: A directory, an address or a port is not usable, or a connection is blocked.
     """
-    host_facts = facts[host.name]
-    query = replace(ProbeQuery.for_host(cluster, host, host_facts), measure_fsync=False)
-    probes = run_on_hosts([host], lambda _: probe_host.submit(query)).require_all("checking the host's addresses")
-    findings = port_and_address_findings(host, host_facts, probes[host.name])
-    errors = [finding for finding in findings if finding.level == "error"]
+    probes, probe_errors = probe_hosts_of_members(cluster, {host.name: facts[host.name]})
+    raise_if_errors(list(probe_errors.values()), "checking the host's addresses")
+    errors = member_host_errors(cluster, facts, probes)
     raise_if_errors([Refused(error.text, host=host.name, remedy=error.remedy) for error in errors])
-    if Override.BLOCKED_PEERS not in accept:
-        statuses = get_member_statuses(cluster, facts)
-        serving_names = {name for name, status in statuses.items() if status.leader_id != "0"}
-        peers = cluster.with_only_hosts({host.name, *serving_names})
-        raise_if_errors(blocked_peer_errors(peers, facts, host.name, serving_names))
+    # A member whose files are gone may end during the first attempt, and then only seems to refuse its peers.
+    if Override.BLOCKED_PEERS not in accept and _connection_errors(cluster, host, facts):
+        raise_if_errors(_connection_errors(cluster, host, facts))
+
+
+def _connection_errors(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]) -> list[Refused]:
+    statuses = get_member_statuses(cluster, facts)
+    serving_names = {name for name, status in statuses.items() if status.leader_id != "0"}
+    peers = cluster.with_only_hosts({host.name, *serving_names})
+    source_errors = source_address_findings(peers, host, facts[host.name])
+    return [
+        *blocked_peer_errors(peers, facts, host.name, serving_names),
+        *(Refused(error.text, host=host.name, remedy=error.remedy) for error in source_errors),
+    ]
 
 
 def _describe_service(join: MemberJoin) -> str:

@@ -98,7 +98,7 @@ EVENT_DESCRIPTIONS: Mapping[EventName, tuple[str, str]] = {
         "errors (none), diagnosis, advice (state of the cluster), promises",
     ),
     "cluster.unhealthy": (
-        "a check found errors, or could not run",
+        "a check found an error, or a promise that is broken or unknown; or it could not run",
         f"errors, diagnosis, advice (state of the cluster, and the next steps), promises{_OR_WHY}",
     ),
 }

@@ -7,6 +7,8 @@ from typing import Literal
 
 from pydantic import BaseModel
 
+from tasks.output.promises import PromiseName, PromiseState
+
 #: The subject of a part. A run that changes one publishes that part again when it ends.
 LineSubject = Literal["members", "backups"]
 
@@ -21,10 +23,12 @@ class LinePart(BaseModel, frozen=True, defer_build=True):
     observed: datetime
     """When it began to read this."""
     state: str
-    """In a few words; for backups, empty unless they are degraded."""
+    """In a few words."""
     attention: str
     """What needs attention, and what to do, in Markdown; may be empty."""
     cells: dict[str, str]
     """Further texts, by heading."""
     headline: str = ""
     """Of the diagnosis, unless the cluster is healthy."""
+    promises: tuple[tuple[PromiseName, PromiseState], ...] = ()
+    """How the run has judged them; both parts have a say in "can be restored"."""

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import (
     Encoding,
     NoEncryption,
     PrivateFormat,
+    load_pem_public_key,
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -112,6 +113,14 @@ def is_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certi
             continue
         return True
     return False
+
+
+def has_public_key(certificate: x509.Certificate, public_key_pem: bytes) -> bool:
+    """Whether the certificate is for this key. One that can't be read is not known to be another."""
+    try:
+        return load_pem_public_key(public_key_pem) == certificate.public_key()
+    except (ValueError, UnsupportedAlgorithm):
+        return True
 
 
 def ca_certificate_error(certificate: x509.Certificate) -> str | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
@@ -124,6 +124,23 @@ def plan_certificates(
         *_ca_key_notes(cluster, facts, has_ca_key=has_ca_key, adopt=bool(ca.pem_to_import)),
     )
     return PkiPlan(AuthorityChange(create, ca.pem_to_import), tuple(steps), notes)
+
+
+def plan_certificate_repairs(cluster: Cluster, host: Host, facts: HostFacts, now: datetime) -> list[Step | Refused]:
+    """Return what is wrong with the certificates of one host by its own CA: the conflicts, or else the repair."""
+    ca = decide_cluster_ca(cluster.with_only_hosts([host.name]), {host.name: facts}, None)
+    if ca.conflicts:
+        return list(ca.conflicts)
+    if not ca.trusted:  # the others can't be judged
+        return [Step(host.name, "pki", f"write {host_cert_path(host, 'ca')}", why=REASON_CERT_MISSING)]
+    results = decide_host_cert_renewals(host, cluster, facts, ca.trusted, now)
+    if conflicts := [result for result in results if isinstance(result, Refused)]:
+        return list(conflicts)
+    decisions, _ = _drop_missing_external_certs(
+        [result for result in results if isinstance(result, CertificateDecision)]
+    )
+    step = _plan_host_certificates(host, cluster, facts, ca, decisions)
+    return [replace(step, why=step.why or "; ".join(step.changes))] if step else []
 
 
 def _drop_missing_external_certs(

@@ -38,6 +38,7 @@ from tasks.pki.certificates import (
     certificate_usages,
     describe_certificate,
     format_utc_minute,
+    has_public_key,
     host_cert_specs,
     is_expiring_soon,
     is_issued_by,
@@ -327,6 +328,8 @@ def _decide_own_cert_renewal(
     expiry, sans = certificate.not_valid_after_utc, certificate_sans(certificate)
     if not key.size:
         reason = "the private key is empty" if key.present else "the private key is missing"
+    elif key.public_key and not has_public_key(certificate, key.public_key):
+        reason = f"{leaf.name}.key is not the key of {leaf.name}.crt"
     elif expiry <= now:
         reason = f"expired on {format_utc_minute(expiry)}"
     elif certificate.not_valid_before_utc > now + CERT_BACKDATE:

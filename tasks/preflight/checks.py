@@ -65,6 +65,17 @@ def preflight_findings(
     yield from connectivity_findings(cluster, connections)
 
 
+def member_host_errors(
+    cluster: Cluster, facts: Mapping[str, HostFacts], probes: Mapping[str, HostProbe]
+) -> list[Finding]:
+    """The errors that matter for a host that has a member: with them, it would not start again, or on other data."""
+    findings = list[Finding]()
+    for host in cluster.with_only_hosts(probes).hosts:
+        findings += port_and_address_findings(host, facts[host.name], probes[host.name])
+        findings += _path_findings(host, probes[host.name])
+    return [finding for finding in findings if finding.level == "error"]
+
+
 def _is_peer_port_blocked(host: Host, connections: Mapping[str, Sequence[ConnectionResult]]) -> bool:
     return any(
         (attempt.target.host, attempt.target.kind) == (host.name, "peer") and attempt.outcome in ("timeout", "no-route")

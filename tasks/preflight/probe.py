@@ -33,6 +33,7 @@ class ProbeQuery:
     names: tuple[str, ...]  # names to resolve
     measure_fsync: bool  # whether to measure the disk: only if no etcd is running and there is no data
     big_endian: bool  # byte order of the host's CPU
+    exposed_addresses: tuple[str, ...] = ()  # those that other machines connect to, for which the firewall is read
 
     @classmethod
     def for_host(cls, cluster: Cluster, host: Host, facts: HostFacts) -> ProbeQuery:
@@ -49,6 +50,7 @@ class ProbeQuery:
             tuple(sorted(names)),
             measure_fsync=not facts.service.running and facts.data_dir.kind != "etcd",
             big_endian=facts.machine == "s390x",
+            exposed_addresses=tuple(dict.fromkeys(port.address for port in list_exposed_ports(host))),
         )
 
     @property
@@ -56,15 +58,12 @@ class ProbeQuery:
         """Ports that etcd listens on."""
         return (self.host.client_port, self.host.peer_port, self.host.metrics_port)
 
-    @property
-    def exposed_addresses(self) -> tuple[str, ...]:
-        """The host's addresses or names that other machines connect to."""
-        return tuple(dict.fromkeys(port.address for port in list_exposed_ports(self.host)))
-
 
 def dirs_to_be_written(host: Host) -> tuple[str, ...]:
     """The directories to which files are written."""
     paths = host.paths
+    if not get_host_kind(host).permits_setup_changes:
+        return tuple(dict.fromkeys((paths.install_dir, paths.data_dir, paths.record_dir)))
     files = filter(None, (paths.env_file, paths.etcdctl_wrapper, get_host_kind(host).unit_file))
     dirs = (paths.install_dir, paths.pki_dir, paths.data_dir, paths.record_dir)
     return tuple(dict.fromkeys((*dirs, *(file.rpartition("/")[0] or "/" for file in files))))

@@ -16,13 +16,13 @@ from tasks.output.findings import findings_table, format_remedies
 from tasks.output.progress import emit, emit_blocks, report_phase
 from tasks.output.units import plural
 from tasks.overrides import Override
-from tasks.parallel import run_on_hosts
+from tasks.parallel import ErrorsByHost, run_on_hosts
 from tasks.plans.model import Plan
 from tasks.preflight.checks import apply_waivers, preflight_errors, preflight_findings, waived_check_notes
 from tasks.preflight.connectivity import ConnectionResult, MemberPort, list_member_ports, probe_connections
 from tasks.preflight.network import connectivity_findings
 from tasks.preflight.probe import HostProbe, ProbeQuery, run_host_probe
-from tasks.run import task
+from tasks.run import Pending, task
 from tasks.ssh.errors import is_transient_host_error
 from tasks.ssh.shell import open_shell
 
@@ -52,7 +52,7 @@ def run_preflight_checks(
         probes, probe_errors = run_on_hosts(
             map(cluster.host, facts), lambda host: probe_host.submit(queries[host.name])
         )
-        connections = _probe_all_connections(cluster, facts)
+        connections = probe_all_connections(cluster, facts)
     findings = apply_waivers(preflight_findings(cluster, facts, probes, connections, {**errors, **probe_errors}), waive)
     blocks = (
         findings_table(findings, all_hosts=[host.name for host in cluster.hosts]),
@@ -60,6 +60,19 @@ def run_preflight_checks(
     )
     publish_blocks("preflight", cluster.name, blocks, f"Preflight of {cluster.name}")
     return findings
+
+
+def probe_hosts_of_members(
+    cluster: Cluster, facts: Mapping[str, HostFacts]
+) -> tuple[dict[str, HostProbe], ErrorsByHost]:
+    """Probe addresses, ports and directories of the hosts that have facts; return results and errors by name."""
+
+    def submit(host: Host) -> Pending[HostProbe]:
+        query = ProbeQuery.for_host(cluster, host, facts[host.name])
+        return probe_host.submit(replace(query, measure_fsync=False, names=(), exposed_addresses=()))
+
+    probes, errors = run_on_hosts(cluster.with_only_hosts(facts).hosts, submit)
+    return probes, errors
 
 
 def log_preflight_findings(cluster: Cluster, findings: tuple[Finding, ...]) -> None:
@@ -93,7 +106,7 @@ def blocked_peer_findings(
     Args:
         serving_names: See :func:`~tasks.preflight.network.connectivity_findings`; as in the following functions.
     """
-    findings = connectivity_findings(cluster, _probe_all_connections(cluster, facts), serving_names)
+    findings = connectivity_findings(cluster, probe_all_connections(cluster, facts), serving_names)
     return [finding for finding in findings if finding.level == "error" and finding.check == "connectivity"]
 
 
@@ -105,7 +118,7 @@ def blocked_peer_errors(
     Args:
         member: Consider only its connections; empty for those between all members.
     """
-    return blocked_connection_errors(cluster, _probe_all_connections(cluster, facts), member, serving_names)
+    return blocked_connection_errors(cluster, probe_all_connections(cluster, facts), member, serving_names)
 
 
 def blocked_connection_errors(
@@ -137,7 +150,7 @@ def blocked_connection_errors(
     ]
 
 
-def _probe_all_connections(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, tuple[ConnectionResult, ...]]:
+def probe_all_connections(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, tuple[ConnectionResult, ...]]:
     """Let every host connect to all others, in parallel. If a host fails to try, it has no results."""
     ports = list_member_ports(cluster, facts)
     targets = {name: tuple(target for target in ports if target.host != name) for name in facts}

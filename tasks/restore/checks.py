@@ -36,7 +36,6 @@ from tasks.shared_steps.host_checks import disk_space_errors, host_ownership_err
 from tasks.snapshots.catalog.find import check_snapshot_listed
 from tasks.snapshots.catalog.recovery_target import parse_recovery_target
 from tasks.snapshots.catalog.repository import open_cluster_stores, read_repository
-from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.format.signing import load_trusted_public_keys
 from tasks.timelines import rules
 
@@ -196,18 +195,19 @@ def _restore_host_errors(cluster: Cluster, state: ClusterState, required_disk_by
     return errors
 
 
-def predict_restore_errors(state: ClusterState, manifest: Manifest) -> list[EtcdFlowsError]:
+def predict_restore_errors(state: ClusterState, name: str, etcd_version: str, db_bytes: int) -> list[EtcdFlowsError]:
     """Return why a restore of a backup would be refused, as far as the facts and its manifest show that. Pure.
 
     Args:
         state: Of a cluster whose hosts all respond.
+        name: Of the backup; ``etcd_version`` and ``db_bytes`` are as in its manifest.
     """
-    release = release_for_snapshot(state.cluster.release, manifest.etcd_version)
+    release = release_for_snapshot(state.cluster.release, etcd_version)
     cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
     return [
         *user_change_errors(cluster, state.facts),
-        *_version_errors(cluster, manifest.id, manifest.etcd_version, "", accept=()),
-        *_restore_host_errors(cluster, state, required_bytes_to_restore(manifest.db_bytes)),
+        *_version_errors(cluster, name, etcd_version, "", accept=()),
+        *_restore_host_errors(cluster, state, required_bytes_to_restore(db_bytes)),
     ]
 
 

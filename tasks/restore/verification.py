@@ -156,7 +156,7 @@ class RestoredMemberStatus:
         return self.status.name
 
 
-def query_restored_member(shell: Shell, seconds: float, revision: int) -> RestoredMemberStatus:
+def query_restored_member(shell: Shell, seconds: float, revision: int, timeline: Timeline) -> RestoredMemberStatus:
     """Read and write through the member's own endpoint, then count its keys at a revision.
 
     Args:
@@ -170,13 +170,16 @@ def query_restored_member(shell: Shell, seconds: float, revision: int) -> Restor
     except HistoryCompacted:
         emit("info", f"its keys were not counted: clients have compacted revision {revision}", host=shell.host.name)
         keys = None
-    return RestoredMemberStatus(view.status, keys, view.alarms, tuple(sorted(entry.name for entry in view.members)))
+    # Another tool's member may call itself differently than the cluster file does.
+    name_by_url = {url: name for name, url in timeline.members}
+    names = [entry.name and name_by_url.get(",".join(entry.peer_urls), entry.name) for entry in view.members]
+    return RestoredMemberStatus(view.status, keys, view.alarms, tuple(sorted(names)))
 
 
 @task("verify-member", "verify {host.name}", is_transient_host_error)
-def _query_member(host: Host, seconds: float, revision: int) -> RestoredMemberStatus:
+def _query_member(host: Host, seconds: float, revision: int, timeline: Timeline) -> RestoredMemberStatus:
     with open_shell(host) as shell:
-        return query_restored_member(shell, seconds, revision)
+        return query_restored_member(shell, seconds, revision, timeline)
 
 
 def verify_restored_cluster(
@@ -188,7 +191,7 @@ def verify_restored_cluster(
         HealthCheckFailed: The members are not one cluster with the restored data.
     """
     seconds = readiness_timeout(context.cluster)
-    responses = run_on_hosts(hosts, lambda host: _query_member.submit(host, seconds, expected.base_revision))
+    responses = run_on_hosts(hosts, lambda host: _query_member.submit(host, seconds, expected.base_revision, timeline))
     statuses = list(responses.require_all("verifying the members").values())
     check_restored_cluster(timeline, expected, statuses, get_full_hashes(hosts))
 

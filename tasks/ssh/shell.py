@@ -330,11 +330,12 @@ def script_not_started_error(host: Host, code: int, stderr: str, *, sudo: bool, 
     text = stderr.lower()
     detail = " | ".join(line for line in stderr.splitlines() if line.strip())[-500:] or "no message"
     refusal = next((refusal for refusal in _SUDO_REFUSALS if sudo and re.search(refusal.pattern, text)), None)
+    lacks_head = code == EXIT_SCRIPT_INCOMPLETE and re.search(r"head: .*not found", text) is not None
     error_type: type[HostError] = AccessDenied
     if refusal:
         message = f"{refusal.message.format(user=user)} ({detail})"
         remedy = refusal.remedy.format(user=user)
-    elif code in (EXIT_SCRIPT_INCOMPLETE, -1, 255):
+    elif code in (EXIT_SCRIPT_INCOMPLETE, -1, 255) and not lacks_head:
         error_type, message = TransientHostError, "the script arrived incomplete"
         remedy = "run again; if it happens again see sshd's log on the host"
     elif sudo and "sudo" in text:

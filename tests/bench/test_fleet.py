@@ -31,6 +31,7 @@ from flows.runtime.cluster_flow import get_direct_flow
 from flows.runtime.prefect.overview import build_line_artifact
 from flows.snapshot_backup import snapshot_backup
 from tasks.output.overview_line import LinePart, LineSubject
+from tasks.output.promises import PROMISE_NAMES
 from tasks.pki.client import get_operator_client_files
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
@@ -168,13 +169,26 @@ def measure_idle_minute(site: Fleet) -> None:
 def fill_overview_page(site: Fleet) -> None:
     """Give each cluster its line on the overview page, as the checks of the last hour would have."""
     for name, subject in itertools.product(NAMES, get_args(LineSubject)):
-        state = "healthy" if subject == "members" else ""
         observed_at = datetime.now(UTC)
         part = LinePart(
-            cluster=name, subject=subject, run="", observed=observed_at, state=state, attention="", cells={}
+            cluster=name,
+            subject=subject,
+            run="",
+            observed=observed_at,
+            state="healthy",
+            attention="",
+            cells={},
+            promises=tuple((promise, "kept") for promise in PROMISE_NAMES),
         )
         artifact = build_line_artifact(part)
         query_api(site, "/artifacts/", key=artifact.key, type=artifact.type, data=artifact.data)
+
+
+def is_serving_and_backed_up(status: dict[str, Any]) -> bool:
+    """The files of this fleet list no signing keys, so its clusters are never called healthy."""
+    return all(
+        promise["state"] == "kept" for promise in status["promises"] if promise["name"] in ("serves", "is backed up")
+    )
 
 
 def print_run_statistics(runs: Sequence[Run], broken: dict[str, str], flows: dict[str, str]) -> None:
@@ -226,11 +240,11 @@ def test_a_fleet_runs_by_schedule(site: Fleet, etcd_release_dir: Path) -> None:
 
     seconds, output = site.run("status", "--json", code=1)
     assert {
-        status["cluster"] for status in json.loads(output)["clusters"] if status["state"] != "healthy"
+        status["cluster"] for status in json.loads(output)["clusters"] if not is_serving_and_backed_up(status)
     } == broken.keys()
     print(f"status: {seconds:.0f} s")
     lines = query_api(site, "/artifacts/clusters/latest")["data"].split("\n\n")[0].splitlines()[2:]
-    assert lines[0].split()[1] in broken
+    assert all("✗" in line or "?" in line for line in lines if line.split()[1] in broken)
     assert len(lines) == CLUSTERS
 
     for name in workers:

@@ -106,11 +106,6 @@ def test_a_damaged_leader_is_rebuilt_although_etcd_blames_a_follower(etcd_releas
             point = "done/" + last_step.format(leader=leader, follower=follower)
             members.run("replace-member", leader, "--confirm", "demo", program=(*KILLED_CLI, point), code=-9)
             report = members.run("check-cluster", code=1)
-        if last_step.endswith("stop"):  # only a member that runs can be compared
-            assert report["diagnosis"] == "member-stopped"
-            (failure,) = members.run("bootstrap-cluster", code=1)["errors"]
-            assert "the cluster refuses writes (alarm CORRUPT)" in failure["message"]
-            report = members.run("check-cluster", code=1)
         _, flow, _, member, *options = shlex.split(report["command"])
         assert member == leader
         members.run(flow, member, *options)
@@ -170,3 +165,26 @@ def test_the_alarm_is_only_cleared_if_the_members_agree_again(etcd_release_dir: 
         members.etcdctl(NAMES[0], "alarm disarm")
         assert_repaired(members)
         assert members.run("check-cluster")["diagnosis"] == "healthy"
+
+
+def run_advised_etcdctl_commands(members: LoopbackCluster) -> list[str]:
+    """Run the steps of check-cluster, all of which are commands of etcdctl; return the first word of each."""
+    steps = members.run("check-cluster", code=1)["steps"]
+    requests = [(step["command"] or step["text"]).partition(" -- ")[2] for step in steps]
+    for request in requests:
+        members.etcdctl(NAMES[0], request)
+    return [request.split()[0] for request in requests]
+
+
+@pytest.mark.extended  # like the alarm that is only cleared
+def test_an_alarm_about_a_compaction_without_a_majority_does_not_return(etcd_release_dir: Path) -> None:
+    with run_cluster(etcd_release_dir, _COMPACTION_CHECK) as members:
+        members.etcdctl(NAMES[0], "put precious next-value")
+        revision = json.loads(members.etcdctl(NAMES[0], "put other x -w json"))["header"]["revision"]
+        members.etcdctl(NAMES[0], "put other y")
+        overwrite_value(members, NAMES[1], new=b"else-value")
+        overwrite_value(members, NAMES[2])
+        members.etcdctl(NAMES[0], f"compact --physical {revision}")
+        wait_for_alarm(members)
+        assert run_advised_etcdctl_commands(members) == ["alarm", "compact"]
+        assert_repaired(members, "next-value")

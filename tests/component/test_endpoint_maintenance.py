@@ -114,7 +114,7 @@ def test_the_advice_for_a_full_database_lets_clients_write_again(cluster: Endpoi
 def test_a_member_that_runs_as_a_cluster_of_its_own_is_not_healthy(cluster: EndpointsCluster) -> None:
     etcd = cluster.etcd
     cluster.run("snapshot-backup")
-    assert cluster.run("status")["clusters"][0]["state"] == "healthy"
+    assert cluster.run("status", code=1)["clusters"][0]["diagnosis"] == "healthy"  # its certificates last a day
     etcd.stop()
     shutil.rmtree(etcd.root / "cp-3")
     etcd.commands[2] = [*etcd.commands[2], f"--initial-cluster=cp-3={etcd.peers[2]}"]

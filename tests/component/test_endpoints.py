@@ -116,8 +116,9 @@ def test_all_commands_that_need_no_ssh_work_with_endpoints(reader: EndpointsRead
     assert len(reader.run("prune-snapshots", "--plan")["stores"][0]["snapshots"]) == 3
     reader.run("snapshots browse", "latest")
     reader.run("doctor")
-    (status,) = reader.run("status")["clusters"]
-    assert (status["state"], status["responding"], status["version"]) == ("healthy", 3, reader.cluster.version)
+    (status,) = reader.run("status", code=1)["clusters"]
+    assert (status["state"], status["responding"], status["version"]) == ("degraded", 3, reader.cluster.version)
+    assert [promise["state"] for promise in status["promises"]] == [promise["state"] for promise in report["promises"]]
     assert status["lost_seconds"] <= status["backup_seconds"]
     assert status["drill_seconds_ago"] > 0
     assert len(reader.readme.run_commands("etcd-flows etcdctl kube-prod.yaml -- member list").splitlines()) == 3

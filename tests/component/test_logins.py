@@ -128,7 +128,7 @@ def test_the_other_commands_work_with_a_ca_alone_and_the_password_in_etcdctl_use
     shell.init()
     shell.run("snapshot-backup")
     assert shell.run("maintain-cluster", "--all")["applied"]
-    assert shell.run("status")["clusters"][0]["state"] == "healthy"
+    assert shell.run("status", code=1)["clusters"][0]["diagnosis"] == "healthy"  # its certificates last a day
     shell.run("doctor")
     assert shell.run_text("etcdctl", "prod-a", "--", "user", "list").stdout == "root\n"
     with (shell.directory / "prod-a.yaml").open("a") as file:

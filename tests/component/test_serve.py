@@ -26,6 +26,7 @@ from deployments.cli.commands import demo
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices
+from tasks.pki.certificates import private_key_to_pem
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.cli.outputs import assert_matches_schema
@@ -36,6 +37,7 @@ from tests.support.prefect.database import copy_database
 from tests.support.prefect.names import find_deployment_names
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 from tests.support.processes import process_tree
+from tests.support.snapshots.store_builder import KEY, TRUSTED
 
 pytestmark = [pytest.mark.component, pytest.mark.slow]
 
@@ -172,6 +174,9 @@ class ServeSite:
         ]
 
     def write_cluster(self, name: str, mirror: Path, schedule: str) -> None:
+        signing_key = self.directory / "signing.key"
+        signing_key.touch(mode=0o600)
+        signing_key.write_bytes(private_key_to_pem(KEY.private, None))
         client, peer, metrics = free_ports(3)
         host = {"name": "etcd-01", "address": "127.0.0.1", "prefix": str(self.directory / "hosts" / name)}
         host |= {"client_port": client, "peer_port": peer, "metrics_port": metrics}  # type: ignore[dict-item]
@@ -184,6 +189,7 @@ class ServeSite:
             "snapshots": {
                 "encryption": {"recipients": [self.secrets.recipient], "identity": "env:AGE_IDENTITY"},
                 "schedule": schedule,
+                "signing": {"private_key": f"file:{signing_key}", "trusted_keys": [TRUSTED]},
                 "stores": [{"name": "local", "directory": str(self.directory / "backups")}],
             },
         }

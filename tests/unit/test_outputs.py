@@ -16,9 +16,9 @@ from flows.reports.checks import CheckReport, PreflightReport
 from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from tasks.advice.model import Advice
-from tasks.checks.promises import Promise
 from tasks.findings import Finding
 from tasks.monitoring.verification import ScrapeTarget
+from tasks.output.promises import Promise
 from tasks.output.report import Report
 from tasks.plans.model import Plan
 from tests.support.cli.outputs import assert_matches_schema

@@ -61,7 +61,8 @@ from tests.support.robustness.simulation import HOSTS, Simulation
 SABOTAGES: dict[Rule, dict[str, partial[None]]] = {
     Rule.ADVICE_ENDS: {
         "the advice goes in circles": partial(follow_advice, needed_commands=6),
-        "a command is advised that keeps failing": partial(follow_advice, exit_code=1),
+        "a command is advised again after it has failed": partial(follow_advice, exit_code=1, reason_count=1),
+        "it is advised again after it has succeeded": partial(follow_advice, reason_count=1),
     },
     Rule.NO_REFUSAL: {
         "the advised command is refused": partial(follow_advice, exit_code=3),

@@ -1,4 +1,4 @@
-"""``etcd-flows status``: all clusters at a glance. Needs no SSH: members are queried on their client ports."""
+"""``etcd-flows status``: the verdict of check-cluster for all clusters, at a glance."""
 
 from __future__ import annotations
 
@@ -6,32 +6,34 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
-from datetime import datetime
-from functools import partial
 from pathlib import Path
 
 import click
 
 from deployments.cli.cluster_files import discover_cluster_files, use_cluster_file
-from deployments.cli.command_builder import CommandWithProgress, json_option
+from deployments.cli.command_builder import CommandWithExamples, json_option
 from deployments.cli.output import print_report
-from tasks.advice.evidence import Evidence
-from tasks.checks.member_health import member_health_findings, select_health_errors
-from tasks.checks.summary import ClusterHealth, ClusterOverview
-from tasks.config.cluster import Cluster, MemberEndpoint
+from flows.check_cluster import judge_cluster
+from tasks.checks.inspection import inspect_health
+from tasks.checks.summary import find_backup_figures, read_member_figures
+from tasks.checks.survival import MIN_MEMBERS_TO_SURVIVE
+from tasks.checks.verdict import Verdict
+from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.etcd.connect import connect_endpoint, list_member_endpoints
-from tasks.etcd.endpoints import read_endpoint_cert_expiries
-from tasks.etcd.members import ClusterView
+from tasks.etcd.connect import list_member_endpoints
 from tasks.messages import NO_CLUSTER, Command, Message, join_messages
 from tasks.output.blocks import Block, CommandLine, Table, Text, Tone
+from tasks.output.promises import PROMISE_LEGEND, ClusterHealth, Promise, combine_promises, format_promise_signs
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
-from tasks.parallel import in_thread, run_on_hosts
+from tasks.output.units import format_age, format_duration, format_size
+from tasks.run import Run
 from tasks.snapshots.catalog.sidecars import VerificationLevel
 
-#: Seconds between two refreshes with ``--watch``.
-STATUS_REFRESH_SECONDS = 5.0
+#: Seconds between two refreshes with ``--watch``. Each is a check, in which small databases are hashed.
+STATUS_REFRESH_SECONDS = 60.0
+_NO_SSH = "no host could be read over SSH from this machine"
 
 
 class ClusterStatus(ReportPart):
@@ -39,53 +41,95 @@ class ClusterStatus(ReportPart):
 
     cluster: str
     state: ClusterHealth
-    diagnosis: str | None
-    """As in `check-cluster`, from what the client ports show; with SSH, that may find the cause of it."""
-    members: int
-    responding: int
-    version: str | None
-    db_bytes: int | None
-    quota_bytes: int | None
-    backup_seconds: Seconds | None
+    promises: tuple[Promise, ...]
+    """As in `check-cluster`."""
+    diagnosis: str | None = None
+    """As in `check-cluster`."""
+    members: int = 0
+    responding: int = 0
+    version: str | None = None
+    db_bytes: int | None = None
+    quota_bytes: int | None = None
+    backup_seconds: Seconds | None = None
     """Age of the newest backup."""
-    backup_level: VerificationLevel | None
+    backup_level: VerificationLevel | None = None
     """How far that backup was verified."""
-    verified_seconds_ago: Seconds | None
+    verified_seconds_ago: Seconds | None = None
     """Since that backup was last found valid; null unless it was opened or restored."""
-    lost_seconds: Seconds | None
+    lost_seconds: Seconds | None = None
     """Changes that would be lost if all members were lost now."""
-    drill_seconds_ago: Seconds | None
+    drill_seconds_ago: Seconds | None = None
     """Age of the last drill that succeeded."""
-    drill_seconds: Seconds | None
+    drill_seconds: Seconds | None = None
     """Duration of that drill."""
-    certificate_days: float | None
+    certificate_days: float | None = None
     """Days until the first certificate expires."""
     attention: list[str | Message]
     """What needs attention; `check-cluster` says what to do."""
-    overview: RenderOnly[ClusterOverview]
+    argument: RenderOnly[str]
 
     @classmethod
-    def from_overview(cls, overview: ClusterOverview) -> ClusterStatus:
-        """Describe what was read from a cluster."""
+    def from_verdict(cls, verdict: Verdict, argument: str) -> ClusterStatus:
+        """Describe a cluster that was checked; ``argument`` is how commands name it."""
+        inspection, advice, now = verdict.inspection, verdict.advice, time.time()
+        figures = read_member_figures(inspection)
+        latest, drill = find_backup_figures(verdict.backups.stores.catalogs)
+        attention: list[str | Message] = [] if advice.is_healthy else [advice.summary]
+        attention += [doubt.evidence for doubt in verdict.doubts]
+        attention += [finding.summary for finding in verdict.select_news(verdict.findings)]
         return cls(
-            cluster=overview.cluster,
-            state=overview.state,
-            diagnosis=overview.diagnosis,
-            members=overview.members,
-            responding=overview.responding,
-            version=overview.version,
-            db_bytes=overview.db_bytes,
-            quota_bytes=overview.quota_bytes,
-            backup_seconds=overview.backup_seconds,
-            backup_level=overview.backup_level,
-            verified_seconds_ago=overview.verified_seconds_ago,
-            lost_seconds=overview.lost_seconds,
-            drill_seconds_ago=overview.drill_seconds_ago,
-            drill_seconds=overview.drill_seconds,
-            certificate_days=overview.certificate_days,
-            attention=overview.attention,
-            overview=overview,
+            cluster=inspection.cluster.name,
+            state=verdict.health,
+            promises=verdict.promises,
+            diagnosis=advice.diagnosis,
+            members=len(inspection.cluster.members),
+            responding=len(inspection.views),
+            version=figures.version,
+            db_bytes=figures.db_bytes,
+            quota_bytes=figures.quota_bytes,
+            backup_seconds=now - latest.taken_at.timestamp() if latest else None,
+            backup_level=latest.level if latest else None,
+            verified_seconds_ago=now - latest.verified_at
+            if latest and latest.verified and latest.verified_at
+            else None,
+            lost_seconds=now - latest.as_of if latest else None,
+            drill_seconds_ago=now - drill.ended_at.timestamp() if drill else None,
+            drill_seconds=drill.seconds if drill else None,
+            certificate_days=figures.certificate_days,
+            attention=list(dict.fromkeys(attention)),
+            argument=argument,
         )
+
+    @classmethod
+    def from_error(cls, error: EtcdFlowsError, argument: str) -> ClusterStatus:
+        """Describe a cluster that could not be checked; ``argument`` is how commands name it."""
+        promises = combine_promises((), error.message)
+        name = Path(argument).stem
+        return cls(cluster=name, state="unknown", promises=promises, attention=[error.message], argument=argument)
+
+    def format_cells(self) -> dict[str, str]:
+        """Return the line of this cluster, by heading."""
+        responding = "" if self.responding == self.members else f", {self.responding}/{self.members}"
+        drill = "never"
+        if self.drill_seconds_ago is not None and self.drill_seconds is not None:
+            drill = f"{format_age(self.drill_seconds_ago)}, {format_duration(self.drill_seconds)}"
+        usage = "-"
+        if self.db_bytes and self.quota_bytes:
+            usage = f"{format_size(self.db_bytes)}, {self.db_bytes / self.quota_bytes:.0%}"
+        backup = "-" if self.backup_seconds is None else f"{format_age(self.backup_seconds)}, {self.backup_level}"
+        if self.verified_seconds_ago is not None:
+            backup += f" {format_age(self.verified_seconds_ago)} ago"
+        return {
+            "cluster": self.cluster,
+            "state": self.state + responding,
+            "promises": format_promise_signs(self.promises),
+            "etcd": self.version or "-",
+            "data, quota": usage,
+            "last backup": backup,
+            "at risk": "-" if self.lost_seconds is None else format_age(self.lost_seconds),
+            "last drill, took": drill,
+            "certificate": "-" if self.certificate_days is None else f"{self.certificate_days:.0f} d",
+        }
 
 
 class StatusReport(Report):
@@ -100,33 +144,34 @@ class StatusReport(Report):
 
     def render(self) -> Iterator[Block]:
         """Yield one row per cluster, then what needs attention."""
-        rows = [status.overview.cells for status in self.clusters]
+        rows = [status.format_cells() for status in self.clusters]
         tones: list[Tone] = ["ok" if status.state == "healthy" else "error" for status in self.clusters]
-        narrow_columns = ("cluster", "state", "last backup", "at risk")
+        narrow_columns = ("cluster", "state", "promises", "last backup", "at risk")
         yield Table.of(rows[0].keys(), [row.values() for row in rows], narrow_columns=narrow_columns, row_tones=tones)
+        yield Text(PROMISE_LEGEND)
         for status in self.clusters:
             if status.attention:
                 yield Text("")
                 yield Text(Message(f"{status.cluster}: ", join_messages("; ", status.attention)), "warning")
-                yield CommandLine(Command("check-cluster", cluster=status.overview.argument), indent=2)
+                yield CommandLine(Command("check-cluster", cluster=status.argument), indent=2)
 
 
-@click.command("status", cls=CommandWithProgress, examples=("", "prod-a prod-b --watch"))
+@click.command("status", cls=CommandWithExamples, examples=("", "prod-a prod-b --watch"))
 @click.argument("cluster_names", nargs=-1, metavar="[CLUSTER]...")
-@click.option("--watch", is_flag=True, help="Refresh every five seconds.")
+@click.option("--watch", is_flag=True, help="Refresh every minute.")
 @json_option
 def run_status(cluster_names: Sequence[str], *, watch: bool, as_json: bool) -> int:
     """Show all clusters at a glance.
 
-    One line for each: health, size, newest backup, what a loss would cost, last drill. Needs no SSH.
+    One line for each: the promises of check-cluster, size, newest backup, what a loss would cost, last drill. Without
+    SSH, it shows what the client ports and the stores tell.
     """
     cluster_names = cluster_names or _list_all_clusters()
     while True:
         with ThreadPoolExecutor(min(32, len(cluster_names))) as pool:
-            overviews = list(pool.map(read_cluster_overview, cluster_names))
+            report = StatusReport(clusters=list(pool.map(read_cluster_status, cluster_names)))
         if watch:
             click.clear()
-        report = StatusReport(clusters=[ClusterStatus.from_overview(overview) for overview in overviews])
         exit_code = print_report(report, as_json=as_json)
         if not watch:
             return exit_code
@@ -140,36 +185,22 @@ def _list_all_clusters() -> list[str]:
     raise InputError("there is no cluster file here", remedy=remedy)
 
 
-def read_cluster_overview(cluster_name: str) -> ClusterOverview:
-    """Query the members and read the stores of a cluster. Never raises: errors are added to ``attention``."""
-    overview = ClusterOverview(Path(cluster_name).stem, cluster_name)
+def read_cluster_status(cluster_name: str) -> ClusterStatus:
+    """Check a cluster. Never raises: an error makes its state unknown."""
     try:
-        with use_cluster_file(cluster_name) as cluster:
-            _add_members_and_backups(cluster, overview)
+        with use_cluster_file(cluster_name) as cluster, closing(Run()) as run, run:
+            run.is_plan_only = True  # so that it writes no marks to the stores
+            return ClusterStatus.from_verdict(_judge_with_or_without_ssh(cluster), cluster_name)
     except EtcdFlowsError as error:
-        overview.attention.append(error.message)
-    return overview
+        return ClusterStatus.from_error(error, cluster_name)
 
 
-def _add_members_and_backups(cluster: Cluster, overview: ClusterOverview) -> None:
-    overview.cluster = cluster.name
-    for read in (partial(_query_members, cluster, overview), partial(overview.add_backups, cluster)):
-        try:
-            read()
-        except EtcdFlowsError as error:
-            overview.attention.append(error.message)
-
-
-def _query_members(cluster: Cluster, overview: ClusterOverview) -> None:
-    views, expiries = dict[str, ClusterView](), list[datetime]()
-
-    def query(endpoint: MemberEndpoint) -> None:
-        with connect_endpoint(endpoint) as client:
-            # Not `view()`: it needs an answer from the leader. The status has the alarms, too.
-            views[endpoint.name] = ClusterView(client.status(), client.list_members(), alarms=())
-        expiries.extend(read_endpoint_cert_expiries(endpoint).values())
-
-    errors = run_on_hosts(list_member_endpoints(cluster), in_thread(query)).errors
-    health_errors = select_health_errors(member_health_findings(cluster, views, errors, quotas={}))
-    evidence = replace(Evidence.from_client_ports(cluster, views, errors), health_errors=health_errors)
-    overview.add_members(evidence, expiries)
+def _judge_with_or_without_ssh(cluster: Cluster) -> Verdict:
+    inspection = inspect_health(cluster)
+    if not cluster.hosts or inspection.facts:
+        return judge_cluster(inspection)
+    without_hosts = replace(cluster, hosts=(), endpoints=list_member_endpoints(cluster))
+    doubts = [Promise("can be restored", "unknown", _NO_SSH)]
+    if len(cluster.hosts) >= MIN_MEMBERS_TO_SURVIVE:
+        doubts.append(Promise("survives a failure", "unknown", _NO_SSH))
+    return replace(judge_cluster(inspect_health(without_hosts)), doubts=doubts)

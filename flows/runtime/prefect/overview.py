@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from typing import get_args
 from uuid import UUID
 
 from prefect.client.orchestration import SyncPrefectClient
@@ -22,11 +23,12 @@ from tasks.output.artifacts import artifact_key
 from tasks.output.blocks import Table
 from tasks.output.markdown import defuse_markdown, format_markdown_table
 from tasks.output.overview_line import LinePart, LineSubject
+from tasks.output.promises import PROMISE_LEGEND, Promise, combine_promises, format_promise_signs
 
 #: Key of the overview page, and prefix of the keys of its lines.
 OVERVIEW_PAGE_KEY, OVERVIEW_ROW_KEY_PREFIX = "clusters", "state-of"
 #: No more columns fit next to Prefect's own; ``etcd-flows status`` has the others.
-_COLUMNS = ("cluster", "state", "checked", "last backup", "last drill")
+_COLUMNS = ("cluster", "state", "promises", "checked", "last backup", "last drill")
 #: Time after which a cluster that no run reports about disappears from the overview page.
 _FORGOTTEN = timedelta(days=7)
 #: Time after which a cluster has missed its hourly check, for example because its file is invalid.
@@ -68,8 +70,8 @@ def update_line(client: SyncPrefectClient, part: LinePart) -> None:
         update_overview_page(client)
 
 
-def _get_diagnosis(part: LinePart) -> tuple[str, str, str]:
-    return part.state, part.headline, part.attention
+def _get_diagnosis(part: LinePart) -> tuple[object, ...]:
+    return part.state, part.headline, part.attention, part.promises
 
 
 def add_missing_lines(client: SyncPrefectClient, clusters: Iterable[str]) -> set[str]:
@@ -119,7 +121,7 @@ def render_overview_page(parts: Iterable[LinePart], now: datetime) -> str:
     problem_clusters = sorted(name for name, line in parts_by_cluster.items() if _needs_attention(line, now))
     other_clusters = sorted(parts_by_cluster.keys() - {*problem_clusters})
     rows = [_build_row(cluster, parts_by_cluster[cluster], now) for cluster in (*problem_clusters, *other_clusters)]
-    sections = [format_markdown_table(Table.of(_COLUMNS, rows))]
+    sections = [format_markdown_table(Table.of(_COLUMNS, rows)), PROMISE_LEGEND]
     for cluster in problem_clusters:
         members_first = sorted(parts_by_cluster[cluster].values(), key=lambda part: part.subject != "members")
         if advice := [part.attention for part in members_first if part.attention]:
@@ -130,36 +132,55 @@ def render_overview_page(parts: Iterable[LinePart], now: datetime) -> str:
 
 
 def _needs_attention(parts: Mapping[str, LinePart], now: datetime) -> bool:
-    members = parts.get("members")
-    if members is None or now - members.observed > _UNCHECKED:
+    if not all(promise.holds for promise in _list_promises(parts, now)):
         return True
     return any(part.headline or part.attention for part in parts.values())
 
 
+def _list_promises(parts: Mapping[str, LinePart], now: datetime) -> tuple[Promise, ...]:
+    """The five promises of a cluster's line. Evidence that is too old no longer counts."""
+    judgements = [
+        Promise(name, "unknown" if _is_outdated(part, now) else state, "")
+        for part in parts.values()
+        for name, state in part.promises
+    ]
+    if sum(bool(part.promises) for part in parts.values()) < len(get_args(LineSubject)):
+        judgements.append(Promise("can be restored", "unknown", ""))  # that needs both the hosts and the stores
+    return combine_promises(judgements)
+
+
+def _is_outdated(part: LinePart, now: datetime) -> bool:
+    return now - part.observed > _UNCHECKED
+
+
 def _build_row(cluster: str, parts: Mapping[str, LinePart], now: datetime) -> list[str]:
     """The cells of a cluster's line in Markdown."""
-    members = parts.get("members")
-    cells = {"cluster": cluster}
+    members, promises = parts.get("members"), _list_promises(parts, now)
+    cells = {"cluster": cluster, "promises": format_promise_signs(promises)}
     for part in parts.values():
         cells |= part.cells
     if members:
         cells["checked"] = f"{members.observed:%b %d %R}"
-    if members and now - members.observed > _UNCHECKED:
+    if members and _is_outdated(members, now):
         cells["checked"] += ", OVERDUE"
     row = {heading: defuse_markdown(cell) for heading, cell in cells.items()}
-    row["state"] = _format_state(members, parts.get("backups")) if members else "not checked yet"
+    row["state"] = _format_state(members, parts.get("backups"), promises) if members else "not checked yet"
     return [row.get(heading, "-") for heading in _COLUMNS]
 
 
-def _format_state(members: LinePart, backups: LinePart | None) -> str:
+def _format_state(members: LinePart, backups: LinePart | None, promises: Iterable[Promise]) -> str:
     """The state, as a link to the run that has observed it, and the headline of its diagnosis."""
-    decisive = backups if backups and backups.state and members.state == "healthy" else members
-    state = defuse_markdown(decisive.state)
+    are_only_backups_degraded = backups and backups.state == "backups degraded" and members.state == "healthy"
+    decisive = backups if backups and are_only_backups_degraded else members
+    health = decisive.state
+    if health == "healthy" and not all(promise.holds for promise in promises):
+        health = "unknown"
+    state = defuse_markdown(health)
     if decisive.run:  # relative, so that it stays in the same UI, also behind a proxy
         state = f"[{state}](../../runs/flow-run/{decisive.run})"
     if members.headline:
         return f"{state}: {defuse_markdown(members.headline)}"
-    if decisive.state == "healthy" and (members.attention or (backups and backups.attention)):
+    if health == "healthy" and (members.attention or (backups and backups.attention)):
         return f"{state}, but see below"
     return state
 

@@ -120,7 +120,7 @@ class HostKind(ABC):
         """
 
     @abstractmethod
-    def report_next_start_script(self) -> str:
+    def report_next_start_script(self, facts: HostFacts) -> str:
         """Return the commands that report what a restart would find, with ``../next_start.sh``; empty if it can't."""
 
     @abstractmethod

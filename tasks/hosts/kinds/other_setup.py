@@ -50,6 +50,8 @@ class OtherSetupHost(HostKind):
             etcd_bin=host.paths.install_dir,
             etcd_port=str(host.client_port),
             etcd_runs=host.existing,
+            etcd_member=host.name,
+            etcd_peer_url=host.peer_url,
             etcd_data_functions=DURABLE_FUNCTIONS + _DATA_FUNCTIONS,
         )
         return values + _DATA_FUNCTIONS + MEMBER_SETTINGS_FUNCTIONS + _FUNCTIONS + self._functions_script()

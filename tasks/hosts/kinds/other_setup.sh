@@ -11,6 +11,7 @@
 #   etcd_given_version   prints what `etcd --version` would at the next start
 #   etcd_given           prints the settings of the next start
 : "${etcd_base?}" "${etcd_state?}" "${etcd_bin?}" "${etcd_port?}" "${etcd_runs?}" "${etcd_data_functions?}"
+: "${etcd_member?}" "${etcd_peer_url?}"
 
 # Replaces the function of privileges.sh. If etcd runs as root, its files are root's, whoever owns their directory; that
 # user can already make etcd write anywhere.
@@ -100,7 +101,7 @@ member_etcdctl() (
   etcd_find
   if [ "$etcd_pid" = 0 ]; then echo "etcd is not running" >&2; return 1; fi
   etcd_ctl=$etcd_bin/etcdctl
-  [ -x "$etcd_ctl" ] || etcd_ctl=$(etcd_program etcdctl) || etcd_ctl=$(command -v etcdctl) || {
+  [ -x "$etcd_ctl" ] && [ -s "$etcd_ctl" ] || etcd_ctl=$(etcd_program etcdctl) || etcd_ctl=$(command -v etcdctl) || {
     echo "there is no etcdctl that only root can change: install one in $etcd_bin" >&2
     return 127
   }
@@ -119,6 +120,8 @@ etcd_join() {
   systemctl reset-failed "$etcd_runs" 2>/dev/null || :  # or the member would count as failed
   etcd_given >"${etcd_state%/*}/join.env"
   grep ^ETCD_ "$etcd_state" >>"${etcd_state%/*}/join.env"
+  # etcd looks for itself in the state file's list of members, which has what the cluster file says.
+  printf 'ETCD_NAME=%s\nETCD_INITIAL_ADVERTISE_PEER_URLS=%s\n' "$etcd_member" "$etcd_peer_url" >>"${etcd_state%/*}/join.env"
   set -- -p User="$(etcd_user)" -p EnvironmentFile="${etcd_state%/*}/join.env"
   etcd_unit_settings Group SupplementaryGroups WorkingDirectory | {
     while IFS= read -r etcd_name; do set -- "$@" -p "$etcd_name"; done

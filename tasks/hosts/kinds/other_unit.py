@@ -6,6 +6,7 @@ files are never changed.
 
 from __future__ import annotations
 
+from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds.other_setup import OtherSetupHost
 from tasks.hosts.kinds.systemd import UNIT_SETTINGS_FUNCTIONS, SystemdHost
 from tasks.ssh.scripts import load_script
@@ -28,7 +29,7 @@ class OtherUnitHost(SystemdHost, OtherSetupHost):
         """Also where its next start would keep the data: the other tool may have changed that."""
         return f"{super().report_service_script()}\nreport_next_data_dir"
 
-    def report_next_start_script(self) -> str:
+    def report_next_start_script(self, facts: HostFacts) -> str:
         """All files of the unit count."""
         return "etcd_find\nreport_unit_start ''\n"
 

@@ -13,6 +13,7 @@ import shlex
 
 from tasks.config.cluster import Cluster, Host
 from tasks.hosts.data_dir_files import START_EMPTY_MARKER
+from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds.base import MEMBER_SETTINGS_FUNCTIONS
 from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER, OwnSetupHost, start_guard_script
 from tasks.hosts.kinds.systemd import UNIT_SETTINGS_FUNCTIONS, SystemdHost
@@ -48,7 +49,7 @@ class OwnUnitHost(SystemdHost, OwnSetupHost):
         """That of the installed program, and whether the unit's user may execute it."""
         return f"report_etcd {shlex.join([program, user])}"
 
-    def report_next_start_script(self) -> str:
+    def report_next_start_script(self, facts: HostFacts) -> str:
         """Our own unit file is left out: it is compared with the cluster file, and may be written without a restart."""
         find_member = 'etcd_pid=$(systemctl show -p MainPID --value -- "$etcd_runs")\n'
         functions = shell_assignments(etcd_runs=self.unit) + MEMBER_SETTINGS_FUNCTIONS + UNIT_SETTINGS_FUNCTIONS

@@ -18,11 +18,13 @@ which the kubelet would run a copy of a manifest can't be held, and is refused: 
 from __future__ import annotations
 
 import posixpath
+import shlex
 
 from tasks.hosts.fact_lines import FactLines
-from tasks.hosts.facts import ServiceFact
+from tasks.hosts.facts import HostFacts, ServiceFact
 from tasks.hosts.kinds.other_setup import OtherSetupHost
 from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure, has_rejected_data
+from tasks.hosts.static_pods import find_pod_by_manifest
 from tasks.ssh.scripts import load_script, shell_assignments
 
 _FUNCTIONS = load_script(__file__, "static_pod.sh")
@@ -45,9 +47,12 @@ class StaticPodHost(OtherSetupHost):
         """The state of the pod, and the manifests of etcd and Kubernetes."""
         return f"{REPORT_FUNCTIONS}report_pod\nreport_manifests"
 
-    def report_next_start_script(self) -> str:
+    def report_next_start_script(self, facts: HostFacts) -> str:
         """The kubelet restarts a pod whose manifest has changed, so the next start has the same settings."""
-        return 'etcd_find\n[ "$etcd_pid" = 0 ] || report_needed_files "$etcd_used" "$(print_running_program)"\n'
+        pod = find_pod_by_manifest(facts.static_pods, self.host.existing)
+        mounts = [(path, host_path) for path, host_path in (pod.mounts.items() if pod else ()) if host_path]
+        paths = [posixpath.normpath(path) for mount in mounts for path in mount]
+        return f"etcd_find\nreport_pod_start {shlex.join(paths)}\n"
 
     def parse_service(self, lines: FactLines) -> ServiceFact:
         """Parse the state of the pod. It counts as enabled while its manifest is in place."""

@@ -17,7 +17,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import InputError
 from tasks.hosts.data_dir_files import START_EMPTY_MARKER
 from tasks.hosts.fact_lines import FactLines
-from tasks.hosts.facts import ServiceFact
+from tasks.hosts.facts import HostFacts, ServiceFact
 from tasks.hosts.kinds.base import DirectorySpec
 from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER, OwnSetupHost, start_guard_script
 from tasks.hosts.service_logs import REPORT_FUNCTIONS, explain_service_failure, has_rejected_data
@@ -87,7 +87,7 @@ up() {{ ctl pid >/dev/null 2>&1; }}
         arguments = shlex.join([self._config_path, self._log_dir, *supervisorctl_command(self.host)])
         return f"{REPORT_FUNCTIONS}{_REPORT_PROGRAM_FUNCTIONS}report_supervisor etcd {arguments}"
 
-    def report_next_start_script(self) -> str:
+    def report_next_start_script(self, facts: HostFacts) -> str:
         """Nothing: all its files are ours, and are compared with the cluster file."""
         return ""
 

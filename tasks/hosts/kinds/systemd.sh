@@ -54,6 +54,9 @@ report_systemd() {
     half_seconds=$((half_seconds + 1))
     read_unit "$1" || return 0
   done
+  # systemd remembers that property, and does not notice a link that was deleted by hand (seen with 252).
+  case $states in *UnitFileState=enabled*) systemctl -q is-enabled -- "$1" 2>/dev/null || states="$states
+UnitFileState=disabled" ;; esac
   blob service_systemd "$states"
   [ "${pid:-0}" = 0 ] || report_process "$pid"
   # shellcheck disable=SC2046 # paths, separated by spaces; systemd may not have read a drop-in yet

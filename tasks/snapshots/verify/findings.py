@@ -1,4 +1,4 @@
-"""What the stores show about whether their backups can be restored; the same for check-cluster and ``status``."""
+"""What the stores show about whether their backups can be restored."""
 
 from __future__ import annotations
 
@@ -26,9 +26,6 @@ RESTORE_CHECK = "restore"
 def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
     """Yield what is known against the backups, and whether anyone can decrypt them. Reads nothing from a store."""
     backup_command = Command("snapshot-backup", cluster=cluster)
-    if store_names := _find_stores_without_newest_backup(catalogs):
-        text = f"the newest backup is not in {', '.join(store_names)}"
-        yield Finding("warning", RESTORE_CHECK, text, None, backup_command)
     for record in list_unverified_records(catalogs):
         yield Finding("warning", RESTORE_CHECK, record.text, None, record.remedy(cluster))
     drills = list_recorded_drills(catalogs)
@@ -47,15 +44,6 @@ def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Ite
     yield from damage_findings(cluster, catalogs)
     yield from _ignored_manifest_findings(cluster, catalogs)
     yield from _overdue_findings(cluster, catalogs, datetime.now(UTC))
-
-
-def _find_stores_without_newest_backup(catalogs: Sequence[Catalog]) -> list[str]:
-    """Return the names of the stores that have no valid copy of the newest regular backup."""
-    backup_ids_by_store = {
-        catalog.store: {entry.id for entry in catalog.entries if entry.is_regular_backup} for catalog in catalogs
-    }
-    newest_id = max((backup_id for ids in backup_ids_by_store.values() for backup_id in ids), default=None)
-    return [store for store, ids in backup_ids_by_store.items() if newest_id and newest_id not in ids]
 
 
 def decryption_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:

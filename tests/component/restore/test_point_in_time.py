@@ -212,7 +212,7 @@ def test_an_interrupted_catch_up_does_not_make_the_backup_look_newer(continuousl
     assert before_snapshot <= plan_data_time(members, "latest") < snapshot_time_limit
     assert before_snapshot <= plan_data_time(members, f"at {in_outage}") < snapshot_time_limit
     seconds_since_snapshot = time.time() - after_snapshot.timestamp()
-    (overview,) = members.run("status")["clusters"]
+    (overview,) = members.run("status", code=1)["clusters"]  # its signing key is not listed
     assert overview["lost_seconds"] > seconds_since_snapshot
     with open_repository(members.cluster) as repository:
         assert all(end < after_snapshot.timestamp() for _, end in find_recovery_windows(repository.catalogs[0]))

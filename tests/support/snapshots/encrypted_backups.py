@@ -103,7 +103,7 @@ class BackupMachine:
         return assert_matches_schema("verify-snapshots", self.run("verify-snapshots", *words, "--json").stdout)
 
     def list_warnings(self) -> list[Finding]:
-        """Return what keeps check-cluster and ``status`` from calling the stored backups healthy."""
+        """Return what keeps check-cluster from saying that the stored backups can be restored."""
         cluster = self.cluster
         with open_repository(cluster) as repository:
             findings = stored_backup_findings(cluster, repository.catalogs)

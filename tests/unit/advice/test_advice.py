@@ -339,7 +339,7 @@ def test_a_joining_member_leaves_another_new_machine_alone() -> None:
 
 def test_a_new_cluster_that_does_not_start_has_lost_no_quorum() -> None:
     state = make_cluster_state("never started", "never started", "never started")
-    state_with_drift = replace(state, hosts_with_drift=frozenset(state.facts))
+    state_with_drift = replace(state, drift=dict.fromkeys(state.facts, ()))
     for advice, step_kinds in ((advise(state), ["fix", "run"]), (advise(state_with_drift), ["run"])):
         assert (list_step_kinds(advice), str(advice.command)) == (step_kinds, f"etcd-flows {BOOTSTRAP}")
         assert str(advice.headline).startswith("The cluster was created, but etcd has never served")

@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 
 from tasks.advice.diagnoses import DIAGNOSES, diagnose
-from tasks.advice.evidence import DataDifference, Evidence, Membership, NewestBackup
+from tasks.advice.evidence import DataDifference, DataSide, Evidence, Membership, NewestBackup
 from tasks.advice.live import require_healthy_cluster
 from tasks.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
 from tasks.cluster.state import ClusterState, build_cluster_state
@@ -38,6 +38,7 @@ THIRD = HOSTS[2]
 OLD_PROCESS = ProcessProbe(age_seconds=3600, open_files=30, max_open_files=400)
 HEALTHY_STATE = make_cluster_state("runs", "runs", "runs")
 ENTRIES = HEALTHY_STATE.views["etcd-01"].members
+DRIFT = Finding("warning", "drift", "to do: write etcd.env")
 STRANGER = MemberListEntry("beef", "", ("https://192.0.2.99:2380",), (), learner=False)
 
 
@@ -135,6 +136,9 @@ MOVED_ENTRIES = tuple(replace(entry, peer_urls=(f"https://192.0.2.{n}:2380",)) f
 HEAD = DataCopy("20261222T000000Z-6f3a9c1e", "backup", "c", 1, 9, 0.0)
 EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "locked": observe("held, held, held", lock_owner="disaster-restore"),
+    "programs-missing": with_state(
+        "runs, runs, runs", facts={THIRD.name: replace(HEALTHY_STATE.facts[THIRD.name], missing_tools=("sed",))}
+    ),
     "login-failed": with_state("stalled, stalled, off", member_errors={"etcd-01": LoginFailed("no", remedy="fix")}),
     "auth-refused": with_state("stalled, stalled, off", member_errors={"etcd-01": AccessDenied("no such user")}),
     "members-not-asked": block_third(EtcdctlUnusable("it is not root's", remedy="install one")),
@@ -171,7 +175,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     ),
     "not-installed": observe("reinstalled, reinstalled, reinstalled"),
     "programs-too-old": Evidence(make_state_with_versions("too-old 3.6.17, too-old 3.6.17, too-old 3.6.17")),
-    "setup-differs": with_state("runs, runs, exits", hosts_with_drift=frozenset({THIRD.name})),
+    "setup-differs": with_state("runs, runs, exits", drift={THIRD.name: [DRIFT]}),
     "member-stopped": observe("runs, stopped, emptied"),
     "member-exits": probe_third("exits"),
     "voter-missing": observe("runs, runs, stalled", wrong_voters=Membership(ENTRIES, frozenset({"a0", "a1"}))),
@@ -252,7 +256,7 @@ def test_no_restore_is_offered_while_a_majority_has_data_in_which_no_damage_was_
 
 @pytest.mark.parametrize("conditions", ["exits, exits, emptied", "runs, exits, off", "stalled, stalled, emptied"])
 def test_a_setup_that_differs_is_repaired_although_another_member_needs_more(conditions: str) -> None:
-    evidence = with_state(conditions, hosts_with_drift=frozenset({"etcd-02"}))
+    evidence = with_state(conditions, drift={"etcd-02": [DRIFT]})
     assert diagnose(evidence).diagnosis == "setup-differs"
 
 
@@ -266,7 +270,7 @@ def test_a_setup_that_differs_is_repaired_although_another_member_needs_more(con
         ("runs, runs, stopped", "etcd-03", "aa-", "member-corrupt", ["etcd-03"]),
         ("runs, runs, runs", "etcd-02", "abc", "corrupt-without-majority", []),
         ("runs, runs, off", "etcd-02", "aa-", "host-unreachable", []),
-        ("runs, runs, stopped", "etcd-02", "aa-", "member-stopped", []),
+        ("runs, runs, stopped", "etcd-02", "aa-", "member-without-data", ["etcd-03"]),
         ("runs, runs, removed", "etcd-02", "aa-", "member-not-listed", []),
         ("runs, runs, runs", "", "aaa", "alarm-left-over", []),
     ],
@@ -276,6 +280,21 @@ def test_a_corrupt_alarm_is_believed_only_about_members_that_were_not_compared(
 ) -> None:
     evidence = compare_during_alarm(conditions, blamed, data)
     assert (diagnose(evidence).diagnosis, list(evidence.damaged_members)) == (diagnosis, damaged)
+
+
+def test_each_restore_that_is_offered_during_a_corrupt_alarm_accepts_it() -> None:
+    sides = (DataSide(("etcd-01",), 9, 0), DataSide(("etcd-02",), 9, 0))
+    evidence = compare_during_alarm("runs, runs, stopped", THIRD.name, "ab-")
+    advice = diagnose(replace(evidence, data_difference=DataDifference(Finding("error", "data", "they differ"), sides)))
+    assert ["--accept corrupt" in str(step.command) for step in advice.alternatives] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("conditions", "kinds"), [("runs, runs, stalled", ["run"]), ("stalled, stalled, emptied", ["wait"])]
+)
+def test_no_bootstrap_waits_for_an_election_if_it_would_be_refused(conditions: str, kinds: list[str]) -> None:
+    probes = dict.fromkeys(("etcd-01", "etcd-03"), MemberProbe(process=replace(OLD_PROCESS, age_seconds=4)))
+    assert [step.kind for step in diagnose(observe(conditions, probes=probes)).steps] == kinds
 
 
 def test_a_corrupt_alarm_is_not_cleared_if_a_later_comparison_has_found_a_difference() -> None:
@@ -321,6 +340,12 @@ def test_a_database_without_a_checksum_is_accepted_only_if_its_log_alone_is_unus
     state = build_cluster_state(state.cluster, {"etcd-01": replace(facts, data_dir=data_dir, service=service)})
     advice = diagnose(Evidence(state, backup=BACKUP))
     assert str(advice.command) == f"etcd-flows disaster-restore prod-a {options}--plan"
+
+
+def test_a_member_is_rebuilt_if_its_state_file_names_another_directory_than_that_with_its_data() -> None:
+    advice = diagnose(change_data_dirs("runs, runs, stopped", {}, {}, {"path": "/var/lib/etcd/other"}))
+    assert [step.command.name for step in advice.steps if step.command] == ["replace-member"]
+    assert "its state file names" in str(advice.details)
 
 
 def test_a_changed_data_dir_is_advised_the_value_that_it_had() -> None:

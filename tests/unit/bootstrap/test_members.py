@@ -16,7 +16,7 @@ import pytest
 from tasks.checks.hooks import drained_member_findings
 from tasks.cluster import inspect
 from tasks.cluster.facts import member_fact_query
-from tasks.cluster.faults import find_hosts_with_drift
+from tasks.cluster.faults import find_drift
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
@@ -369,4 +369,4 @@ def test_another_version_in_the_cluster_file_is_nothing_that_a_bootstrap_would_r
     apply_bootstrap(hosts)
     hosts.stop(hosts.cluster.hosts[2])
     cluster = replace(hosts.cluster, release=replace(hosts.cluster.release, version="3.7.4", version_set=True))
-    assert not find_hosts_with_drift(cluster, hosts.facts, ["etcd-03"], NOW)
+    assert not find_drift(cluster, hosts.facts, ["etcd-03"], NOW)

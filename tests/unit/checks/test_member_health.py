@@ -12,12 +12,12 @@ from flows.declarations import FLOWS
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
 from tasks.checks.member_health import member_health_findings, select_health_errors
-from tasks.checks.summary import ClusterOverview
 from tasks.config.cluster import Cluster, MemberEndpoint
 from tasks.errors import HostUnreachable
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
 from tasks.findings import Finding
 from tests.support.config import etcd_specs as specs
+from tests.support.members.verdicts import make_verdict
 
 MIB = 1 << 20
 #: The hosts have the names of the endpoints, so that the findings can be compared.
@@ -163,11 +163,10 @@ def test_each_step_for_a_member_that_refuses_our_user_has_one_command() -> None:
 
 
 @pytest.mark.parametrize(("observation", "expected"), CASES.values(), ids=list(CASES))
-def test_advice_and_overview_say_healthy_only_without_an_error(observation: Observation, expected: list[str]) -> None:
+def test_advice_and_verdict_say_healthy_only_without_an_error(observation: Observation, expected: list[str]) -> None:
     is_healthy = not any(problem.startswith("error") for problem in expected)
-    overview = ClusterOverview("prod-a", "prod-a")
-    overview.add_members(observation.gather(ENDPOINTS), ())
-    assert (overview.state == "healthy", overview.diagnosis == "healthy") == (is_healthy, is_healthy)
+    verdict = make_verdict(observation.gather(ENDPOINTS))
+    assert (verdict.health == "healthy", verdict.advice.is_healthy) == (is_healthy, is_healthy)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What check-cluster and `status` conclude from the stores about a restore."""
+"""What check-cluster concludes from the stores about a restore."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tasks.checks.backups import store_lag_findings
 from tasks.snapshots.catalog.sidecars import make_failed_drill_sidecar, write_sidecar
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.stores.directory import DirectoryStore
@@ -65,7 +66,20 @@ def test_a_store_without_the_newest_backup_is_named(tmp_path: Path) -> None:
     local, offsite = (DirectoryStore(name, tmp_path / name, "prod-a") for name in ("local", "offsite"))
     for store, taken in ((local, EARLIER), (offsite, EARLIER), (local, NOW)):
         add_stored_snapshot(store, taken)
-    assert judge(tmp_path, local, offsite) == [("warning", "the newest backup is not in offsite")]
+    catalogs = [read_store_catalog(store) for store in (local, offsite)]
+    findings = store_lag_findings(sample_cluster(tmp_path / "state"), catalogs, NOW.timestamp())
+    assert [finding.text for finding in findings] == ["the newest backup is not in offsite"]
+
+
+@pytest.mark.parametrize(("interval", "minutes", "is_late"), [("10s", 14, False), ("10s", 16, True), (None, 16, False)])
+def test_stored_changes_have_to_be_recent_if_the_cluster_file_asks_for_them(
+    tmp_path: Path, interval: str | None, minutes: int, is_late: bool
+) -> None:
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    add_stored_snapshot(store, NOW)
+    cluster = sample_cluster(tmp_path / "state", continuous={"interval": interval} if interval else {})
+    findings = store_lag_findings(cluster, [read_store_catalog(store)], NOW.timestamp() + 60 * minutes)
+    assert ["local has no changes after" in finding.text for finding in findings] == [True] * is_late
 
 
 def fail_drill(store: DirectoryStore, manifest: Manifest, when: datetime) -> None:

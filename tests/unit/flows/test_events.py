@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import get_args
@@ -16,15 +17,15 @@ from flows.disaster_restore import plan_restore
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.verify_snapshots import verify_snapshots
 from tasks.advice.evidence import Evidence
-from tasks.checks.inspection import HealthInspection
-from tasks.checks.promises import Promise
 from tasks.checks.publishing import publish_health
 from tasks.errors import InputError
+from tasks.findings import Finding
 from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, EventName
 from tasks.plans.model import NoLock, Outcome, RunContext
 from tasks.restore.events import publish_completion, publish_start_and_failure
-from tests.support.config.cluster_files import MINIMAL, load_cluster_text
+from tests.support.config.cluster_files import MINIMAL
 from tests.support.members.member_facts import make_cluster_state
+from tests.support.members.verdicts import make_verdict
 from tests.support.prefect.recording_run import RecordingRun
 from tests.support.restore.restores import make_restore, make_state
 
@@ -51,11 +52,9 @@ def complete_restore(_directory: Path) -> None:
         publish_completion(restore, context)
 
 
-def check_healthy_cluster(_directory: Path) -> None:
-    inspection = HealthInspection(
-        Evidence(make_cluster_state("runs", "runs", "runs", cluster=load_cluster_text(MINIMAL)))
-    )
-    publish_health(inspection.cluster, inspection, [], [Promise("serves", "kept", "3 of 3 members")])
+def check_serving_cluster(_directory: Path, findings: tuple[Finding, ...] = ()) -> None:
+    state = make_cluster_state("runs", "runs", "runs")
+    publish_health(make_verdict(Evidence(state), *findings))
 
 
 @pytest.mark.parametrize(
@@ -63,7 +62,8 @@ def check_healthy_cluster(_directory: Path) -> None:
     [
         (verify_empty_store, ["verification.completed"]),
         (complete_restore, ["restore.started", "restore.completed"]),
-        (check_healthy_cluster, ["cluster.healthy"]),
+        (check_serving_cluster, ["cluster.healthy"]),
+        (partial(check_serving_cluster, findings=(Finding("warning", "data", "not compared"),)), ["cluster.unhealthy"]),
     ],
 )
 def test_work_that_succeeds_sends_its_events(work: Callable[[Path], None], events: list[str], tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import pytest
 from flows.runtime.prefect.links import format_ui_link
 from flows.runtime.prefect.overview import render_overview_page
 from tasks.output.overview_line import LinePart, LineSubject
+from tasks.output.promises import PROMISE_NAMES, PromiseState
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 
@@ -16,9 +17,18 @@ NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 def make_line_part(
     cluster: str, state: str, attention: str = "", hours: float = 0, subject: LineSubject = "members"
 ) -> LinePart:
-    observed = NOW - timedelta(hours=hours)
+    names = (*PROMISE_NAMES[:3], PROMISE_NAMES[4]) if subject == "members" else PROMISE_NAMES[3:]
+    first_state: PromiseState = "kept" if state == "healthy" else "broken"
+    other_state: PromiseState = "kept"
     return LinePart(
-        cluster=cluster, subject=subject, run=subject, observed=observed, state=state, attention=attention, cells={}
+        cluster=cluster,
+        subject=subject,
+        run=subject,
+        observed=NOW - timedelta(hours=hours),
+        state=state,
+        attention=attention,
+        cells={},
+        promises=((names[0], first_state), *((name, other_state) for name in names[1:])),
     )
 
 
@@ -31,17 +41,21 @@ def test_the_overview_page_has_one_row_per_cluster_and_then_what_to_do() -> None
         make_line_part("d", "healthy"),
         make_line_part("d", "backups degraded", "* too old", subject="backups"),
         make_line_part("e", "no quorum", "forgotten", hours=200),
-        make_line_part("f", "", subject="backups"),
         make_line_part("g", "healthy", "* nearly full"),
+        make_line_part("h", "healthy").model_copy(update={"promises": ()}),  # as 0.1.0 has written it
+        *(make_line_part(cluster, "healthy", subject="backups") for cluster in "acfgh"),
     ]
-    table, *advice = render_overview_page(parts, NOW).split("\n\n")
-    assert [line.split(" | ")[:3] for line in table.splitlines()[2:]] == [
-        ["| b", "[no quorum](../../runs/flow-run/members): No member has data.", "Nov 24 14:30"],
-        ["| c", "[healthy](../../runs/flow-run/members)", "Nov 24 12:30, OVERDUE"],
-        ["| d", "[backups degraded](../../runs/flow-run/backups)", "Nov 24 14:30"],
-        ["| f", "not checked yet", "-"],
-        ["| g", "[healthy](../../runs/flow-run/members), but see below", "Nov 24 14:30"],
-        ["| a", "[healthy](../../runs/flow-run/members)", "Nov 24 14:30"],
+    table, _legend, *advice = render_overview_page(parts, NOW).split("\n\n")
+    lines = table.replace("../../runs/flow-run/", "").replace("\N{NO-BREAK SPACE}", " ").splitlines()[2:]
+    rows = [line.split(" | ")[:4] for line in lines]
+    assert rows == [
+        ["| b", "[no quorum](members): No member has data.", "✗ ✓ ✓ ✗ ✓", "Nov 24 14:30"],
+        ["| c", "[unknown](members)", "? ? ? ✓ ?", "Nov 24 12:30, OVERDUE"],
+        ["| d", "[backups degraded](backups)", "✓ ✓ ✓ ✗ ✓", "Nov 24 14:30"],
+        ["| f", "not checked yet", "? ? ? ✓ ?", "-"],
+        ["| g", "[healthy](members), but see below", "✓ ✓ ✓ ✓ ✓", "Nov 24 14:30"],
+        ["| h", "[unknown](members)", "? ? ? ✓ ?", "Nov 24 14:30"],
+        ["| a", "[healthy](members)", "✓ ✓ ✓ ✓ ✓", "Nov 24 14:30"],
     ]
     assert advice == ["#### b", "1. restore it", "* not in s3", "#### d", "* too old", "#### g", "* nearly full"]
 

@@ -25,14 +25,14 @@ from flows.reports.loss import LossModel
 from flows.reports.monitoring import MonitoringReport
 from flows.reports.restore import RestoredTimeline, RestoreReport
 from flows.snapshot_backup import plan_backup
-from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.backup.phases import Backup
 from tasks.backup.run import PublishedBackup
-from tasks.checks.backups import BackupCheck
+from tasks.checks.backups import BackupCheck, StoreCheck
 from tasks.checks.hosts import host_health_findings
+from tasks.checks.inspection import HealthInspection
 from tasks.checks.member_health import member_health_findings
-from tasks.checks.promises import judge_promises
+from tasks.checks.verdict import Verdict
 from tasks.config.current_cluster import use_cluster
 from tasks.findings import Finding
 from tasks.messages import Command
@@ -139,7 +139,7 @@ def make_restore_run() -> FinishedRun:
 def make_check_run(conditions: Sequence[Condition]) -> FinishedRun:
     state = make_cluster_state(*conditions)
     backup = NewestBackup(SNAPSHOT_ID, BACKUP_TIME.timestamp(), BACKUP_TIME.timestamp() + 3600, data_position=(1, 1))
-    backups = BackupCheck([Finding("ok", "backups", f"the newest is {backup.text}")], [], [], backup, None)
+    backups = BackupCheck(StoreCheck(backup, [Finding("ok", "backups", f"the newest is {backup.text}")]))
     findings = [
         *host_health_findings(CLUSTER, state.facts, state.host_errors),
         *member_health_findings(CLUSTER, state.views, state.member_errors, {}),
@@ -148,11 +148,8 @@ def make_check_run(conditions: Sequence[Condition]) -> FinishedRun:
     if state.quorum:
         findings.append(Finding("ok", "data", "all members have the same data at revision 100"))
         findings += [Finding("ok", "restart", "it would start again as it runs now", name) for name in state.views]
-    evidence = Evidence(state, backup=backup)
-    advice = diagnose(evidence)
-    report = CheckReport.from_findings(
-        CLUSTER.name, findings, advice, judge_promises(evidence, advice, findings, backups)
-    )
+    verdict = Verdict(HealthInspection(Evidence(state, backup=backup)), findings, backups)
+    report = CheckReport.from_findings(CLUSTER.name, findings, verdict.advice, verdict.promises)
     return FinishedRun((INSPECTION,), None, report)
 
 

@@ -16,7 +16,6 @@ import pytest
 from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.checks.summary import ClusterOverview
 from tasks.config.load import load_cluster
 from tasks.snapshots.catalog.choices import build_snapshot_list
 from tasks.snapshots.catalog.repository import open_repository
@@ -24,6 +23,7 @@ from tasks.snapshots.format.manifest import manifest_key
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
 from tests.support.cli.outputs import assert_matches_schema, invoke
+from tests.support.members.verdicts import list_broken_store_promises
 from tests.support.restore.sources import add_openable_snapshot
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot, fake_database, read_store_catalog
@@ -82,21 +82,13 @@ def cli(tmp_path: Path) -> SnapshotsCli:
     return SnapshotsCli(file, *stores)
 
 
-def test_status_is_not_healthy_while_a_store_lacks_the_newest_backup(cli: SnapshotsCli) -> None:
-    def read_overview() -> ClusterOverview:
-        overview = ClusterOverview("prod-a", "prod-a", "healthy")
-        overview.add_backups(load_cluster(cli.file).cluster)
-        return overview
-
+def test_a_cluster_is_not_backed_up_while_a_store_lacks_the_newest_backup(cli: SnapshotsCli) -> None:
     add_stored_snapshot(cli.offsite, TODAY - 2 * HOUR)
     add_stored_snapshot(cli.local, TODAY - HOUR)
-    overview = read_overview()
-    assert overview.state == "backups degraded"
-    assert overview.attention == [
-        f"the newest backup is not in offsite; what to do: etcd-flows snapshot-backup {cli.file}"
-    ]
+    (promise,) = list_broken_store_promises(cli.file)
+    assert (promise.name, promise.evidence) == ("is backed up", "the newest backup is not in offsite")
     add_stored_snapshot(cli.offsite, TODAY - HOUR)
-    assert read_overview().state == "healthy"
+    assert list_broken_store_promises(cli.file) == []
 
 
 def test_list_shows_each_snapshot_once_with_all_stores_and_hides_nothing(cli: SnapshotsCli) -> None:

@@ -13,7 +13,6 @@ import pytest
 
 from tasks.backup.snapshot_removal import RetentionReview, plan_prune, prune_store, review_retention
 from tasks.checks.retention import retention_findings
-from tasks.checks.summary import ClusterOverview
 from tasks.config.load import load_cluster
 from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
 from tasks.copies.mass_removal import describe_mass_removal
@@ -22,6 +21,7 @@ from tasks.findings import Finding
 from tasks.snapshots.stores.base import ObjectInfo
 from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.cli.outputs import invoke
+from tests.support.members.verdicts import list_broken_store_promises
 from tests.support.snapshots.segments import add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import NOW, TRUSTED, UNTRUSTED_KEY, add_stored_snapshot, read_store_catalog
 
@@ -206,10 +206,8 @@ class Operator:
     def check(self) -> list[Finding]:
         return list(retention_findings(load_cluster(self.file).cluster, [read_store_catalog(self.store)]))
 
-    def read_status(self) -> ClusterOverview:
-        overview = ClusterOverview("prod-a", "prod-a", "healthy")
-        overview.add_backups(load_cluster(self.file).cluster)
-        return overview
+    def is_backed_up(self) -> bool:
+        return "is backed up" not in [promise.name for promise in list_broken_store_promises(self.file)]
 
     def run_last_command(self, finding: Finding) -> None:
         result = invoke(shlex.split(str(finding.remedy).rpartition(": etcd-flows ")[2].removesuffix(" --plan")))
@@ -230,9 +228,9 @@ def test_a_stop_is_reported_until_its_command_has_run(operator: Operator, store:
     assert "retention has STOPPED in local" in result.output
     (finding,) = operator.check()
     assert finding.text == "retention has stopped in local, since it would remove 7 of 10 snapshots at once"
-    assert operator.read_status().state == "backups degraded"
+    assert not operator.is_backed_up()
     operator.run_last_command(finding)
-    assert (operator.check(), count_snapshots(store), operator.read_status().state) == ([], 3, "healthy")
+    assert (operator.check(), count_snapshots(store), operator.is_backed_up()) == ([], 3, True)
 
 
 @pytest.mark.parametrize("revision", [1000, 1001], ids=["without writes since", "with writes since"])
@@ -244,7 +242,7 @@ def test_future_dated_snapshots_are_reported_until_the_advice_was_followed(
     add_backups(store, list_days_before(now + YEAR, 2), keys=5, raft_index=2001)
     (finding,) = operator.check()
     assert "2 snapshots dated in the future" in finding.text
-    assert operator.read_status().state == "backups degraded"
+    assert not operator.is_backed_up()
     add_stored_snapshot(store, now, keys=5, raft_index=2002, revision_min=revision)  # the advised backup
     operator.run_last_command(finding)
     assert (operator.check(), count_snapshots(store)) == ([], 3)
