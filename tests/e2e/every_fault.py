@@ -1,6 +1,6 @@
 """Each part of a serving cluster is broken in turn: check-cluster names the cause, or its promises are kept.
 
-It takes hours, and is run by ``make promises``. ``FAULTS`` selects some, by a regular expression for their names.
+``make promises`` runs this, in about two hours. ``FAULTS`` selects some, by a regular expression for their names.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ __all__ = ["site"]
 pytestmark = [*needs_real_power_cuts(), pytest.mark.timeout(4 * 3600)]
 
 
-@pytest.mark.parametrize("table", FAULT_TABLES)
-def test_a_fault_is_named_or_breaks_no_promise(site: Site, table: str) -> None:
+def test_a_fault_is_named_or_breaks_no_promise(site: Site) -> None:
     site.reset(is_large=False)
-    faults = [fault for fault in FAULT_TABLES[table](site) if re.search(os.environ.get("FAULTS", ""), fault.name)]
+    all_faults = [fault for list_faults in FAULT_TABLES.values() for fault in list_faults(site)]
+    faults = [fault for fault in all_faults if re.search(os.environ.get("FAULTS", ""), fault.name)]
     assert Trial(site).list_failures(faults) == []

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import ssl
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPSConnection
@@ -26,6 +27,7 @@ from tests.support.cli.cluster_cli import (
     data_dir,
     etcdctl,
     join_advice,
+    lose_data,
     main_pid,
     wait_for_crash_loop,
 )
@@ -247,6 +249,34 @@ def test_members_that_refuse_each_others_certificates_are_named(trio: RunningClu
     finally:
         for host in trio.hosts:
             host.exec(f"ip address del {second_addresses[host.name]}/24 dev eth0")
+    assert_recovered(trio)
+
+
+def test_a_member_that_can_not_join_from_its_address_is_not_replaced_again(trio: RunningCluster) -> None:
+    host, address = trio.hosts[2], "198.18.0.200"
+    lose_data(host)
+    host.exec(f"ip address add {address}/24 dev eth0")
+    try:
+        for other in trio.others(host):
+            host.exec(f"ip route add {other.address} dev eth0 src {address}")
+        assert f"from {address}" in join_advice(expect(trio, "peers-unreachable"))
+        (refusal,) = trio.product.run("replace-member", host.name, *CONFIRM).errors
+        assert f"from {address}" in refusal["message"]
+    finally:
+        host.exec(f"ip address del {address}/24 dev eth0")
+    trio.product.follow_advice()
+    assert_recovered(trio)
+
+
+def test_members_whose_connections_a_partition_has_stalled_are_waited_for(trio: RunningCluster) -> None:
+    """TCP doubles its pause after each attempt, so after 30 s it is about as long again."""
+    for host in trio.hosts[:2]:
+        host.partition_from(*trio.others(host))
+    time.sleep(30)
+    for host in trio.hosts[:2]:
+        host.reconnect()
+    report = expect(trio, "member-busy")
+    assert "a fault of the network has stalled" in report["headline"]
     assert_recovered(trio)
 
 

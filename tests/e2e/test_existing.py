@@ -34,6 +34,7 @@ from tests.support.existing_clusters.external_cluster import (
 from tests.support.interruptions.injection import SSH_REFUSED, interrupt, wait_until_hosts_are_clean
 
 VERSION = "3.5.36"
+_PKI = "/etc/kubernetes/pki/etcd"
 
 
 @pytest.fixture(scope="module")
@@ -65,6 +66,27 @@ def test_a_check_and_a_backup_write_nothing_on_the_hosts(static_pods: ExternalCl
     assert static_pods.product.bootstrap().json["applied"] is False
     static_pods.assert_unchanged()
     assert [describe_files(host, *places) for host in static_pods.hosts] == before
+
+
+@pytest.mark.parametrize(
+    ("fault", "repair", "cause"),
+    [
+        ("systemctl disable kubelet", "systemctl enable kubelet", "the kubelet is disabled"),
+        (f"mv {_PKI} {_PKI}.old", f"mv -T {_PKI}.old {_PKI}", f"{_PKI} is no longer the directory"),
+    ],
+    ids=["kubelet", "volume"],
+)
+def test_a_pod_that_would_not_start_again_is_named(
+    static_pods: ExternalCluster, fault: str, repair: str, cause: str
+) -> None:
+    static_pods.hosts[1].exec(fault)
+    try:
+        findings = static_pods.product.run("check-cluster").json["findings"]
+    finally:
+        static_pods.hosts[1].exec(repair)
+    (error,) = (finding for finding in findings if finding["check"] == "restart" and finding["level"] != "ok")
+    assert (error["host"], error["level"]) == ("etcd-02", "error")
+    assert cause in error["text"]
 
 
 @pytest.mark.extended  # like the failures of the other phases of the preparation
@@ -403,3 +425,23 @@ def test_nothing_is_planned_for_a_unit_that_init_describes(
     product.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
     assert external.value("kept") == ["before"]
     assert describe_files(last, *setup) == external.before[0]
+
+
+@pytest.mark.extended  # it needs a release of its own
+def test_the_check_says_what_a_restore_of_the_etcd_of_etcdadm_needs(
+    lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
+) -> None:
+    (host,), product = lab.boot_fresh_hosts(1), make_product()
+    other_units.install_cluster(other_units.KUBESPRAY, [host], etcd_binaries("3.5.1"))
+    init_cluster_file(product, [host])
+    product.run_ok("snapshot-backup")
+    report = product.run("check-cluster").json
+    promise = report["promises"][-1]
+    assert promise["state"] == "broken"
+    assert "etcdutl 3.5.1 can't raise revisions" in promise["evidence"]
+    assert any(f'set `version: "{VERSION}"` below `etcd`' in finding["remedy"] for finding in report["findings"])
+
+    content = yaml.safe_load(product.file.read_text())
+    product.write(content | {"etcd": content["etcd"] | {"version": VERSION}})
+    assert "raise revisions" not in product.run("check-cluster").output
+    product.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")

@@ -61,3 +61,17 @@ def test_a_cluster_does_not_match_a_file_that_lacks_a_voter(site: Site) -> None:
     site.hosts[0].exec("until etcdctl member add stranger --peer-urls https://192.0.2.1:2380; do sleep 1; done")
     result = site.product.run("bootstrap-cluster")
     assert (result.code, result.json["diagnosis"]) == (3, "voters-not-in-file")
+
+
+@pytest.mark.parametrize("site", ["own"], indirect=True)
+def test_status_has_the_promises_of_the_check_and_knows_less_without_ssh(site: Site) -> None:
+    def list_states() -> list[str]:
+        (status,) = site.product.run("status").json["clusters"]
+        return [status["state"], *(promise["state"] for promise in status["promises"])]
+
+    site.reset(is_large=False)
+    site.hosts[0].exec("systemctl disable etcd")
+    assert list_states() == ["degraded", "kept", "broken", "kept", "kept", "kept"]
+    for host in site.hosts:
+        host.refuse_ssh()
+    assert list_states() == ["unknown", "kept", "unknown", "kept", "kept", "unknown"]

@@ -34,6 +34,7 @@ KILLED_CLI = (sys.executable, "-m", "tests.support.interruptions.killed_run")
 PAUSED_CLI = (sys.executable, "-m", "tests.support.interruptions.paused_run")
 TIMEOUT = 300.0
 _WORKER_DISK_MIB = 4096
+_UNCONFIRMED_FLOWS = ("bootstrap-cluster", "upgrade-cluster", "maintain-cluster", "snapshot-backup")
 
 
 @dataclass(frozen=True)
@@ -193,23 +194,32 @@ class ClusterCli:
         assert (program, file) == ("etcd-flows", str(self.file)), command
         if verb == "etcdctl":
             return self.run(verb, *words, as_json=False)
-        needs_confirmation = verb not in ("bootstrap-cluster", "upgrade-cluster") and "--confirm" not in words
+        needs_confirmation = verb not in _UNCONFIRMED_FLOWS and "--confirm" not in words
         confirmation = ("--confirm", "prod-a") if needs_confirmation else ()
         return self.run(verb, *(word for word in words if word != "--plan"), *confirmation)
 
     def follow_advice(self) -> list[str]:
-        """Run the commands that check-cluster advises until it advises none, and return them."""
+        """Run the commands that check-cluster advises until it advises none, and return them.
+
+        A command that is refused fails the test, and so does the same advice twice. Only a restore may ask which data
+        to take: that shows when it has read the data.
+        """
         commands_run: list[str] = []
-        while (steps := self.run("check-cluster").json["steps"]) and steps[-1]["kind"] == "run":
-            command = steps[-1]["command"]
+        followed_advice = set[tuple[str, str]]()
+        while (report := self.run("check-cluster").json)["steps"] and report["steps"][-1]["kind"] == "run":
+            command = report["command"]
             assert len(commands_run) < 4, f"no end: {commands_run}, {command}"
+            assert (report["diagnosis"], command) not in followed_advice, (
+                f"advised again: {report['diagnosis']}, {command}"
+            )
+            followed_advice.add((report["diagnosis"], command))
             commands_run.append(command)
             result = self.run_printed_command(command)
             if result.code and (
                 source := re.search(r"Choose the data to restore.*?(etcd-flows .*? --plan)", result.output)
             ):
                 result = self.run_printed_command(source[1])
-            assert result.code in (0, 3), f"{commands_run}: {result.output}"
+            assert result.code == 0, f"{commands_run}: {result.output}"
         return commands_run
 
 

@@ -43,12 +43,13 @@ class Collector:
         Raises:
             BrokenPromise: One of these has failed.
         """
-        hosts, product = self._site.hosts, self._site.product
-        try:
-            self._write(hosts[-1])
-        except EtcdFlowsError as error:
-            raise BrokenPromise(f"a client can't write: {error.message!s}") from None
+        self.collect_on_survival()
+        self.collect_on_restore()
 
+    def collect_on_survival(self) -> None:
+        """The first part of :meth:`collect`. It replaces the member on the first host, which most faults hit."""
+        hosts = self._site.hosts
+        self._write()
         for host in hosts:
             host.exec("systemctl kill -s KILL etcd; systemctl restart --no-block etcd", check=False)
             self._wait_for_data([host], "a restart")
@@ -57,10 +58,14 @@ class Collector:
         boot_in_sequence(hosts)
         self._wait_for_data(hosts, "a reboot of all hosts")
 
-        lose_data(hosts[1])
-        _run(product, "replace-member", hosts[1].name, *_CONFIRM)
+        lose_data(hosts[0])
+        _run(self._site.product, "replace-member", hosts[0].name, *_CONFIRM)
         self._wait_for_data(hosts, "a replacement")
 
+    def collect_on_restore(self) -> None:
+        """The second part of :meth:`collect`."""
+        hosts, product = self._site.hosts, self._site.product
+        self._write()
         _run(product, "snapshot-backup")
         run_on_hosts(hosts, lose_data)
         _run(_set_up_second_machine(product), "disaster-restore", *_CONFIRM)
@@ -68,11 +73,15 @@ class Collector:
 
     def _connect(self, host: LabHost) -> EtcdClient:
         ca, cert, key = (self._pki_dir / name for name in ("ca.crt", "client.crt", "client.key"))
-        return connect_etcd(f"https://{host.address}:2379", ca, cert, key, 3.0)
+        return connect_etcd(f"https://{self._site.addresses[host.name]}:2379", ca, cert, key, 3.0)
 
-    def _write(self, host: LabHost) -> None:
-        with self._connect(host) as client:
-            client.put(_KEY, _VALUE)
+    def _write(self) -> None:
+        for host in self._site.hosts:
+            try:
+                with self._connect(host) as client:
+                    client.put(_KEY, _VALUE)
+            except EtcdFlowsError as error:
+                raise BrokenPromise(f"a client can't write through {host.name}: {error.message!s}") from None
 
     def _has_data(self, host: LabHost) -> bool:
         try:

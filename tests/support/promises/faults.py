@@ -8,22 +8,29 @@ from __future__ import annotations
 import posixpath
 import re
 import shlex
+import shutil
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from tasks.etcd.client import connect_etcd
+from tasks.etcd.rpc import import_etcd3
 from tests.lab.hosts import LabHost
-from tests.support.cli.cluster_cli import PRODUCT_PATHS, ROOT
+from tests.support.cli.cluster_cli import PRODUCT_PATHS, ROOT, STATE_FILE
+from tests.support.etcd.members import raw_client
 from tests.support.robustness.site import Site, run_on_hosts, wait_for_etcd
 
 #: Has copies of the member's files from before the cluster's past, below their own paths.
 OLDER_FILES_DIR = "/root/older"
 LIST_FILES = f"find {' '.join(PRODUCT_PATHS)} -path '*etcd*' -not -name lost+found 2>/dev/null || :"
+_UNIT_FILE = "/etc/systemd/system/etcd.service"
 _DROP_IN = "/etc/systemd/system/etcd.service.d/local.conf"
+_FIRST_HOST, _LAST_HOST, _ALL_HOSTS = range(1), range(2, 3), range(3)
+_SECOND_ADDRESS = "198.18.0.200"
 #: What a report may say instead of naming a file of the database or the log, or of a key pair.
 _DATA_CUES = ("deleted data", "lost its data", "has no data")
-_KEY_PAIR_CUES = ("certificate and its key", "certificate")
+_KEY_PAIR_CUES = ("private key", "certificate")
 
 
 @dataclass(frozen=True)
@@ -31,14 +38,27 @@ class Fault:
     """One way to break one part.
 
     Args:
-        part: Faults of different parts can be combined.
+        part: A path, or the name of something else.
         cues: A report has the true cause if it has one of these texts.
+        hosts: The indexes of those that it may hit.
+        is_removal: Whether the part is gone, with all that is in it.
     """
 
     part: str
     way: str
     apply: Callable[[Site], object]
     cues: tuple[str, ...]
+    hosts: range = _ALL_HOSTS
+    is_removal: bool = False
+
+    def removes(self, other: Fault) -> bool:
+        """Whether the other fault's part is gone after this one."""
+        return self.is_removal and f"{other.part}/".startswith(f"{self.part}/")
+
+    def excludes(self, other: Fault) -> bool:
+        """Whether one of the two would hide the other, or keep it from being applied."""
+        is_same_part = self.part == other.part or self.removes(other) or other.removes(self)
+        return is_same_part and not set(self.hosts).isdisjoint(other.hosts)
 
     @property
     def name(self) -> str:
@@ -46,17 +66,17 @@ class Fault:
         return f"{self.part}: {self.way}"
 
 
-def _run_script(script: str, host_count: int, site: Site) -> None:
+def _run_script(script: str, hosts: range, site: Site) -> None:
     def run(host: LabHost) -> None:
         host.exec(f"set -e; {script}")
         host.sync_disks()
 
-    run_on_hosts(site.hosts[:host_count], run)
+    run_on_hosts([site.hosts[index] for index in hosts], run)
 
 
 def _on_one_and_all(part: str, way: str, script: str, cues: tuple[str, ...]) -> Iterator[Fault]:
-    yield Fault(part, f"{way}, on one host", partial(_run_script, script, 1), cues)
-    yield Fault(part, f"{way}, on all hosts", partial(_run_script, script, 3), cues)
+    yield Fault(part, f"{way}, on one host", partial(_run_script, script, _FIRST_HOST), cues)
+    yield Fault(part, f"{way}, on all hosts", partial(_run_script, script, _ALL_HOSTS), cues)
 
 
 def _replace_file(path: str, source: str) -> str:
@@ -72,20 +92,28 @@ def list_file_faults(site: Site) -> Iterator[Fault]:
         cues: tuple[str, ...] = (posixpath.basename(path), posixpath.dirname(path))
         if path.startswith("/var/lib/etcd/"):
             cues += _DATA_CUES
+        elif path.endswith(".wants/etcd.service") or path == _UNIT_FILE:
+            cues += ("at boot", "its unit")
+        elif path in (STATE_FILE, posixpath.dirname(STATE_FILE)):
+            cues += ("state file",)
         elif path.endswith((".crt", ".key", ".pem")):
             cues += _KEY_PAIR_CUES
-        scripts = {"deleted": f"rm -r {word}", "of another owner": f"chown -h nobody:nogroup {word}"}
-        if host.exec_result(f"mountpoint -q {word}").returncode == 0:
-            scripts["deleted"] = f"find {word} -mindepth 1 -delete"
+        is_mounted = host.exec_result(f"mountpoint -q {word}").returncode == 0
+        removal = f"find {word} -mindepth 1 -delete" if is_mounted else f"rm -r {word}"
+        is_everywhere = all(other.exec_result(f"test -e {word}").returncode == 0 for other in site.hosts)
+        # So a directory can be deleted on one host while the files in it are broken on another.
+        is_directory = host.exec_result(f"test -d {word}").returncode == 0
+        removals = {"on all hosts": _ALL_HOSTS} if is_everywhere else {}
+        removals["on one host"] = _LAST_HOST if is_directory and is_everywhere else _FIRST_HOST
+        for way, hosts in removals.items():
+            yield Fault(path, f"deleted, {way}", partial(_run_script, removal, hosts), cues, hosts, is_removal=True)
+        scripts = {"of another owner": f"chown -h nobody:nogroup {word}"}
         if host.exec_result(f"test -f {word} -a -s {word} -a ! -L {word}").returncode == 0:
             scripts["emptied"] = _replace_file(word, "/dev/null")
             if host.exec_result(f"test -f {older} && ! cmp -s {word} {older}").returncode == 0:
                 scripts["older"] = _replace_file(word, older)
-        yield from (
-            Fault(path, f"{way}, on one host", partial(_run_script, script, 1), cues) for way, script in scripts.items()
-        )
-        if all(other.exec_result(f"test -e {word}").returncode == 0 for other in site.hosts):
-            yield Fault(path, "deleted, on all hosts", partial(_run_script, scripts["deleted"], 3), cues)
+        for way, script in scripts.items():
+            yield Fault(path, f"{way}, on one host", partial(_run_script, script, _FIRST_HOST), cues, _FIRST_HOST)
 
 
 def list_setting_faults(site: Site) -> Iterator[Fault]:
@@ -98,20 +126,22 @@ def list_setting_faults(site: Site) -> Iterator[Fault]:
             continue
         other_value = re.sub(r":23(\d\d)\b", r":24\1", value) if "://" in value else f"{value}-other"
         script, cues = f"echo {name}={other_value} >>{env_file}", (name, other_value, env_file)
-        yield Fault(name, "changed, on one host", partial(_run_script, script, 1), cues)
+        yield Fault(name, "changed, on one host", partial(_run_script, script, _FIRST_HOST), cues)
         yield Fault(name, "changed, and restarted", partial(_change_and_restart, script), (*cues, host.name))
 
 
 def _change_and_restart(script: str, site: Site) -> None:
-    _run_script(f"{script}; systemctl kill -s KILL etcd; systemctl restart --no-block etcd", 1, site)
+    _run_script(f"{script}; systemctl kill -s KILL etcd; systemctl restart --no-block etcd", _FIRST_HOST, site)
     wait_for_etcd(site.hosts[0])
 
 
 def list_unit_faults(site: Site) -> Iterator[Fault]:
     """Disable or mask the unit, add a drop-in with and without a reload, and remove etcd's user."""
-    unit_file, reload = "/etc/systemd/system/etcd.service", "systemctl daemon-reload"
+    reload = "systemctl daemon-reload"
     yield from _on_one_and_all("unit", "disabled", "systemctl -q disable etcd", ("at boot",))
-    yield from _on_one_and_all("unit", "masked", f"ln -sf /dev/null {unit_file}; {reload}", ("at boot", "etcd.service"))
+    yield from _on_one_and_all(
+        "unit", "masked", f"ln -sf /dev/null {_UNIT_FILE}; {reload}", ("at boot", "etcd.service")
+    )
     for setting in ("ExecStart=\\nExecStart=/bin/false", "ExecStartPre=/bin/false", "User=nobody"):
         script = f"mkdir -p {posixpath.dirname(_DROP_IN)}; printf '[Service]\\n{setting}\\n' >{_DROP_IN}"
         way = f"drop-in with {setting.partition('=')[0]}"
@@ -140,12 +170,39 @@ def list_cluster_faults(_site: Site) -> Iterator[Fault]:
     """Set each state of the whole cluster that outlasts its command."""
     stranger = "stranger --peer-urls https://192.0.2.1:2380"
     scripts = {
-        "a learner": (f"until etcdctl member add {stranger} --learner; do sleep 1; done", "192.0.2.1"),
-        "a voter": (f"until etcdctl member add {stranger}; do sleep 1; done", "192.0.2.1"),
+        "a learner": (f"until etcdctl member add {stranger} --learner; do sleep 1; done", "learner"),
+        "a voter": (f"until etcdctl member add {stranger}; do sleep 1; done", "has a vote"),
         "authentication": ("etcdctl user add root:pw; etcdctl user grant-role root root; etcdctl auth enable", "user"),
+        "a downgrade": ("until etcdctl downgrade enable 3.6; do sleep 1; done", "downgrade"),
     }
     for way, (script, cue) in scripts.items():
-        yield Fault("cluster", f"has {way}", partial(_run_script, script, 1), (cue,))
+        yield Fault("cluster", f"has {way}", partial(_run_script, script, _FIRST_HOST), (cue,))
+    for alarm in ("NOSPACE", "CORRUPT"):
+        yield Fault("cluster", f"has the alarm {alarm}", partial(_raise_alarm, alarm), (alarm,))
+
+
+def _raise_alarm(alarm: str, site: Site) -> None:
+    ca, cert, key = (site.client_pki_dir / name for name in ("ca.crt", "client.crt", "client.key"))
+    with connect_etcd(f"https://{site.hosts[0].address}:2379", ca, cert, key) as client:
+        member_id = int(client.status().member_id, 16)
+        request = import_etcd3().etcdrpc.AlarmRequest(action="ACTIVATE", alarm=alarm, memberID=member_id)
+        raw_client(client).maintenancestub.Alarm(request, 10)
+
+
+def list_host_faults(site: Site) -> Iterator[Fault]:
+    """Take from a host what the preflight has once checked, and the running member does not miss."""
+    for directory in ("/opt", "/var/lib/etcd-flows", "/etc/etcd"):
+        script = f"mount --bind {directory} {directory}; mount -o remount,bind,ro {directory}"
+        yield Fault(directory, "read-only, on one host", partial(_run_script, script, _FIRST_HOST), ("read-only",))
+    script = "mount --bind /opt /opt; mount -o remount,bind,noexec /opt"
+    yield Fault("/opt", "noexec, on one host", partial(_run_script, script, _FIRST_HOST), ("noexec", "/opt/bin/etcd"))
+    script = "fallocate -l $(($(df -B1 --output=avail /var/lib/etcd | tail -n 1) - 100000000)) /var/lib/etcd/0"
+    yield Fault("disk", "nearly full, on one host", partial(_run_script, script, _FIRST_HOST), ("MiB free",))
+    routes = [f"ip route add {other.address} dev eth0 src {_SECOND_ADDRESS}" for other in site.hosts[1:]]
+    script = "; ".join([f"ip address add {_SECOND_ADDRESS}/24 dev eth0", *routes])
+    yield Fault(
+        "address", "of new connections, on one host", partial(_run_script, script, _FIRST_HOST), (_SECOND_ADDRESS,)
+    )
 
 
 def list_program_faults(site: Site) -> Iterator[Fault]:
@@ -164,11 +221,13 @@ def _remove_program(path: str, site: Site) -> None:
 
 
 def list_worker_faults(site: Site) -> Iterator[Fault]:
-    """Remove and empty each file in the worker's state directory, and that of its client certificate."""
+    """Remove and empty each file in the worker's state directory and client certificate; lose its store."""
+    store_dir = site.product.store_dir
+    yield Fault("worker's store", "deleted", partial(_change_worker_file, store_dir, shutil.rmtree), (str(store_dir),))
     directories = {site.product.state_dir, site.client_pki_dir}
     for path in sorted(path for directory in directories for path in directory.rglob("*") if path.is_file()):
         part, cues = f"worker's {path.relative_to(site.product.directory)}", (path.name, str(path.parent), "key")
-        yield Fault(part, "deleted", partial(_change_worker_file, path, Path.unlink), cues)
+        yield Fault(part, "deleted", partial(_change_worker_file, path, Path.unlink), cues, is_removal=True)
         yield Fault(part, "emptied", partial(_change_worker_file, path, partial(Path.write_bytes, data=b"")), cues)
 
 
@@ -183,6 +242,7 @@ FAULT_TABLES: Mapping[str, Callable[[Site], Iterator[Fault]]] = {
     "unit": list_unit_faults,
     "ports": list_port_faults,
     "cluster": list_cluster_faults,
+    "host": list_host_faults,
     "programs": list_program_faults,
     "worker": list_worker_faults,
 }

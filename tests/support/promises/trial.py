@@ -1,6 +1,7 @@
 """Tries faults one at a time: check-cluster names the true cause, or the promises that it makes are kept.
 
-Collecting on them takes a minute, so faults that the check is silent about share a collection.
+Collecting on them takes a minute, so faults that the check is silent about share a collection. Those that it will
+probably be silent about, since it was about the removal of their part, also share a check.
 """
 
 from __future__ import annotations
@@ -29,50 +30,91 @@ def give_past(site: Site) -> None:
 
 
 class Trial:
-    """The faults of one table, on a site that has a past."""
+    """Faults on a site that has a past."""
 
     def __init__(self, site: Site) -> None:
         self._site, self._collector = site, Collector(site)
+        self._failures: list[str] = []
+        self._silent_faults: list[Fault] = []
+        self._followed_diagnoses = set[str]()
 
     def list_failures(self, faults: Iterable[Fault]) -> list[str]:
         """Try each fault, and return one line for each with which the check has misled its reader."""
-        failures, silent_faults = [], []
+        deferred_faults = []
         for fault in list(faults):
-            causes = self._break_and_check([fault])
-            print(f"{fault.name} -> {causes[0] if causes else 'healthy'}", flush=True)
-            if not causes:
-                silent_faults.append(fault)
-            elif not any(cue in cause for cue in fault.cues for cause in causes):
-                failures.append(f"{fault.name}: wrong cause: {' | '.join(causes)}")
-        for group in _group_by_different_parts(silent_faults):
-            failures += self._collect(group)
-        return failures
+            if any(silent_fault.removes(fault) for silent_fault in self._silent_faults):
+                deferred_faults.append(fault)
+            else:
+                self._check([fault])
+        for group in _group_compatible_faults(deferred_faults):
+            self._check(group)
+        for group in _group_compatible_faults(self._silent_faults):
+            self._collect(group)
+        return self._failures
 
-    def _break_and_check(self, faults: Sequence[Fault]) -> list[str]:
-        """Return the causes that the check names; none if it calls the cluster healthy."""
+    def _fail(self, fault: Fault, problem: str) -> None:
+        self._failures.append(f"{fault.name}: {problem}")
+        print(f"FAILED: {self._failures[-1]}", flush=True)
+
+    def _check(self, faults: Sequence[Fault]) -> None:
+        """If the check reports anything about several faults, the halves are tried."""
+        report = self._break_and_check(faults)
+        causes = list(_list_causes(report))
+        if causes and len(faults) > 1:
+            self._check(faults[: len(faults) // 2])
+            self._check(faults[len(faults) // 2 :])
+            return
+        for fault in faults:
+            print(f"{fault.name} -> {causes[0] if causes else 'healthy'}", flush=True)
+        if not causes:
+            self._silent_faults += faults
+        elif not any(cue in cause for cue in faults[0].cues for cause in causes):
+            self._fail(faults[0], f"wrong cause: {' | '.join(causes)}")
+        elif {step["kind"] for step in report.get("steps", ())} == {"run"}:
+            self._follow_advice(faults[0], report["diagnosis"])
+
+    def _follow_advice(self, fault: Fault, diagnosis: str) -> None:
+        """Once for each diagnosis that needs nothing but commands.
+
+        Not after a removal on all hosts: without its directories, etcd ends within 30 s, which is another situation.
+        """
+        if diagnosis in self._followed_diagnoses or (fault.is_removal and len(fault.hosts) > 1):
+            return
+        self._followed_diagnoses.add(diagnosis)
+        try:
+            print(f"followed {diagnosis}: {self._site.product.follow_advice()}", flush=True)
+        except AssertionError as error:
+            self._fail(fault, f"the advice fails: {error}")
+
+    def _break(self, faults: Sequence[Fault]) -> None:
         self._site.reset(is_large=False)
         for fault in faults:
             fault.apply(self._site)
-        return list(_list_causes(self._site.product.run("check-cluster").json))
 
-    def _collect(self, faults: Sequence[Fault]) -> list[str]:
+    def _break_and_check(self, faults: Sequence[Fault]) -> dict[str, Any]:
+        self._break(faults)
+        return self._site.product.run("check-cluster").json
+
+    def _collect(self, faults: Sequence[Fault]) -> None:
         """If faults fail together, or can't be combined, the halves are tried."""
         problem = ""
         try:
-            if causes := self._break_and_check(faults):
-                problem = f"the check was silent at first, and now says: {causes[0]}"
+            if cause := next(_list_causes(self._break_and_check(faults)), ""):
+                problem = f"the check was silent at first, and now says: {cause}"
             else:
-                self._collector.collect()
+                self._collector.collect_on_survival()
+                self._break(faults)  # the replacement may have repaired them
+                self._collector.collect_on_restore()
         except BrokenPromise as error:
             problem = f"called healthy, but {error}"
         except LabError as error:  # one has removed what another one changes
             problem = str(error)
-        print(f"collected on {len(faults)}: {problem or 'all promises were kept'}", flush=True)
-        if not problem:
-            return []
-        if len(faults) == 1:
-            return [f"{faults[0].name}: {problem}"]
-        return [*self._collect(faults[: len(faults) // 2]), *self._collect(faults[len(faults) // 2 :])]
+        print(f"collected on {[fault.name for fault in faults]}: {problem or 'all promises were kept'}", flush=True)
+        if problem and len(faults) == 1:
+            self._fail(faults[0], problem)
+        elif problem:
+            self._collect(faults[: len(faults) // 2])
+            self._collect(faults[len(faults) // 2 :])
 
 
 def _list_causes(report: dict[str, Any]) -> Iterator[str]:
@@ -85,17 +127,12 @@ def _list_causes(report: dict[str, Any]) -> Iterator[str]:
         yield from (finding["text"] for finding in report["findings"] if finding["level"] == "error")
 
 
-def _group_by_different_parts(faults: Iterable[Fault]) -> list[list[Fault]]:
-    """No group has two faults of one part, or of a directory and a file in it."""
+def _group_compatible_faults(faults: Iterable[Fault]) -> list[list[Fault]]:
     groups = list[list[Fault]]()
     for fault in faults:
-        group = next((group for group in groups if not any(_overlap(fault.part, other.part) for other in group)), None)
+        group = next((group for group in groups if not any(map(fault.excludes, group))), None)
         if group is None:
             groups.append([fault])
         else:
             group.append(fault)
     return groups
-
-
-def _overlap(part: str, other_part: str) -> bool:
-    return f"{part}/".startswith(f"{other_part}/") or f"{other_part}/".startswith(f"{part}/")

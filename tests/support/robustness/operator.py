@@ -79,6 +79,9 @@ class Operator:
     Args:
         recorder: Runs the commands and the repairs.
         seed: Seeds the random choices.
+
+    Attributes:
+        has_all_promises: Whether the last check has called none of them broken or unknown.
     """
 
     def __init__(self, site: Site, client: RecordingClient, recorder: Recorder, seed: int) -> None:
@@ -91,6 +94,8 @@ class Operator:
         self._late_fault: Pause | None = None  # until it has occurred
         self._connected_at = 0.0  # by when the members notice that the network was repaired; monotonic seconds
         self._manual_step_count = 0
+        self._followed_advice = set[tuple[str, Words]]()  # since the last fault or repair: diagnosis and command
+        self.has_all_promises = False
 
     def expect_fault(self, late_fault: Pause) -> None:
         """Let a fault occur at its point of the first advised command that gets that far; otherwise at the end."""
@@ -112,6 +117,7 @@ class Operator:
         assert self._late_fault is not None
         self._late_fault.action()
         self._late_fault, self._typed_count, self._failed_commands = None, 0, []
+        self._followed_advice.clear()
 
     def _follow_until_healthy(self) -> None:
         refused_command: Words = ()
@@ -130,6 +136,9 @@ class Operator:
             elif commands:
                 untried_commands = [words for words in commands if words not in self._failed_commands]
                 command, pending_fault = self._chance.choice(untried_commands or commands), self._late_fault
+                if (advice.diagnosis, command) in self._followed_advice:
+                    raise Violation(Rule.ADVICE_ENDS, f"{shlex.join(command)} is advised again")
+                self._followed_advice.add((advice.diagnosis, command))
                 if not self._run_with_choices(command) and self._late_fault is pending_fault:
                     refused_command, refused_diagnosis = command, advice.diagnosis
             elif time.monotonic() < max(idle_since + advice.patience, self._connected_at):
@@ -160,6 +169,7 @@ class Operator:
             text = _join_errors(result)
             return ReportedAdvice(False, text, find_commands(text))
         report = result.json
+        self.has_all_promises = all(promise["state"] in ("kept", "not made") for promise in report["promises"])
         self._site.note(f"  {report['diagnosis']}: {' | '.join(join_advice(report).splitlines())}")
         if report["diagnosis"] == "locked":
             time.sleep(10)
@@ -227,6 +237,7 @@ class Operator:
             if "connect" in repair.asked_by:
                 self._connected_at = time.monotonic() + _RETRANSMISSION_SECONDS
             self._failed_commands = []
+            self._followed_advice.clear()
 
     def _take_manual_step(self, step: ManualStep) -> None:
         self._manual_step_count += 1
@@ -249,8 +260,6 @@ class Operator:
         self._typed_count += 1
         if self._typed_count > MAX_COMMANDS:
             raise Violation(Rule.ADVICE_ENDS, f"the next would be {shlex.join(command)}")
-        if self._failed_commands[-2:] == [command, command]:  # the remaining rounds would only take time
-            raise Violation(Rule.ADVICE_ENDS, f"{shlex.join(command)} has just failed twice")
         attempts = [command]
         result = self._run_advised(command)
         while result.code in REFUSED:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from functools import partial
 
 from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tests.support.promises.collection import BrokenPromise, Collector
 from tests.support.robustness.client import RecordingClient
 from tests.support.robustness.faults import damage_all_snapshots
 from tests.support.robustness.histories import EVENT_KINDS, Condition, Event, EventHistory, FaultKind, FlowKind
 from tests.support.robustness.judge import OutsideChange
 from tests.support.robustness.operator import REFUSED, Operator
 from tests.support.robustness.recorder import Recorder
-from tests.support.robustness.rules import Violation
+from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.site import Pause, Site
 
 
@@ -47,10 +48,22 @@ def replay_history(site: Site, history: EventHistory, seed: int) -> Violation | 
                 operator.expect_fault(Pause(late_event.point, partial(_apply_fault, site, recorder, late_event)))
             operator.follow_advice()
         recorder.check_cluster()
+        if operator.has_all_promises:
+            _collect_on_promises(site, recorder)
         _verify_damaged_backups(site, recorder, operator)
     except Violation as violation:
         return violation
     return None
+
+
+def _collect_on_promises(site: Site, recorder: Recorder) -> None:
+    """The collection wipes members, for which the product is not to blame."""
+    site.note("COLLECTION")
+    change = OutsideChange(tuple(host.name for host in site.hosts), is_traceless=True)
+    try:
+        recorder.apply_fault(change, Collector(site).collect)
+    except BrokenPromise as error:
+        raise Violation(Rule.HEALTHY, str(error)) from error
 
 
 def _verify_damaged_backups(site: Site, recorder: Recorder, operator: Operator) -> None:

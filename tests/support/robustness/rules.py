@@ -22,7 +22,7 @@ class Rule(StrEnum):
     NO_SECRETS = "no command prints a private key"
 
     # Rules 3, 30, 37 and 62: what "healthy" means.
-    HEALTHY = "a cluster that is called healthy serves on all members, also after a restart"
+    HEALTHY = "a cluster that is called healthy serves on all members, and keeps its other promises"
     EQUAL_DATA = "members that are called healthy have the same data, as far as it is said to be compared"
     SKIPPED_IS_NAMED = "a successful check says how far it has compared the members' data, or that it has not"
 

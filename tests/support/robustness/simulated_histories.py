@@ -410,9 +410,9 @@ def print_error(site: Simulation, *, message: str = "etcd-01 does not respond") 
     check_output(json.dumps({"errors": [{"message": message}]}))
 
 
-def follow_advice(site: Simulation, *, needed_commands: int = 5, exit_code: int = 0) -> None:
-    """check-cluster advises bootstrap-cluster until that has run often enough."""
-    _follow_rounds([("member-stopped", exit_code)] * needed_commands)
+def follow_advice(site: Simulation, *, needed_commands: int = 5, exit_code: int = 0, reason_count: int = 9) -> None:
+    """check-cluster advises bootstrap-cluster until that has run often enough, for several reasons in turn."""
+    _follow_rounds([(f"reason {number % reason_count}", exit_code) for number in range(needed_commands)])
 
 
 def refuse_once(site: Simulation, *, before: str = "member-stopped", after: str = "member-corrupt") -> None:
@@ -436,6 +436,7 @@ def _follow_rounds(rounds: list[tuple[str, int]]) -> None:
             "steps": [step],
             "alternatives": [],
             "findings": [],
+            "promises": [],
         }
         return CliResult(0, json.dumps(report | {"command": step["command"], "ok": not rounds}), "")
 
