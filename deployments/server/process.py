@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import os
+import resource
 import socket
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
+
+if TYPE_CHECKING:
+    from fastapi import FastAPI
 
 #: Python code that runs Prefect's server; the descriptor of its socket follows as an argument.
 SERVER_LAUNCH_CODE = (
@@ -33,6 +37,8 @@ LOW_LOAD_SETTINGS = {
     # from the system's directory and 0.2 ms from the package.
     "PYTHONTZPATH": "",
 }
+#: An event has at most 1.5 MB. The first message of each websocket is read before its password is known.
+_MAX_WEBSOCKET_MESSAGE_BYTES = 2 << 20
 
 
 def run_prefect_server(descriptor: int) -> None:
@@ -42,10 +48,41 @@ def run_prefect_server(descriptor: int) -> None:
     """
     import uvicorn
     from prefect.server.api.server import create_app
+    from prefect.settings import PREFECT_SERVER_API_AUTH_STRING
+    from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
+
+    from deployments.server.anonymous_clients import AnonymousConnections, ClientSorter, remove_request_limit
 
     patch_sqlite_for_prefect()
-    server = uvicorn.Server(uvicorn.Config(create_app(final=True), log_level="warning"))
-    server.run(sockets=[socket.socket(fileno=descriptor)])
+    prefect_app = create_app(final=True)
+    remove_request_limit(prefect_app)
+    _remove_api_browsers(prefect_app)
+    # The sorter needs the address of the connection, so a proxy's headers are applied after it, not by uvicorn.
+    proxied_app = ProxyHeadersMiddleware(cast(Any, prefect_app), os.environ.get("FORWARDED_ALLOW_IPS", "127.0.0.1"))
+    connections = AnonymousConnections()
+    app = ClientSorter(cast(Any, proxied_app), PREFECT_SERVER_API_AUTH_STRING.value() or "", connections)
+    _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):  # a burst of connections is accepted before any is closed
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))
+    config = uvicorn.Config(
+        app,
+        http=connections.build_protocol_class(),
+        proxy_headers=False,
+        ws_max_size=_MAX_WEBSOCKET_MESSAGE_BYTES,
+        log_level="warning",
+    )
+    uvicorn.Server(config).run(sockets=[socket.socket(fileno=descriptor)])
+
+
+def _remove_api_browsers(app: FastAPI) -> None:
+    """FastAPI's pages load scripts from another site, which could then read the password that the UI has stored."""
+    from fastapi import FastAPI
+
+    pages = {app.docs_url, app.redoc_url} - {None}
+    app.router.routes[:] = [route for route in app.routes if getattr(route, "path", None) not in pages]
+    for route in app.routes:
+        if isinstance(mounted_app := getattr(route, "app", None), FastAPI):
+            _remove_api_browsers(mounted_app)
 
 
 def patch_sqlite_for_prefect() -> None:

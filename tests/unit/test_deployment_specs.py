@@ -502,6 +502,17 @@ def test_a_monitoring_host_that_is_down_does_not_hide_a_pause(tmp_path: Path, un
     assert f"scheduled runs {runs}" in report["errors"][0]["state"]
 
 
+def test_a_pause_needs_no_installed_monitoring(tmp_path: Path) -> None:
+    file = tmp_path / "prod-a.yaml"
+    hosts = "hosts: [{name: etcd-01, address: 127.0.0.1, connection: local}]"
+    file.write_text(f"name: prod-a\n{hosts}\nssh: {{sudo: none}}\nmonitoring: {{host: {{machine: etcd-01}}}}\n")
+    variable = {"id": uuid4(), "name": "etcd_flows_paused_prod_a", "value": ""}
+    with scripted_api({"GET /variables/name/": (404, {}), "POST /variables/": (201, variable)}):
+        result = invoke(["pause", str(file), "--until", "1h", "--json"])
+    assert result.exit_code == 0, result.output
+    assert json.loads(result.stdout)["alerts_silenced"] is False
+
+
 def test_shipped_examples_are_not_loaded_as_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(__file__).parents[2])
     with pytest.raises(InputError, match="no cluster file in"):

@@ -36,20 +36,20 @@ class PauseReport(Report):
     until: str | None
     """ISO 8601; null if the cluster is not paused any more."""
     alerts_silenced: bool
-    """False if the cluster file names no monitoring host."""
-    has_monitoring_host: RenderOnly[bool]
+    """False if the cluster file names no monitoring host, or if Alertmanager is not installed there."""
+    has_alertmanager: RenderOnly[bool]
 
     def render(self) -> Iterator[Block]:
         """Yield what is paused, and what the operator has to do about alerts."""
         if self.until is None:
-            reminder = "" if self.has_monitoring_host else "; if you silenced its alerts yourself, end that silence"
+            reminder = "" if self.has_alertmanager else "; if you silenced its alerts yourself, end that silence"
             yield Headline(f"{self.cluster}: no longer paused{reminder}")
             return
         paused = "no scheduled runs and no alerts" if self.alerts_silenced else "no scheduled runs"
         end = datetime.fromisoformat(self.until)
         yield Headline(f"{self.cluster}: {paused} until {end:%Y-%m-%d %H:%M} UTC; active runs continue")
         if not self.alerts_silenced:
-            yield Text("silence its alerts yourself: the cluster file has no monitoring host")
+            yield Text("if it has alerts, silence them yourself: etcd-flows has installed no Alertmanager for it")
 
 
 @click.command(
@@ -70,11 +70,15 @@ def run_pause(cluster_name: str, until: str, *, as_json: bool) -> int:
     cluster = load_cluster_with_secrets(cluster_name)
     end = _parse_end(until, datetime.now(UTC))
     _pause_schedules(cluster, end)
-    monitoring_host = cluster.monitoring_host
-    if monitoring_host is not None:
+    has_alertmanager = False
+    if monitoring_host := cluster.monitoring_host:
+        alertmanager = get_program_cli(monitoring_host, ALERTMANAGER)
         try:
             with open_shell(monitoring_host.host) as shell:
-                _replace_silence(cluster.name, get_program_cli(monitoring_host, ALERTMANAGER), shell, end)
+                # Any version: the cluster file may already name a newer one than that which sends the alerts.
+                has_alertmanager = shell.run(f"ls -d {ALERTMANAGER.release_dir('*')}\n", check=False).ok
+                if has_alertmanager:
+                    _replace_silence(cluster.name, alertmanager, shell, end)
         except EtcdFlowsError as error:
             runs = f"paused until {end:%Y-%m-%d %H:%M} UTC" if end else "active again"
             error.state = f"scheduled runs are {runs}, but alerts may not be"
@@ -82,8 +86,8 @@ def run_pause(cluster_name: str, until: str, *, as_json: bool) -> int:
     report = PauseReport(
         cluster=cluster.name,
         until=end.isoformat() if end else None,
-        alerts_silenced=monitoring_host is not None and end is not None,
-        has_monitoring_host=monitoring_host is not None,
+        alerts_silenced=has_alertmanager and end is not None,
+        has_alertmanager=has_alertmanager,
     )
     return print_report(report, as_json=as_json)
 

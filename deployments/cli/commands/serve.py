@@ -64,8 +64,8 @@ from tasks.polling import poll_for
 if TYPE_CHECKING:
     from prefect.client.orchestration import SyncPrefectClient
 
-#: Timeout in seconds for the first start, which migrates a new database: 20 s on two cores.
-SERVER_START_SECONDS = 180.0
+#: Seconds after which a start is called slow. The first one migrates a new database: 20 s on two cores.
+SLOW_START_SECONDS = 60.0
 #: Seconds for runs to end, and then for the worker and the server to stop.
 RUN_SHUTDOWN_SECONDS, CHILD_STOP_SECONDS = 30.0, 40.0
 #: Seconds between two restarts.
@@ -337,12 +337,17 @@ def _start_checks(client: SyncPrefectClient, file_names: Iterable[str]) -> None:
 def _wait_for_server(
     is_ready: Callable[[], bool], children: _ChildProcesses, server: LocalPrefectServer, stop: threading.Event
 ) -> None:
-    for _ in poll_for(SERVER_START_SECONDS, interval=0.2, sleep=stop.wait):
-        if is_ready() or stop.is_set():
-            return
-        if children.ended():
-            break
+    """Wait for as long as the server's process lives: a migration that is cut short would only start again."""
     log = server.directory / "server.log"
+    while not children.ended():
+        _notify_systemd(f"EXTEND_TIMEOUT_USEC={round(3e6 * SLOW_START_SECONDS)}")
+        for _ in poll_for(SLOW_START_SECONDS, interval=0.2, sleep=stop.wait):
+            if is_ready() or stop.is_set():
+                return
+            if children.ended():
+                break
+        else:
+            print_message(f"Prefect's server is still starting, so no schedule runs yet; its log is {log}")
     reason = _read_last_error(log)
     if "Can't locate revision" in reason:
         raise PrefectApiError(
