@@ -26,7 +26,7 @@ from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 def continuous_backup(cluster: Cluster, options: ContinuousBackup) -> ContinuousBackupReport:
     run_seconds = 60 * options.minutes
     deadline = time.monotonic() + run_seconds
-    # If an unscheduled run is still active, wait for its end, so that changes are stored without a gap.
+    # An earlier run on this machine may still be active. Under Prefect, it ends when it sees this one.
     with hold_local_command_lock(cluster_state_dir(cluster), "continuous-backup", run_seconds):
         recorder = ChangeRecorder(cluster, deadline)
         store_changes(recorder)  # until the deadline; it takes a snapshot whenever there is none to continue from

@@ -41,7 +41,7 @@ from tasks.snapshots.verify.integrity import make_snapshot_inspector, read_store
 def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> VerificationReport:
     deadline = time.monotonic() + 60 * options.minutes
     with (
-        publish_verification_errors(cluster.name, plan_only=options.plan_only),
+        publish_verification_errors(cluster, plan_only=options.plan_only),
         hold_local_command_lock(cluster_state_dir(cluster), "verify-snapshots"),
         open_cluster_stores(cluster, options.store) as stores,
     ):
@@ -59,5 +59,5 @@ def verify_snapshots(cluster: Cluster, options: VerifySnapshots) -> Verification
             open_copy = partial(verify_snapshot_copy, keys=keys, inspector=inspector, scratch_parent=scratch_parent)
             verification = verify_copies(repository, queue, open_copy, signing_key, deadline)
         verification = add_known_damage(repository, verification, only_chosen=bool(options.snapshots))
-    publish_verification_event(cluster.name, verification)
+    publish_verification_event(cluster, verification)
     return VerificationReport.from_run(cluster.name, verification, applied=True)

@@ -167,6 +167,8 @@ class Run:
         changed: The subjects that it has started to change; the overview page is updated when it ends.
         unpublished_store_change: Set when it has added, removed or marked a snapshot, until that is published.
         shown_warnings: Those that :func:`warn_once` has shown.
+        superseded: Set when a newer run has taken over the work of one that should always be running.
+        has_told_fault: Whether it has sent an event about a fault.
         is_plan_only: Whether it only shows a plan, and so must not even record what it has seen.
         has_ui: Whether what it publishes is shown in Prefect's UI.
         url: Its page in Prefect's UI; empty if there is none.
@@ -176,6 +178,7 @@ class Run:
             the graph has them from before the approval, and Prefect shrinks all labels if there are too many.
     """
 
+    has_told_fault = False
     is_plan_only = False
     has_ui = False
     url = ""
@@ -190,6 +193,7 @@ class Run:
         self.changed: set[LineSubject] = set()
         self.unpublished_store_change = threading.Event()
         self.shown_warnings: set[str] = set()
+        self.superseded = threading.Event()
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="task")
         self._ended = threading.Event()
 
@@ -242,6 +246,10 @@ class Run:
 
     def send(self, event: str, resource: Mapping[str, str], payload: Mapping[str, Any]) -> None:
         """Send an event to Prefect, for automations. Returns immediately."""
+
+    def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:
+        """Return the id of the newest event with this name and resource in Prefect; empty if there is none."""
+        return ""
 
     def close(self) -> None:
         """Start no further task or attempt."""

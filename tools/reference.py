@@ -20,7 +20,13 @@ from markdown_it import MarkdownIt
 from deployments.cli.command_builder import OptionWithAliases
 from deployments.cli.commands.schema import JsonSchema, build_cluster_file_schema
 from deployments.cli.main import main
-from deployments.server.automations import APPROVAL_AUTOMATIONS, EVENT_NOTIFICATIONS, AutomationSpec, crash_automations
+from deployments.server.automations import (
+    APPROVAL_AUTOMATIONS,
+    EVENT_NOTIFICATIONS,
+    AutomationSpec,
+    crash_automations,
+    recorder_automation,
+)
 from deployments.server.automations import AUTOMATION_PREFIX as OURS
 from flows.declarations import FLOWS
 from flows.declarations.deployments import deployment_name
@@ -150,7 +156,7 @@ def _events_page() -> str:
             _describe_trigger(automation),
             automation.subject or getattr(automation.actions[0], "message", ""),
         )
-        for automation in (*crash_automations(), *APPROVAL_AUTOMATIONS)
+        for automation in (*crash_automations(), recorder_automation(), *APPROVAL_AUTOMATIONS)
     ]
     told_of += [(name, f"`{event}`", subject) for name, event, subject, _ in EVENT_NOTIFICATIONS]
     parts = [
@@ -185,7 +191,7 @@ def _stability_page() -> str:
 
 
 def _describe_trigger(automation: AutomationSpec) -> str:
-    if automation.trigger.within:
+    if automation.trigger.after:
         return f"no event of the run for {format_duration(automation.trigger.within.total_seconds())}"
     return f"`{min(automation.trigger.expect)}`"
 

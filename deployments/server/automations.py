@@ -25,11 +25,16 @@ from deployments.server.register import run_requests_in_parallel
 from deployments.server.registered import iter_all_pages
 from deployments.server.specs import RegistrationChange, diff_registrations
 from flows.declarations import FLOWS
+from flows.declarations.backups import ContinuousBackup, SnapshotBackup
+from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import DEPLOYMENT_TAG
+from flows.runtime.prefect.recorders import RECORDER_SILENCE
+from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.messages import NO_CLUSTER, Command
+from tasks.output.events import EVENT_NAME_PREFIX, INCIDENT_LABEL, RECOVERY_BY_FAULT
 from tasks.output.units import format_duration
 from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 
@@ -96,7 +101,8 @@ def _build_trigger(
     *,
     missing: timedelta | None = None,
     after: frozenset[str] = frozenset(),
-    per_resource: bool = True,
+    quiet: timedelta = timedelta(0),
+    for_each: Collection[str] = ("prefect.resource.id",),
 ) -> EventTrigger:
     """A trigger for events. All fields are set explicitly, since Prefect's client omits defaults when it sends changes.
 
@@ -104,17 +110,18 @@ def _build_trigger(
         related: Labels of other resources that the event must refer to.
         missing: Trigger if none of the events has occurred for this time.
         after: Start to wait only after one of these events.
-        per_resource: Whether to wait for each resource separately. If True, Prefect ignores events that never occurred.
+        quiet: Without ``missing``: after it has fired, ignore the events for this time.
+        for_each: Labels by which events are counted separately. With any, Prefect ignores events that never occurred.
     """
     return EventTrigger(
         type="event",
         posture=Posture.Reactive if missing is None else Posture.Proactive,
-        within=missing or timedelta(0),
+        within=missing or quiet,
         after=set(after),
         expect=events,
         match=ResourceSpecification(resource),
         match_related=[ResourceSpecification(labels) for labels in related] or ResourceSpecification({}),
-        for_each={"prefect.resource.id"} if per_resource else set(),
+        for_each=set(for_each),
         threshold=1,
     )
 
@@ -123,11 +130,22 @@ def _build_state_change(state: StateType, name: str, message: str, *, force: boo
     return ChangeFlowRunState(type="change-flow-run-state", state=state, name=name, message=message, force=force)
 
 
-_PAYLOAD_BODY = "{{ event.resource['prefect.resource.name'] }}: {{ event.payload | tojson }}"
+#: A fault that lasts is told again after this time. Less than a day, so that each daily run can send its message.
+REMINDER_INTERVAL = timedelta(hours=23)
+_FAULT_BODY = (
+    "{{ event.resource['prefect.resource.name'] }}: {{ event.payload['why'] }}\nWhat to do: {{ event.payload['next'] }}"
+)
+_CRASH_BODY = (
+    "{{ flow_run.parameters['cluster'] }}: {{ flow.name }} has crashed on worker "
+    "{{ flow_run.labels.get('prefect.worker.name', '(unknown)') }}: {{ flow_run.state.message }}\n"
+    "What to do: read the log of run {{ flow_run.id }}; if it could not start, first check the free space in that "
+    f"worker's temporary directory. Then run: {Command('check-cluster', cluster=NO_CLUSTER)!s} "
+    "{{ flow_run.parameters['cluster'] }}"
+)
 _RESTORE_STATE_BODY = (
     "{{ event.resource['prefect.resource.name'] }}: {{ event.payload['why'] }}\n"
     "State: {{ event.payload['state'] }}\n"
-    "Run: {{ event.payload['next'] }}"
+    "What to do: {{ event.payload['next'] }}"
 )
 #: For runs that wait for approval. Prefect's server ends them at their deadline, with its own messages.
 APPROVAL_AUTOMATIONS = (
@@ -167,29 +185,30 @@ APPROVAL_AUTOMATIONS = (
 #: Notifications that are the same for all clusters: name, event, subject and body.
 EVENT_NOTIFICATIONS = (
     ("restore interrupted", "etcd-flows.restore.interrupted", "An etcd restore was interrupted", _RESTORE_STATE_BODY),
-    ("restore failed", "etcd-flows.restore.failed", "An etcd restore failed", _PAYLOAD_BODY),
-    ("backup failed", "etcd-flows.snapshot.failed", "An etcd backup failed", _PAYLOAD_BODY),
+    ("restore failed", "etcd-flows.restore.failed", "An etcd restore failed", _RESTORE_STATE_BODY),
+    ("backup failed", "etcd-flows.snapshot.failed", "An etcd backup failed", _FAULT_BODY),
     (
         "changes not stored",
         "etcd-flows.changes.late",
         "Changes to an etcd cluster's data are not being stored",
-        _PAYLOAD_BODY,
+        _FAULT_BODY,
     ),
     (
         "data replaced",
         "etcd-flows.changes.replaced",
         "An etcd cluster lacks changes that its backups have",
-        _PAYLOAD_BODY,
+        _FAULT_BODY,
     ),
-    ("keys lost", "etcd-flows.keys.lost", "Many keys of an etcd cluster were deleted", _PAYLOAD_BODY),
-    ("drill failed", "etcd-flows.drill.failed", "A restore drill failed", _PAYLOAD_BODY),
+    ("keys lost", "etcd-flows.keys.lost", "Many keys of an etcd cluster were deleted", _FAULT_BODY),
+    ("drill failed", "etcd-flows.drill.failed", "A restore drill failed", _FAULT_BODY),
     (
         "verification failed",
         "etcd-flows.verification.failed",
         "A stored etcd backup failed verification",
-        _PAYLOAD_BODY,
+        _FAULT_BODY,
     ),
-    ("cluster unhealthy", "etcd-flows.cluster.unhealthy", "An etcd cluster is unhealthy", _PAYLOAD_BODY),
+    ("run failed", "etcd-flows.run.failed", "A scheduled run of etcd-flows failed", _FAULT_BODY),
+    ("cluster unhealthy", "etcd-flows.cluster.unhealthy", "An etcd cluster is unhealthy", _FAULT_BODY),
 )
 
 
@@ -197,11 +216,9 @@ def build_automation_specs(clusters: Mapping[str, Cluster]) -> tuple[AutomationS
     """All automations for these clusters."""
     automations = [
         *crash_automations(),
+        recorder_automation(),
         *APPROVAL_AUTOMATIONS,
-        *(
-            AutomationSpec(f"{AUTOMATION_PREFIX}{name}", _build_trigger({event}, _CLUSTERS), (), subject, body)
-            for name, event, subject, body in EVENT_NOTIFICATIONS
-        ),
+        *event_automations(),
     ]
     for name, cluster in sorted(clusters.items()):
         schedule = cluster.snapshots.schedule
@@ -210,17 +227,31 @@ def build_automation_specs(clusters: Mapping[str, Cluster]) -> tuple[AutomationS
     return tuple(automations)
 
 
+def event_automations(reminder: timedelta = REMINDER_INTERVAL) -> tuple[AutomationSpec, ...]:
+    """The notifications about our events: at once, but about a fault that lasts, not for each run."""
+    fault_events = {f"{EVENT_NAME_PREFIX}{name}" for name in RECOVERY_BY_FAULT}
+    automations = []
+    for name, event, subject, body in EVENT_NOTIFICATIONS:
+        trigger = _build_trigger({event}, _CLUSTERS)
+        if event in fault_events:
+            trigger = _build_trigger(
+                {event}, _CLUSTERS, quiet=reminder, for_each=("prefect.resource.id", INCIDENT_LABEL)
+            )
+        automations.append(AutomationSpec(f"{AUTOMATION_PREFIX}{name}", trigger, (), subject, body))
+    return tuple(automations)
+
+
 def missed_backup_automation(file: str, within: timedelta, cluster_name: str) -> AutomationSpec:
     """An alert if a cluster has had no complete backup for this time, named after its file, as its deployments are."""
     events = {"etcd-flows.snapshot.completed", "etcd-flows.schedule.paused"}
+    resource: ResourceLabels = {"prefect.resource.id": f"etcd-flows.cluster.{cluster_name}"}
     waited = format_duration(within.total_seconds())
     list_command = Command("snapshots list", cluster=file)
     remove_command = Command("deploy", "--remove", file, cluster=NO_CLUSTER)
     return AutomationSpec(
         f"{_MISSED_BACKUP_PREFIX}{file}",
-        _build_trigger(
-            events, {"prefect.resource.id": f"etcd-flows.cluster.{cluster_name}"}, missing=within, per_resource=False
-        ),
+        # Each backup starts the time anew. Without `after`, Prefect has fixed windows, and needs two or three of them.
+        _build_trigger(events, resource, missing=within, after=frozenset(events), for_each=()),
         (),
         f"No etcd backup of {cluster_name}",
         f"{cluster_name} has had no complete backup for {waited}. Is a worker running? "
@@ -256,39 +287,45 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
             (_build_state_change(state, state.value.title(), f"{lost}; {next_step}"),),
         )
 
-    always_running_flows = [options.flow.name for options in FLOWS if options.flow.always_running]
-    restart = RunDeployment(
+    def notify(name: str, flow_names: list[str], quiet: timedelta) -> AutomationSpec:
+        related = [_select_flows(flow_names), _DEPLOYMENT_TAG_LABELS]
+        for_each = ["related:deployment:prefect.resource.id" if quiet else "prefect.resource.id"]
+        trigger = _build_trigger({"prefect.flow-run.Crashed"}, _RUNS, related, quiet=quiet, for_each=for_each)
+        return AutomationSpec(f"{AUTOMATION_PREFIX}{name}", trigger, (), "A run of etcd-flows crashed", _CRASH_BODY)
+
+    frequent_flows = [options.flow.name for options in (CheckCluster, SnapshotBackup, ContinuousBackup)]
+    other_flows = [options.flow.name for options in FLOWS if options.flow.name not in frequent_flows]
+    return (
+        silence("no heartbeat", StateType.CRASHED, "heartbeat", "Running", *_STARTING_STATES),
+        silence("no heartbeat while being cancelled", StateType.CANCELLED, "Cancelling"),
+        notify("run crashed", other_flows, timedelta(0)),
+        notify("check or backup crashed", frequent_flows, REMINDER_INTERVAL),
+    )
+
+
+def recorder_automation(silent: timedelta = RECORDER_SILENCE) -> AutomationSpec:
+    """Start a successor for each run of continuous-backup that falls silent without having been completed.
+
+    That covers each other ending. A run that has not reached our code gets none, since only that code can skip a
+    successor: while no run can start, the schedule would add another series of them each hour.
+    """
+    signs_of_life = frozenset(f"prefect.flow-run.{name}" for name in ("heartbeat", "Running"))
+    endings = {f"prefect.flow-run.{name}" for name in ("Completed", SKIPPED_STATE)}
+    related = [_select_flows([ContinuousBackup.flow.name]), _DEPLOYMENT_TAG_LABELS]
+    start = RunDeployment(
         type="run-deployment",
         source="inferred",
         deployment_id=None,
         parameters={"cluster": "{{ flow_run.parameters.cluster }}"},  # a shared deployment has no default
         job_variables=None,
-        schedule_after=timedelta(minutes=1),
+        schedule_after=timedelta(0),
     )
-    crashed = {"prefect.flow-run.Crashed"}
-    return (
-        silence("no heartbeat", StateType.CRASHED, "heartbeat", "Running", *_STARTING_STATES),
-        silence("no heartbeat while being cancelled", StateType.CANCELLED, "Cancelling"),
-        AutomationSpec(
-            f"{AUTOMATION_PREFIX}run crashed",
-            _build_trigger(crashed, _RUNS, [_DEPLOYMENT_TAG_LABELS]),
-            (),
-            "A run of etcd-flows crashed",
-            "{{ flow_run.name }} (run {{ flow_run.id }}): {{ flow_run.state.message }}",
-        ),
-        AutomationSpec(
-            f"{AUTOMATION_PREFIX}continuous backup crashed: start it again",
-            _build_trigger(
-                crashed,
-                _RUNS,
-                [
-                    {"prefect.resource.role": "flow", "prefect.resource.name": always_running_flows},
-                    _DEPLOYMENT_TAG_LABELS,
-                ],
-            ),
-            (restart,),
-        ),
-    )
+    trigger = _build_trigger({*signs_of_life, *endings}, _RUNS, related, missing=silent, after=signs_of_life)
+    return AutomationSpec(f"{AUTOMATION_PREFIX}continuous backup stopped: start it again", trigger, (start,))
+
+
+def _select_flows(names: list[str]) -> ResourceLabels:
+    return {"prefect.resource.role": "flow", "prefect.resource.name": names}
 
 
 def register_automations(

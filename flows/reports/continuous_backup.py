@@ -46,8 +46,8 @@ class ContinuousBackupReport(Report):
 
     @property
     def exit_code(self) -> int:
-        """1 if changes are not being stored, or a store lacks some."""
-        return 0 if self.status.is_healthy else 1
+        """1 if changes are not being stored, or a store lacks some; unless that is up to a newer run now."""
+        return 0 if self.status.is_healthy or self.status.is_superseded else 1
 
     def render(self) -> Iterator[Block]:
         """Yield the status, which the run also publishes every few minutes."""

@@ -38,11 +38,11 @@ from tasks.messages import Command, Message
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Block, Headline, Notes, Text
-from tasks.output.events import publish_event
+from tasks.output.events import publish_fault
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.parallel import start_in_daemon_thread
-from tasks.run import task
+from tasks.run import current_run, task
 from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.catalog.repository import (
     open_cluster_stores,
@@ -99,6 +99,7 @@ class RecordingStatus:
         snapshot_ids: Of the snapshots that had to be taken.
         incomplete_stores: Why stores lack changes, by name.
         last_error: Why the last attempt to follow the cluster failed; empty if it did not.
+        is_superseded: Whether it has ended early, since a newer run has taken over.
     """
 
     cluster_name: str
@@ -109,6 +110,7 @@ class RecordingStatus:
     snapshot_ids: list[str] = field(default_factory=list)
     incomplete_stores: dict[str, str | Message] = field(default_factory=dict)
     last_error: str | Message = ""
+    is_superseded: bool = False
 
     @property
     def is_healthy(self) -> bool:
@@ -124,6 +126,8 @@ class RecordingStatus:
             yield Text(f"{plural(self.change_count, 'change')} stored in {plural(self.segment_count, 'file')}")
         else:
             yield Headline(f"{self.cluster_name}: no changes were stored", "error")
+        if self.is_superseded:
+            yield Text("a newer run has taken over")
         if self.last_error:
             yield Text(Message("last error: ", self.last_error), "error")
         yield Notes(self.snapshot_ids, label="new snapshot")
@@ -178,7 +182,7 @@ LIVE_MEMBERS = ChangeSource(connect_to_members, take_base_snapshot)
 
 
 class ChangeRecorder:
-    """Stores the changes of a cluster until a deadline.
+    """Stores the changes of a cluster until a deadline, or until a newer run takes over.
 
     Args:
         deadline: By the monotonic clock.
@@ -214,7 +218,7 @@ class ChangeRecorder:
             InputError: Trying again would not help, for example without a key.
         """
         gap: str | Message = ""
-        while time.monotonic() < self._deadline:
+        while self._has_time_left():
             self._reload_cluster_file()
             try:
                 with use_cluster(self.cluster):  # with the stores and retries that its file has now
@@ -226,16 +230,20 @@ class ChangeRecorder:
                 gap = error.message
                 self._record_failure(gap)
                 if isinstance(error, RestoredExternally):
-                    payload = {"why": gap, "next": Command("check-cluster", cluster=self.cluster)}
-                    publish_event("changes.replaced", self.cluster.name, payload)
+                    next_step = Command("check-cluster", cluster=self.cluster)
+                    publish_fault("changes.replaced", self.cluster.name, gap, next_step, cause=str(gap))
             except InputError as error:
-                self._publish_late_event(error.message)
+                self._publish_late_event(_describe_with_remedy(error))
                 raise
             except EtcdFlowsError as error:
                 self._record_failure(_describe_with_remedy(error))
                 time.sleep(_RETRY_PAUSE_SECONDS)
+        self.status.is_superseded = current_run().superseded.is_set()
         if self._metrics_update:
             self._metrics_update.result()
+
+    def _has_time_left(self) -> bool:
+        return time.monotonic() < self._deadline and not current_run().superseded.is_set()
 
     def _reload_cluster_file(self) -> None:
         if self.cluster.source is None:
@@ -321,7 +329,7 @@ class ChangeRecorder:
         with ChangeWatcher(
             client, point.lineage, point.after, point.since, is_last, behind_since=point.behind_since
         ) as watcher:
-            while time.monotonic() < self._deadline and _modification_time(self.cluster) == file_version:
+            while self._has_time_left() and _modification_time(self.cluster) == file_version:
                 self._store_next_segment(watcher, writer)
                 remaining_seconds = max(0.0, self._deadline - time.monotonic())
                 watcher.wait(0.0 if writer.has_backlog else min(interval, remaining_seconds))
@@ -430,7 +438,8 @@ class ChangeRecorder:
         until = (
             datetime.fromtimestamp(late_since, UTC).isoformat(timespec="seconds") if self.status.stored_until else ""
         )
-        publish_event("changes.late", self.cluster.name, {"until": until, "why": reason})
+        next_step = Command("check-cluster", cluster=self.cluster)
+        publish_fault("changes.late", self.cluster.name, reason, next_step, cause="", details={"until": until})
 
 
 def _segment_interval(cluster: Cluster) -> float:

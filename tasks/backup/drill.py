@@ -29,12 +29,12 @@ from tasks.errors import (
     StoreError,
 )
 from tasks.etcd.client import EtcdClient
-from tasks.messages import Message
+from tasks.messages import Command, Message
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Notes, Table
-from tasks.output.events import publish_event
+from tasks.output.events import publish_error, publish_event, publish_fault
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_duration, format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
@@ -305,7 +305,7 @@ def publish_drill_errors(cluster: Cluster) -> Iterator[None]:
     try:
         yield
     except EtcdFlowsError as error:
-        publish_event("drill.failed", cluster.name, {"why": error.message})
+        publish_error("drill.failed", cluster, error)
         publish_metrics(cluster, run_result_metrics("drill", datetime.now(UTC), None))
         raise
 
@@ -330,5 +330,10 @@ def publish_drill_result(
     publish_blocks("drills", cluster.name, blocks, f"Restore drills of {cluster.name}")
 
     payload = {"snapshot": outcome.snapshot, "seconds": round(outcome.seconds, 1)}
-    publish_event("drill.failed" if outcome.damage else "drill.completed", cluster.name, payload)
+    if outcome.damage:
+        why = Message(f"snapshot {outcome.snapshot} can't be restored: ", outcome.damage)
+        next_step = Command("check-cluster", cluster=cluster)
+        publish_fault("drill.failed", cluster.name, why, next_step, cause=outcome.snapshot, details=payload)
+    else:
+        publish_event("drill.completed", cluster.name, payload)
     return metrics_error

@@ -19,7 +19,7 @@ from tasks.etcd.connect import MemberAddress
 from tasks.etcd.tasks import get_cluster_revision
 from tasks.findings import Finding
 from tasks.messages import Command, Message
-from tasks.output.events import publish_event
+from tasks.output.events import publish_fault
 from tasks.output.progress import emit
 from tasks.snapshots.capture.member import read_source_hash
 from tasks.snapshots.catalog.lost_keys import LostKeys, find_newly_lost_keys
@@ -66,14 +66,14 @@ def compare_new_backup(
     read_hash, read_revision = partial(read_source_hash, source), partial(get_cluster_revision, source)
     missing_data, given_up = compare_backup_with_earlier_ones(survey, manifest.id, read_hash, read_revision)
     if missing_data:
-        payload = {"why": missing_data, "next": Command("check-cluster", cluster=cluster)}
-        publish_event("changes.replaced", cluster.name, payload)
+        next_step = Command("check-cluster", cluster=cluster)
+        publish_fault("changes.replaced", cluster.name, missing_data, next_step, cause=manifest.etcd_cluster_id)
 
     if lost_keys := find_newly_lost_keys(survey.catalogs, manifest):
         entries = (entry for catalog in survey.catalogs for entry in catalog.entries)
         pinned = next(entry.manifest for entry in entries if entry.id == lost_keys.snapshot)
         survey.record([make_pin_sidecar(pinned, datetime.now(UTC), lost_keys.reason, is_for_lost_keys=True)])
-        publish_event("keys.lost", cluster.name, {"why": lost_keys.text, "next": lost_keys.compare_command(cluster)})
+        publish_fault("keys.lost", cluster.name, lost_keys.text, lost_keys.compare_command(cluster), cause=pinned.id)
     reminders = list_outvoted_reminders(cluster, survey.take_inventory())
     return BackupComparison(missing_data, given_up, lost_keys, reminders, survey.recording_errors)
 

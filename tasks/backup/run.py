@@ -14,14 +14,14 @@ from tasks.cluster.facts import read_current_timeline
 from tasks.cluster.locking import capture_lock
 from tasks.cluster.needs import check_any_store_writable, check_snapshot_keys
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, InputError, LockHeld
+from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
 from tasks.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.etcd.ranking import find_members_with_other_writes
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.messages import Message
+from tasks.messages import Command, Message, join_messages
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
-from tasks.output.events import publish_event
+from tasks.output.events import publish_error, publish_event, publish_fault
 from tasks.output.progress import report_phase
 from tasks.polling import poll_for
 from tasks.run import task
@@ -90,7 +90,7 @@ class BackupPublisher:
             publish_event("snapshot.skipped", cluster.name, {"why": error.message})
         elif isinstance(error, EtcdFlowsError) and not self._plan_only:
             store_names = sorted(store.name for store in cluster.snapshots.stores)
-            publish_event("snapshot.failed", cluster.name, {"why": error.message, "failed": store_names})
+            publish_error("snapshot.failed", cluster, error, {"failed": store_names})
             publish_metrics(cluster, run_result_metrics("backup", datetime.now(UTC), None))
 
     def publish_result(self, backup: Backup) -> PublishedBackup:
@@ -113,7 +113,17 @@ def _publish_result(backup: Backup, seconds: float) -> str | Message:
         "bytes": manifest.db_bytes,
         "seconds": round(seconds, 1),
     }
-    publish_event("snapshot.failed" if backup.has_failed else "snapshot.completed", cluster.name, payload)
+    if backup.has_failed:
+        store_errors = backup.snapshot.failed
+        reasons = [Message(f"{name} lacks it: ", error.message) for name, error in store_errors.items()]
+        why = Message(
+            f"snapshot {manifest.id} is stored, but ", join_messages("; ", [*reasons, *backup.later_failures])
+        )
+        next_step = join_remedies(store_errors.values()) or Command("check-cluster", cluster=cluster)
+        cause = " ".join(sorted(store_errors))
+        publish_fault("snapshot.failed", cluster.name, why, next_step, cause=cause, details=payload)
+    else:
+        publish_event("snapshot.completed", cluster.name, payload)
     return metrics_error
 
 

@@ -9,11 +9,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
+from tasks.config.cluster import Cluster
 from tasks.copies.latest import find_snapshot
-from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing
+from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing, join_remedies
 from tasks.findings import Finding
-from tasks.messages import Message
-from tasks.output.events import publish_event
+from tasks.messages import Command, Message, join_messages
+from tasks.output.events import publish_error, publish_event, publish_fault
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size, plural
 from tasks.run import task
@@ -251,7 +252,7 @@ def add_known_damage(
 
 
 @contextmanager
-def publish_verification_errors(cluster_name: str, *, plan_only: bool) -> Iterator[None]:
+def publish_verification_errors(cluster: Cluster, *, plan_only: bool) -> Iterator[None]:
     """Publish an error that ends the block as a failed verification, unless it only means that another one runs."""
     try:
         yield
@@ -259,20 +260,27 @@ def publish_verification_errors(cluster_name: str, *, plan_only: bool) -> Iterat
         raise
     except EtcdFlowsError as error:
         if not plan_only:
-            publish_event("verification.failed", cluster_name, {"why": error.message})
+            publish_error("verification.failed", cluster, error)
         raise
 
 
-def publish_verification_event(cluster_name: str, verification: VerificationRun) -> None:
+def publish_verification_event(cluster: Cluster, verification: VerificationRun) -> None:
     """Publish the event with the result of a run."""
     failures: list[str | Message] = [
         Message(f"{copy.name}: ", copy.summary) for copy in verification.copies if copy.has_failed
     ]
+    damage = failures or [finding.text for finding in verification.known_damage]
     payload = {
         "opened": [copy.name for copy in verification.copies if copy.passed and copy.was_opened],
         "compared": [copy.name for copy in verification.copies if copy.passed and not copy.was_opened],
-        "failed_verification": failures or [finding.text for finding in verification.known_damage],
+        "failed_verification": damage,
         "failed": {name: error.message for name, error in verification.store_errors.items()},
         "left": verification.remaining_count,
     }
-    publish_event("verification.failed" if verification.has_failed else "verification.completed", cluster_name, payload)
+    if not verification.has_failed:
+        publish_event("verification.completed", cluster.name, payload)
+        return
+    reasons = [*damage, *(Message(f"{name}: ", error.message) for name, error in verification.store_errors.items())]
+    why = join_messages("; ", reasons) or "this machine has no key for the newest backup"
+    next_step = join_remedies(verification.store_errors.values()) or Command("check-cluster", cluster=cluster)
+    publish_fault("verification.failed", cluster.name, why, next_step, cause=str(why), details=payload)

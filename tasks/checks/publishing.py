@@ -18,7 +18,7 @@ from tasks.messages import Command, Message
 from tasks.monitoring.flow_metrics import member_host_metrics, prometheus_cert_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.monitoring.tasks import read_prometheus_cert_expiry
-from tasks.output.events import publish_event
+from tasks.output.events import publish_error, publish_event, publish_fault
 from tasks.parallel import run_on_hosts
 from tasks.run import current_run, task
 
@@ -31,7 +31,7 @@ def publish_check_failure(cluster: Cluster) -> Iterator[None]:
     except InputError:
         raise  # reported at the end of a deployment's run, as an invalid cluster file is
     except EtcdFlowsError as error:
-        publish_event("cluster.unhealthy", cluster.name, {"why": error.message})
+        publish_error("cluster.unhealthy", cluster, error)
         publish_unknown_state(cluster, error, current_run().started)
         publish_backup_overview(cluster)
         raise
@@ -90,6 +90,14 @@ def publish_health(verdict: Verdict) -> None:
         "advice": summary,
         "promises": {promise.name: promise.state for promise in promises},
     }
-    publish_event("cluster.healthy" if verdict.health == "healthy" else "cluster.unhealthy", cluster.name, payload)
+    if verdict.health == "healthy":
+        publish_event("cluster.healthy", cluster.name, payload)
+    else:
+        holds_all = advice.is_healthy and all(promise.holds for promise in promises)
+        why = errors[0].summary if holds_all else summary
+        failed_checks = sorted({f"{error.check} {error.host}" for error in errors})
+        cause = " ".join((advice.diagnosis, *advice.members, *failed_checks, *(promise.state for promise in promises)))
+        command = Command("check-cluster", cluster=cluster)
+        publish_fault("cluster.unhealthy", cluster.name, why, command, cause=cause, details=payload)
     publish_member_overview(verdict, current_run().started)
     publish_backup_overview(cluster)

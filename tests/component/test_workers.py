@@ -17,13 +17,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 import yaml
 
+from tasks.config.load import load_cluster
+from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.ports import free_ports
 from tests.support.prefect.postgresql import run_postgresql
 from tests.support.prefect.server import PrefectServer
+from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 from tests.support.processes import process_tree
 
 # Extended: test_outages.py kills a worker too; only this one has PostgreSQL and several workers.
@@ -107,12 +112,12 @@ class WorkerSite:
         assert result.returncode == 0, f"{words}: {result.stdout}{result.stderr}"
         return result.stdout
 
-    def start_worker(self, name: str) -> subprocess.Popen[bytes]:
+    def start_worker(self, name: str, **environ: str) -> subprocess.Popen[bytes]:
         words = ["-m", "prefect", "worker", "start", "--pool", "etcd-flows", "--type", "process", "--limit", "2"]
         with (self.directory / f"{name}.log").open("wb") as log:
             worker = subprocess.Popen(
                 [sys.executable, *words, "--name", name],
-                env=self.environ,
+                env=self.environ | environ,
                 cwd=self.directory,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -128,10 +133,10 @@ class WorkerSite:
         with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
             return json.load(answer)
 
-    def runs(self, *, started: bool = True) -> list[dict[str, Any]]:
-        """Return the backup runs that have started, or those that are only scheduled."""
+    def runs(self, flow: str = "snapshot-backup", *, started: bool = True) -> list[dict[str, Any]]:
+        """Return the runs of a flow that have started, or those that are only scheduled."""
         states = {"not_any_": ["SCHEDULED"]} if started else {"any_": ["SCHEDULED"]}
-        query = {"flow_runs": {"state": {"type": states}}, "flows": {"name": {"any_": ["snapshot-backup"]}}}
+        query = {"flow_runs": {"state": {"type": states}}, "flows": {"name": {"any_": [flow]}}}
         flow_runs: list[dict[str, Any]] = self.request("/flow_runs/filter", query)
         return flow_runs
 
@@ -232,3 +237,116 @@ def test_a_new_cluster_that_is_deployed_alone_runs_where_the_others_do(
     assert kinds == {(True, False, "create"), (False, True, "change")}
     deployment = site.request(f"/deployments/name/check-cluster/{second}-check-cluster")
     assert (deployment["work_pool_name"], len(deployment["pull_steps"])) == ("own", 1)
+
+
+def start_real_cluster(site: WorkerSite, mirror: Path, **snapshot_settings: Any) -> Path:
+    """Build one cluster, and return its file."""
+    site.write_cluster_files(mirror)
+    file = site.directory / "clusters/real.yaml"
+    document = yaml.safe_load(file.read_text())
+    document["snapshots"] |= snapshot_settings
+    file.write_text(yaml.safe_dump(document))
+    site.run(*CLI, "bootstrap-cluster", "real")
+    return file
+
+
+def test_a_recorder_is_back_within_five_minutes_and_the_older_of_two_ends(
+    site: WorkerSite, etcd_release_dir: Path
+) -> None:
+    """With the real times, so it waits for a quarter of an hour."""
+    seen_ids = set[str]()
+
+    def list_new_runs() -> list[dict[str, Any]]:
+        runs = site.runs("continuous-backup")
+        return [run for run in runs if run["state_name"] == "Running" and run["id"] not in seen_ids]
+
+    def count_unwanted_successors() -> int:
+        messages = [run["state"]["message"] or "" for run in site.runs("continuous-backup")]
+        return sum("no schedule of continuous-backup is on" in message for message in messages)
+
+    def wait_for_new_recorder() -> dict[str, Any]:
+        wait_until("another run has started", lambda: bool(list_new_runs()), 300)
+        (run,) = list_new_runs()
+        seen_ids.add(run["id"])
+        site.run(*CLI, "etcdctl", "real", "--", "put", f"key-{len(seen_ids)}", "value")
+        return run
+
+    def wait_for_state(run: dict[str, Any], name: str) -> str:
+        wait_until(f"it is {name}", lambda: site.request(f"/flow_runs/{run['id']}")["state_name"] == name, 150)
+        return str(site.request(f"/flow_runs/{run['id']}")["state"]["message"])
+
+    start_real_cluster(site, etcd_release_dir, continuous={"interval": "2s"})
+    site.run(*CLI, "deploy", "real")
+    deployment = site.request("/deployments/name/continuous-backup/zz.continuous-backup")
+    schedule_url = f"{site.server.url}/deployments/{deployment['id']}/schedules/{deployment['schedules'][0]['id']}"
+    httpx.patch(schedule_url, json={"schedule": {"cron": "0 0 29 2 *"}}).raise_for_status()  # or it would start runs
+    first_worker = site.start_worker("first", PREFECT_FLOWS_HEARTBEAT_FREQUENCY="180")
+    wait_for_new_recorder()
+    wait_until("changes are stored", lambda: any((site.directory / "backups").rglob("changes/*")), 120)
+
+    kill(first_worker)
+    second_worker = site.start_worker("second", PREFECT_FLOWS_HEARTBEAT_FREQUENCY="180")
+    frozen_run = wait_for_new_recorder()
+    frozen_pids = process_tree(second_worker.pid)[1:]
+    for pid in frozen_pids:
+        os.kill(pid, signal.SIGSTOP)
+    last_run = wait_for_new_recorder()
+    for pid in frozen_pids:
+        os.kill(pid, signal.SIGCONT)
+    assert "a newer run has taken over" in wait_for_state(frozen_run, "Completed")
+    site.run(*CLI, "etcdctl", "real", "--", "put", "last-key", "value")
+    time.sleep(40)  # a heartbeat from before the freeze may arrive now, and cause a successor that is skipped
+
+    httpx.patch(schedule_url, json={"active": False}).raise_for_status()
+    site.request(f"/flow_runs/{last_run['id']}/set_state", {"state": {"type": "CANCELLING"}})
+    wait_until("its successor is skipped", lambda: count_unwanted_successors() > 0, 300)
+    time.sleep(60)
+    assert count_unwanted_successors() == 1, "the completed run has got none"
+    assert "last-key" in site.run(*CLI, "snapshots", "get", "real", "at revision 5", "--prefix", "")
+
+
+def test_a_lasting_fault_of_scheduled_runs_is_told_once_with_cluster_cause_and_next_step(
+    site: WorkerSite, etcd_release_dir: Path
+) -> None:
+    def wait_for_only_message(state: str, text: str) -> str:
+        def count_runs() -> int:
+            return sum(run["state_name"] == state for run in site.runs())
+
+        wait_until(f"three backups have ended as {state}", lambda: count_runs() >= 3, 240)
+        wait_until("a message has come", lambda: any(text in message["body"] for message in webhook.bodies), 60)
+        time.sleep(10)
+        (body,) = (message["body"] for message in webhook.bodies if text in message["body"])
+        assert body.startswith("real: ")
+        assert "What to do: " in body
+        return body
+
+    file, webhook = start_real_cluster(site, etcd_release_dir), Webhook()
+    site.run(sys.executable, "-c", SAVE_BLOCK, webhook.url)
+    site.run(*CLI, "deploy", "real", "--notify", "custom-webhook/on-call")
+    deployment = site.request("/deployments/name/snapshot-backup/real-snapshot-backup")["id"]
+    temporary_dir = site.directory / "tmp"
+    temporary_dir.mkdir()
+    valid_text, state_dir = file.read_text(), cluster_state_dir(load_cluster(str(file)).cluster)
+    file.write_text(f"{valid_text}typo: 1\n")
+    site.start_worker("first", TMPDIR=str(temporary_dir))
+    site.request(f"/deployments/{deployment}/schedules", [{"schedule": {"interval": 15}, "active": True}])
+
+    assert "typo" in wait_for_only_message("BadInput", "can't run on worker")
+    page = site.request("/artifacts/clusters/latest")["data"]
+    assert "| real | [unknown](" in page
+    assert "typo" in page
+
+    with hold_local_command_lock(state_dir, "snapshot-backup"):
+        file.write_text(valid_text)
+        wait_for_only_message("Refused", "snapshot-backup has failed on worker")
+
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4k", "full", temporary_dir], check=True)
+    try:
+        (temporary_dir / "filler").write_bytes(bytes(4096))
+        # Prefect holds back the events of a run that was scheduled only seconds before, as those of this test are.
+        site.run(*CLI, "trigger", "snapshot-backup", "real", "--detach")
+        site.run(*CLI, "trigger", "snapshot-backup", "real", "--detach")
+        assert "temporary directory" in wait_for_only_message("Crashed", "snapshot-backup has crashed on worker first")
+    finally:
+        subprocess.run(["umount", "--lazy", temporary_dir], check=True)
+        webhook.server.shutdown()

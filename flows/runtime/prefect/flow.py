@@ -4,33 +4,33 @@ from __future__ import annotations
 
 import inspect
 import logging
-import platform
 from collections.abc import Callable, Mapping
 from pathlib import PurePath
 from typing import Annotated, Any, Protocol, get_args, get_origin
 
 from prefect import Flow, State, flow
 from prefect.client.orchestration import get_client
+from prefect.client.schemas.objects import FlowRun
+from prefect.context import FlowRunContext
 from prefect.exceptions import Pause
 from prefect.runtime import flow_run
 from prefect.states import Completed, Failed
 from prefect.task_runners import ThreadPoolTaskRunner
 from pydantic import Field
 
-from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import FlowOption, FlowOptions
 from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.prefect.advice import find_deployed_cluster, format_option_help
+from flows.runtime.prefect.failures import publish_run_failure
 from flows.runtime.prefect.interruption import build_interruption_hooks
 from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, quiet_engine_logs, write_run_log
+from flows.runtime.prefect.recorders import yield_to_newer_recorder
 from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
-from flows.runtime.prefect.schedules import scheduled_run_skip_reason
+from flows.runtime.prefect.schedules import SKIPPED_STATE, scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, InputError
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.errors import EtcdFlowsError
 from tasks.output.errors import render_error
-from tasks.output.events import publish_event
 from tasks.output.plain import format_plain, format_state_message
 from tasks.output.report import Report
 from tasks.polling import NO_TIMEOUT, poll_for
@@ -69,7 +69,11 @@ def build_prefect_flow(direct_flow: RunnableFlow) -> Flow[..., Any]:
         cluster_name = parameters.pop("cluster")
 
         def run_flow() -> Report:
-            return direct_flow.run(cluster_name, options_class.from_parameters(parameters))
+            options, deployed_run = options_class.from_parameters(parameters), _get_deployed_run()
+            if deployed_run and options_class.flow.always_running:
+                with yield_to_newer_recorder(deployed_run):
+                    return direct_flow.run(cluster_name, options)
+            return direct_flow.run(cluster_name, options)
 
         quiet_engine_logs(str(flow_run.id))
         with use_prefect_run(find_deployed_cluster(cluster_name)):
@@ -164,11 +168,15 @@ def _run_unless_skipped(run: Callable[[], Report]) -> State[Any]:
     try:
         if reason := scheduled_run_skip_reason():
             write_run_log(RESULT_LOGGER_NAME, logging.INFO, reason)
-            return Completed(name="Skipped", message=reason)
+            return Completed(name=SKIPPED_STATE, message=reason)
         report = run()
-    except EtcdFlowsError as error:
-        if current_run().deployed:
-            _publish_invalid_file_event(error)
+    except ApprovalNeeded:
+        raise
+    except Exception as error:
+        if deployed_run := _get_deployed_run():
+            publish_run_failure(deployed_run, error)
+        if not isinstance(error, EtcdFlowsError):
+            raise
         blocks = current_run().format_messages_in(render_error(error))
         write_run_log(RESULT_LOGGER_NAME, logging.ERROR, format_plain(blocks))
         message = format_state_message(blocks, failed=True)
@@ -186,15 +194,6 @@ def wait_for_prefect_api() -> None:
                 return
 
 
-def _publish_invalid_file_event(error: EtcdFlowsError) -> None:
-    """Send an event if the cluster file is invalid or missing on this worker.
-
-    All flows of the cluster then fail before they can send their own. Only the hourly check sends it.
-    """
-    if isinstance(error, InputError) and flow_run.flow_name == CheckCluster.flow.name:
-        name = str(flow_run.parameters["cluster"])
-        reason: str | Message = Message(f"its flows can't run on worker {platform.node()}: ", error.message)
-        reason += Message(
-            " (if the cluster no longer exists, run: ", Command("deploy", "--remove", name, cluster=NO_CLUSTER), ")"
-        )
-        publish_event("cluster.unhealthy", name, {"why": reason})
+def _get_deployed_run() -> FlowRun | None:
+    context = FlowRunContext.get()
+    return context.flow_run if context and current_run().deployed else None

@@ -22,6 +22,7 @@ from prefect.client.schemas.filters import (
 from prefect.client.schemas.sorting import TaskRunSort
 from prefect.context import FlowRunContext
 from prefect.events import emit_event
+from prefect.events.filters import EventFilter
 from prefect.runtime import flow_run
 from prefect.settings import get_current_settings
 
@@ -121,6 +122,16 @@ class PrefectRun(Run):
             emit_event(event=event, resource=dict(resource), payload=dict(payload))
         except Exception as error:  # noqa: BLE001 - an event must never fail the run
             emit("warning", f"the event could not be sent ({type(error).__name__}: {error})")
+
+    def find_last_event(self, event: str, resource: Mapping[str, str]) -> str:
+        """Ask the API. If that fails, return this run's id: a repeated message is better than a missing one."""
+        conditions = {"event": {"name": [event]}, "resource": {"id": [resource["prefect.resource.id"]]}}
+        try:
+            with get_client(sync_client=True, httpx_settings={"timeout": API_TIMEOUT_SECONDS}) as client:
+                events = client.read_events(EventFilter.model_validate(conditions), limit=1).events
+        except Exception:  # noqa: BLE001 - an event must never fail the run
+            return self.id
+        return str(events[0].id) if events else ""
 
     def close(self) -> None:
         """Send the remaining artifacts.

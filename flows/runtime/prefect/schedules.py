@@ -22,9 +22,12 @@ from prefect.runtime import flow_run
 
 from flows.declarations import FLOWS
 from flows.runtime.load import load_cluster_parameter
+from flows.runtime.prefect.recorders import is_unattended, successor_skip_reason
 from tasks.output.events import publish_event
 from tasks.output.units import format_duration
 
+#: Name of the completed state of a run that was not needed.
+SKIPPED_STATE = "Skipped"
 #: A run that waited longer than this for a worker may no longer be wanted.
 MAX_START_DELAY = timedelta(hours=1)
 
@@ -60,9 +63,12 @@ def scheduled_run_skip_reason() -> str:
     """Why this scheduled run is skipped; empty if it is not, or if a person started it, for example with Retry."""
     context = FlowRunContext.get()
     run = context.flow_run if context else None
-    if run is None or not run.auto_scheduled or run.run_count > 1:
+    if run is None or run.run_count > 1 or not is_unattended(run):
         return ""
     info = next(declaration.flow for declaration in FLOWS if declaration.flow.name == flow_run.flow_name)
+    if not run.auto_scheduled:
+        with get_client(sync_client=True) as client:
+            return successor_skip_reason(client, run) if info.always_running else ""
     name = load_cluster_parameter(str(run.parameters["cluster"])).cluster.name
     with get_client(sync_client=True) as client:
         until = None if info.always_running else read_pause_end(client, name)

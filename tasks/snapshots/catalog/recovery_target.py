@@ -139,7 +139,7 @@ def find_snapshot_for_target(
             "or specify a revision: ", Command("history", "--prefix", "").in_backticks, " lists those of all keys"
         )
         raise InputError(
-            f"the changes up to {target} were not stored: continuous-backup was not running",
+            f"the changes up to {target} were not stored by continuous-backup",
             remedy=Message(f"{_earlier_state_remedy(states, target)}; ", revisions),
         )
     raise InputError(

@@ -13,6 +13,7 @@ from uuid import uuid4
 
 import pytest
 from jinja2 import StrictUndefined
+from prefect.client.schemas.objects import Flow, FlowRun
 from prefect.events import Event
 from prefect.server.schemas.responses import FlowRunResponse
 from prefect.server.utilities.user_templates import UserTemplateEnvironment
@@ -23,6 +24,7 @@ from flows.continuous_backup import continuous_backup
 from flows.disaster_restore import plan_restore
 from flows.restore_drill import restore_drill
 from flows.runtime.cluster_flow import get_direct_flow
+from flows.runtime.prefect.failures import publish_run_failure
 from flows.snapshot_backup import snapshot_backup
 from flows.verify_snapshots import verify_snapshots
 from tasks.backup.earlier_backups import compare_new_backup
@@ -83,6 +85,11 @@ def back_up_emptied_cluster(file: Path) -> None:
     compare_new_backup(cluster, {store.name: store}, manifest, cluster.hosts[0])
 
 
+def fail_scheduled_run(_file: Path) -> None:
+    run = FlowRun(flow_id=uuid4(), parameters={"cluster": "prod-a"}, auto_scheduled=True)
+    publish_run_failure(run, OSError("No space left on device"))
+
+
 EVENT_SOURCES: dict[str, EventSource] = {
     "restore.interrupted": lambda file: report_interrupted_restore(load_cluster(str(file)).cluster, "was cancelled"),
     "restore.failed": fail_restore,
@@ -92,6 +99,7 @@ EVENT_SOURCES: dict[str, EventSource] = {
     "keys.lost": back_up_emptied_cluster,
     "drill.failed": run_flow(restore_drill),
     "verification.failed": run_flow(verify_snapshots),
+    "run.failed": fail_scheduled_run,
     "cluster.unhealthy": run_flow(check_cluster),
 }
 
@@ -104,7 +112,7 @@ def list_notifications() -> list[AutomationSpec]:
 
 def build_template_context(automation: AutomationSpec, cluster_file: Path) -> dict[str, Any]:
     """What Prefect's server has for the templates when the automation is triggered."""
-    if automation.trigger.within:  # it is triggered by the lack of an event
+    if automation.trigger.after:  # it is triggered by the lack of an event
         return {}
     (event_name,) = automation.trigger.expect
     if event_name.startswith("prefect.flow-run."):
@@ -112,9 +120,10 @@ def build_template_context(automation: AutomationSpec, cluster_file: Path) -> di
             "id": uuid4(),
             "flow_id": uuid4(),
             "name": "restore prod-a",
+            "parameters": {"cluster": "prod-a"},
             "state": {"type": "CRASHED", "id": uuid4()},
         }
-        return {"flow_run": FlowRunResponse.model_validate(fields)}
+        return {"flow_run": FlowRunResponse.model_validate(fields), "flow": Flow(name="disaster-restore", labels={})}
     short_name = event_name.removeprefix(EVENT_NAME_PREFIX)
     with RecordingRun() as run, suppress(EtcdFlowsError):
         EVENT_SOURCES[short_name](cluster_file)

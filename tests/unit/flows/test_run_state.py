@@ -65,9 +65,9 @@ def test_a_run_that_is_paused_in_the_middle_crashes() -> None:
         prefect_flow.run_to_prefect_state(function)
 
 
-@pytest.mark.parametrize(("flow", "sent"), [(check_cluster, ["cluster.unhealthy"]), (snapshot_backup, [])])
-def test_an_invalid_cluster_file_is_reported_once_an_hour(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flow: Flow[..., Any], sent: list[str]
+@pytest.mark.parametrize("flow", [check_cluster, snapshot_backup])
+def test_each_scheduled_run_reports_an_invalid_cluster_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flow: Flow[..., Any]
 ) -> None:
     """None of its flows gets as far as its own event, so there would be no backups and no message."""
     monkeypatch.setenv("ETCD_FLOWS_CLUSTERS", str(tmp_path))
@@ -77,7 +77,6 @@ def test_an_invalid_cluster_file_is_reported_once_an_hour(
     with scripted_api({"GET /health": (200, True)}), RecordingRun() as run:
         run.deployed = True
         state = prefect_flow.run_to_prefect_state(lambda: pytest.fail("the flow was started"))
-    assert (state.name, run.events) == ("BadInput", sent)
-    for payload in run.payloads.values():
-        assert "no cluster file of that name" in payload["why"]
-        assert "deploy --remove prod-a" in payload["why"]
+    assert (state.name, run.events) == ("BadInput", ["cluster.unhealthy"])
+    assert "no cluster file of that name" in run.payloads["cluster.unhealthy"]["why"]
+    assert "deploy --remove prod-a" in run.payloads["cluster.unhealthy"]["next"]

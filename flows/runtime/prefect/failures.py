@@ -1,0 +1,72 @@
+"""Tells a person about each run that fails while nobody waits for it, unless the flow has done so itself (rule 81)."""
+
+from __future__ import annotations
+
+import platform
+from contextlib import suppress
+
+import httpx
+from prefect.client.orchestration import get_client
+from prefect.client.schemas.objects import FlowRun
+from prefect.exceptions import PrefectException
+from prefect.runtime import flow_run
+
+from flows.declarations.clusters import CheckCluster
+from flows.runtime.load import load_cluster_parameter
+from flows.runtime.prefect.overview import update_line
+from flows.runtime.prefect.recorders import is_unattended
+from tasks.errors import EtcdFlowsError, InputError, to_single_line
+from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.output.artifacts import format_artifact
+from tasks.output.blocks import Notes
+from tasks.output.events import publish_fault
+from tasks.output.overview_line import LinePart
+from tasks.run import current_run
+
+
+def publish_run_failure(run: FlowRun, error: Exception) -> None:
+    """Send an event about the error that ends a run of a deployment; for a check, whoever has started it."""
+    flow_name, cluster = str(flow_run.flow_name), str(run.parameters["cluster"])
+    is_check = flow_name == CheckCluster.flow.name
+    if not (is_unattended(run) or is_check) or (isinstance(error, EtcdFlowsError) and current_run().has_told_fault):
+        return
+    if isinstance(error, InputError) and (is_check or not _can_load_cluster_file(cluster)):
+        _publish_unusable_input(cluster, error)
+        return
+    next_step: str | Message = f"read the log of run {run.id}"
+    if isinstance(error, EtcdFlowsError):
+        reason, next_step = error.summary, error.remedy or next_step
+    else:  # only our own texts are known to have no secret
+        reason = error.strerror if isinstance(error, OSError) and error.strerror else type(error).__name__
+    why = Message(f"{flow_name} has failed on worker {platform.node()}: ", reason)
+    publish_fault("run.failed", cluster, why, next_step, cause=f"{flow_name} {type(error).__name__}")
+
+
+def _can_load_cluster_file(cluster: str) -> bool:
+    try:
+        load_cluster_parameter(cluster)
+    except InputError:
+        return False
+    return True
+
+
+def _publish_unusable_input(cluster: str, error: InputError) -> None:
+    """As for a typo in the cluster file. All flows then fail in the same way, so they send the same event."""
+    run = current_run()
+    why = Message(f"its flows can't run on worker {platform.node()}: ", error.message)
+    removal = Command("deploy", "--remove", cluster, cluster=NO_CLUSTER)
+    next_step = Message(error.remedy or "correct that", "; if the cluster no longer exists, run: ", removal)
+    publish_fault("cluster.unhealthy", cluster, why, next_step, cause=InputError.__name__)
+    attention = format_artifact([Notes([to_single_line(Message(why, "; what to do: ", next_step))])]).strip()
+    part = LinePart(
+        cluster=cluster,
+        subject="members",
+        run=run.id,
+        observed=run.started,
+        state="unknown",
+        attention=attention,
+        cells={},
+    )
+    # The run's own outbox may be closed by now.
+    with suppress(httpx.HTTPError, PrefectException), get_client(sync_client=True) as client:
+        update_line(client, part)
