@@ -119,8 +119,10 @@ _HOSTS = (
     ),
     Diagnosis(
         "address-missing",
-        "A member does not serve, and its host lacks the address that it has to listen on.",
-        "Give the host that address, or the cluster file the new one, and run `bootstrap-cluster`.",
+        "A member does not serve, and its host lacks the address that it has to listen on; or another tool has "
+        "started it on another client port.",
+        "Give the host that address, or the cluster file the new one, and run `bootstrap-cluster`. "
+        "For a port, correct etcd's setting or the cluster file.",
         hosts.advise_on_missing_addresses,
     ),
     Diagnosis(

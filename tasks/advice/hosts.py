@@ -132,7 +132,7 @@ def advise_on_missing_addresses(evidence: Evidence) -> Advice | None:
     """Advise on hosts that lack the address that their member has to listen on."""
     address_by_name = {name: address for name in evidence.probes if (address := _find_missing_address(evidence, name))}
     if not address_by_name:
-        return None
+        return _advise_on_wrong_ports(evidence)
     steps = []
     for name, address in address_by_name.items():
         text = f"Give {name} the address {address} again; if it has a new one for good, put that into the cluster file"
@@ -144,6 +144,22 @@ def advise_on_missing_addresses(evidence: Evidence) -> Advice | None:
     hosts = "; ".join(f"{name} lacks its address {address}" for name, address in address_by_name.items())
     steps += start_steps(evidence)
     return Advice(f"{hosts}.", tuple(steps), tuple(address_by_name), details=tuple(details))
+
+
+def _advise_on_wrong_ports(evidence: Evidence) -> Advice | None:
+    """Only for members of another tool: bootstrap-cluster repairs the settings of ours."""
+    state, reasons = evidence.state, dict[str, str]()
+    for host in state.cluster.with_only_hosts(evidence.silent_members).hosts:
+        if host.name not in state.drift and (
+            reason := faults.describe_wrong_ports(host, state.facts[host.name], "client")
+        ):
+            reasons[host.name] = reason
+    if not reasons:
+        return None
+    names = tuple(reasons)
+    text = "Correct that setting, and restart etcd there; if the port is meant to change, put it into the cluster file"
+    headline = f"etcd on {join_names(names)} listens on another port than the cluster file has."
+    return Advice(headline, (NextStep("fix", text, members=names),), names, details=describe_reasons(reasons))
 
 
 def _is_routable(text: str) -> bool:

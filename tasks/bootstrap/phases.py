@@ -13,7 +13,7 @@ from tasks.copies.old_directories import find_prepared_heads
 from tasks.errors import Refused
 from tasks.install import host_steps
 from tasks.install.binaries import plan_install_etcd, with_installed_version, with_member_version
-from tasks.install.data_dirs import RemoveOldDataDirs
+from tasks.install.data_dirs import RemoveOldDataDirs, plan_state_file_cleanup
 from tasks.install.liveness import plan_liveness_check
 from tasks.maintenance.nospace import has_only_nospace_alarms, plan_nospace_recovery
 from tasks.maintenance.online import survey_from_state
@@ -42,6 +42,7 @@ def install_and_configure(changes: BootstrapChanges) -> Phase:
         steps += [step for step in changes.certificates.steps if step.host == host.name]
         if host.name not in changes.restart_reasons:
             steps.append(host_steps.plan_write_config(cluster, host, facts))
+        steps.append(plan_state_file_cleanup(host, facts))
     return host_phase("install-etcd" if changes.installs else "configure-host", "prepare the hosts", steps)
 
 
@@ -159,7 +160,7 @@ def _repair_failing_members(state: ClusterState) -> tuple[list[Phase], Authority
             raise install
         steps += [host_steps.plan_system_user(cluster, host, facts), install]
         steps += [step for step in certificates.steps if step.host == host.name]
-        steps.append(host_steps.plan_write_config(cluster, host, facts))
+        steps += [host_steps.plan_write_config(cluster, host, facts), plan_state_file_cleanup(host, facts)]
         if reasons := host_steps.restart_reasons(cluster, host, facts):
             restarts.append(host_steps.plan_restart_member(cluster, host, facts, reasons))
     phases = [

@@ -124,7 +124,7 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
     """
     if backup is None:
         remedy: str | Message = "add snapshots.stores to the cluster file"
-        return Finding("warning", "backups", "there are none: no store is configured in the cluster file", None, remedy)
+        return Finding("warning", "backups", "there is no backup: the cluster file has no store", None, remedy)
     backup_command, list_command = (
         Command("snapshot-backup", cluster=cluster),
         Command("snapshots list", cluster=cluster),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 
 from tasks.checks.inspection import HealthInspection
 from tasks.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
@@ -14,7 +15,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.local.state_dir import cluster_state_dir, local_command_lock_path
 from tasks.messages import Command, Message
 from tasks.pki.authority import load_ca
-from tasks.pki.plan import missing_ca_key_remedy
+from tasks.pki.plan import missing_ca_key_remedy, plan_certificates
 from tasks.releases.etcd_tools import locate_etcd_release
 from tasks.restore.checks import predict_restore_errors
 from tasks.restore.hooks import check_hook_secrets
@@ -37,6 +38,7 @@ def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Cata
         return []
     findings = [_to_finding("warning", error) for error in _list_missing_needs(cluster)]
     findings += [_to_finding("error", error) for error in _predict_refusals(inspection, catalogs)]
+    findings += _certificate_findings(inspection)
     try:
         findings += _unlisted_key_findings(cluster)
         findings += bundle_findings(cluster, facts, catalogs)
@@ -61,6 +63,18 @@ def _predict_refusals(inspection: HealthInspection, catalogs: Sequence[Catalog])
         return predict_restore_errors(state, "the first backup", state.quorum.versions[0], state.quorum.db_bytes)
     manifest = max(backups, key=lambda backup: backup.taken_at).manifest
     return predict_restore_errors(state, manifest.id, manifest.etcd_version, manifest.db_bytes)
+
+
+def _certificate_findings(inspection: HealthInspection) -> Iterator[Finding]:
+    """A restore issues the certificates that the hosts lack; other machines get the CA only from encrypted backups."""
+    cluster = inspection.cluster
+    if inspection.state is None or not inspection.advice.is_healthy or cluster.snapshots.encryption.enabled:
+        return
+    try:
+        plan_certificates(cluster, inspection.facts, None, now=datetime.now(UTC))
+    except EtcdFlowsError as error:
+        text = Message("on a machine without the CA, a restore would be refused: ", error.message)
+        yield Finding("warning", RESTORE_CHECK, text, None, Command("bootstrap-cluster", cluster=cluster))
 
 
 def _list_missing_needs(cluster: Cluster) -> list[EtcdFlowsError]:

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from tasks.advice.live import find_lock_owner
 from tasks.checks.inspection import HealthInspection
+from tasks.cluster.faults import describe_wrong_ports
 from tasks.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.cluster.needs import check_needs
 from tasks.cluster.restart import RESTART_CHECK, restart_findings
@@ -125,7 +126,7 @@ def connection_findings(state: ClusterState) -> list[Finding]:
     if all(handshake.outcome == "accepted" for handshake in handshakes):
         return [Finding("ok", CONNECTIVITY_CHECK, "the members can open new connections to each other")]
     if blocked_connections := blocked_peer_findings(state.cluster, state.facts, state.views):
-        return blocked_connections
+        return _wrong_peer_port_findings(state) or blocked_connections
     if unanswered := [handshake for handshake in handshakes if handshake.outcome == "unknown"]:
         remedy = "check again; if it stays so, check the network between them, and the files of their peer certificates"
         return [
@@ -134,6 +135,16 @@ def connection_findings(state: ClusterState) -> list[Finding]:
         ]
     text = "no peer port is seen to be blocked, but no TLS handshake was tried, since sshd does not forward"
     return [Finding("skipped", CONNECTIVITY_CHECK, text)]
+
+
+def _wrong_peer_port_findings(state: ClusterState) -> list[Finding]:
+    """Such a member still serves, through the connections that it opens itself."""
+    remedy = "correct that setting, and restart this member before any other"
+    return [
+        Finding("error", CONNECTIVITY_CHECK, reason, host.name, remedy)
+        for host in state.cluster.with_only_hosts(state.views).hosts
+        if (reason := describe_wrong_ports(host, state.facts[host.name], "peer"))
+    ]
 
 
 def replacement_findings(state: ClusterState, plan_join: JoinPlanner) -> Iterator[Finding]:

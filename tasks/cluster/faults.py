@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
+from typing import Literal
 
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
@@ -20,6 +21,7 @@ from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import is_log_error
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import is_too_old, plan_install_etcd, with_installed_version, with_member_version
+from tasks.install.data_dirs import plan_state_file_cleanup
 from tasks.messages import Message
 from tasks.pki.plan import plan_certificate_repairs
 from tasks.plans.model import Step
@@ -54,6 +56,7 @@ def _drift_findings(cluster: Cluster, host: Host, facts: HostFacts, now: datetim
         host_steps.plan_system_user(cluster, host, facts),
         plan_install_etcd(with_member_version(cluster, host, facts), host, facts),
         host_steps.plan_write_config(cluster, host, facts),
+        plan_state_file_cleanup(host, facts),
         *plan_certificate_repairs(cluster, host, facts, now),
     )
     for repair in repairs:
@@ -66,6 +69,18 @@ def _drift_findings(cluster: Cluster, host: Host, facts: HostFacts, now: datetim
         yield Finding("warning", "drift", f"it runs with other settings or files: {reason}", host.name)
     if not facts.service.running and (owner := unmanaged.required_data_owner(cluster, host, facts)):
         yield Finding("warning", "drift", f"{host.paths.data_dir} does not belong to {owner}", host.name)
+
+
+def describe_wrong_ports(host: Host, facts: HostFacts, kind: Literal["client", "peer"]) -> str:
+    """Say where a running member listens instead of the cluster file's port; empty if it has that, or if unknown.
+
+    That is only a fault if the port can't be reached: behind NAT, the two may differ.
+    """
+    setting, port = f"ETCD_LISTEN_{kind.upper()}_URLS", host.client_port if kind == "client" else host.peer_port
+    urls = (facts.service.environ or {}).get(setting, "")
+    if not facts.service.running or not urls or any(url.rstrip("/").endswith(f":{port}") for url in urls.split(",")):
+        return ""
+    return f"etcd does not listen on port {port}, since it was started with {setting}={urls}"
 
 
 def find_silent_members(state: ClusterState) -> tuple[str, ...]:

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 
 from tasks.config.cluster import Host
 from tasks.config.release import RELEASE_ARCH_BY_MACHINE
-from tasks.errors import AccessDenied
+from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError
 from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, FileFact, HostFacts, ServiceFact, record_copy_name
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.kinds.base import HostKind
 from tasks.hosts.log_header import parse_log_header
-from tasks.hosts.programs import REQUIRED_PROGRAMS
+from tasks.hosts.programs import REQUIRED_PROGRAMS, describe_missing_programs, format_install_remedy
 from tasks.hosts.static_pods import StaticPod, parse_static_pod
 from tasks.ssh.scripts import load_script
 from tasks.ssh.shell import Shell
@@ -116,8 +116,23 @@ def read_host_facts(shell: Shell, query: FactQuery) -> HostFacts:
         AccessDenied: Login or sudo refused, or something can only be read by root.
         CommandFailed: The script failed, or its output is damaged.
     """
-    output = shell.run(build_facts_script(query), what="checking the host")
-    return parse_host_facts(query, output.stdout, began=output.began, ended=output.ended)
+    try:
+        output = shell.run(build_facts_script(query), what="checking the host")
+        return parse_host_facts(query, output.stdout, began=output.began, ended=output.ended)
+    except CommandFailed as error:
+        if programs := _find_missing_programs(shell):  # the script needs some of them to report that
+            remedy = format_install_remedy(programs)
+            raise CommandFailed(describe_missing_programs(programs), host=shell.host.name, remedy=remedy) from error
+        raise
+
+
+def _find_missing_programs(shell: Shell) -> list[str]:
+    script = f'for name in {REQUIRED_PROGRAMS}; do command -v "$name" >/dev/null || echo "$name"; done\n'
+    try:
+        names = shell.run(script, check=False).text.split()
+    except EtcdFlowsError:
+        return []
+    return [name for name in REQUIRED_PROGRAMS.split() if name in names]
 
 
 def read_data_facts(shell: Shell, query: FactQuery) -> HostFacts:

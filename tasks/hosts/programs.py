@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 _PROGRAMS_BY_PACKAGE = {
     "coreutils": (
-        "base64 cat chmod chown cut date dd df dirname env head id install ln ls mkdir mktemp mv nproc paste readlink "
-        "rm rmdir sha256sum sleep sort stat sync tail timeout touch tr uname uniq wc"
+        "base64 cat chgrp chmod chown cp cut date dd df dirname du env head id install ln ls mkdir mktemp mv nohup "
+        "nproc paste readlink rm rmdir seq sha256sum sleep sort stat sync tail timeout touch tr uname uniq wc"
     ),
     "findutils": "find",
     "gawk": "awk",
@@ -23,6 +23,7 @@ REQUIRED_PROGRAMS = " ".join(_PROGRAMS_BY_PACKAGE.values())
 _PACKAGE_BY_PROGRAM = {
     **{program: package for package, programs in _PROGRAMS_BY_PACKAGE.items() for program in programs.split()},
     "systemctl": "systemd",
+    "systemd-run": "systemd",
     "useradd": "passwd (shadow-utils on RHEL)",
 }
 

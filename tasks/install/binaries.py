@@ -321,6 +321,8 @@ def _reason_to_install(host: Host, facts: HostFacts, expected_version: str) -> s
         return f"{', '.join(missing)} is missing" if len(missing) == 1 else f"{', '.join(missing)} are missing"
     if facts.etcd_version is None:
         return f"{host.paths.install_dir}/etcd does not run"
+    if empty := [path for path in etcd_binary_paths(host) if facts.file(path).size == 0]:
+        return f"{empty[0]} is empty"  # a shell would run it, successfully
     if facts.etcd_version != expected_version:
         return f"etcd {facts.etcd_version} is installed, expected {expected_version}"
     receipt = parse_json_object(facts.file(install_receipt_path(host)).content)

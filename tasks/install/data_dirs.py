@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from tasks.config.cluster import Host
 from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE, REPLACED_MARKER, START_EMPTY_MARKER, TIMELINE_RECORD_FILE
+from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts, record_copy_name
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.kinds.base import SERVICE_STOP_SECONDS
@@ -294,3 +295,17 @@ def remove_data_dirs_script(host: Host, paths: Sequence[str]) -> str:
     status = shell_function("status", get_host_kind(host).status_script())
     check = shell_assignments(state_file=host.paths.state_file) + status + arguments + _CHECK_DATA_DIRS_UNUSED_SCRIPT
     return check + change_data_script(host, arguments + _REMOVE_DATA_DIRS_SCRIPT)
+
+
+def plan_state_file_cleanup(host: Host, facts: HostFacts) -> Step | None:
+    """Remove the settings that someone has added to the state file: they override those of the cluster file."""
+    state_file = get_state_file(facts)
+    if state_file is None or not get_host_kind(host).reads_state_file:
+        return None
+    names = sorted(parse_env_file(facts.state).keys() - parse_env_file(state_file.to_bytes().decode()).keys())
+    if not names:
+        return None
+    summary = f"remove {', '.join(names)} from {host.paths.state_file}"
+    return Step(
+        host.name, "settings", summary, WriteStateFile(state_file, facts.state), "it overrides the cluster file"
+    )

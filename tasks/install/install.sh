@@ -25,7 +25,7 @@ runs=$($launcher /proc/self/fd/7 --version 7<etcd | head -n 1) || true
 [ "$runs" = "etcd Version: $version" ] || { echo "etcd --version printed: $runs"; exit 46; }
 printf '%s\n' "$receipt" >release.json || exit 45
 into=$dir/etcd-v$version
-mkdir -p -- "$into"
+require_root_path "$into" && mkdir -p -- "$into" || exit 41
 for name in etcdutl etcdctl etcd release.json; do rename_durably "$stage/$name" "$into/$name" || exit 45; done
 cd -- "$dir" || exit
 rm -rf -- "$stage"

@@ -17,6 +17,7 @@ from tasks.install.unmanaged import member_conflict_errors, unmanaged_etcd_error
 from tasks.messages import Command, Message
 from tasks.next_steps import run_step
 from tasks.output.units import plural
+from tasks.releases.etcd_versions import minor_version_of
 from tasks.shared_steps.host_checks import disk_space_errors, host_ownership_errors
 
 
@@ -96,6 +97,17 @@ def joining_host_errors(cluster: Cluster, host: Host, facts: HostFacts, quorum: 
         *exec_permission_errors(host, facts),
         *disk_space_errors(host, facts, needed_bytes, "for a copy of the data and etcd's log"),
     )
+
+
+def downgrade_errors(state: ClusterState) -> tuple[EtcdFlowsError, ...]:
+    """Return an error if a downgrade to another version is enabled: a new member would exit (seen with 3.7)."""
+    cluster = state.cluster
+    targets = {minor_version_of(status.downgrade) for status in state.statuses.values() if status.downgrade}
+    if targets <= {minor_version_of(cluster.release.version)}:
+        return ()
+    cancel = Command("etcdctl", "--", "downgrade", "cancel", cluster=cluster)
+    message = f"a downgrade to {min(targets)} is enabled, so etcd {cluster.release.version} can't join"
+    return (Refused(message, remedy=Message("finish it; or, if it is not wanted, run: ", cancel)),)
 
 
 def quorum_loss_errors(cluster: Cluster, host: Host, quorum: Quorum) -> tuple[EtcdFlowsError, ...]:

@@ -26,7 +26,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
 from tasks.install.binaries import plan_install_etcd
 from tasks.install.unmanaged import effective_etcd_settings
-from tasks.membership.checks import joining_host_errors, membership_change_errors, quorum_loss_errors
+from tasks.membership.checks import downgrade_errors, joining_host_errors, membership_change_errors, quorum_loss_errors
 from tasks.messages import Message
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -149,7 +149,7 @@ def prepare_join(
     )
     is_learner_running = _can_learner_resume(state, host, entry)
     if not is_learner_running:
-        raise_if_errors(joining_host_errors(cluster, host, facts, quorum))
+        raise_if_errors([*joining_host_errors(cluster, host, facts, quorum), *downgrade_errors(state)])
 
     pki = _plan_join_certificates(state, host, authority)
     preparation = _plan_preparation_steps(cluster, host, facts, pki)

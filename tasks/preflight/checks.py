@@ -340,6 +340,8 @@ def _path_findings(host: Host, probe: HostProbe) -> Iterator[Finding]:
         Finding("error", "paths", f"{', '.join(paths)}: {why}", host.name, remedy)
         for (why, remedy), paths in paths_by_obstacle.items()
     ]
+    remedy = "give it back to root, after you have checked what is in it"
+    findings += [Finding("error", "paths", refusal, host.name, remedy) for refusal in probe.untrusted_paths]
     install = probe.paths[host.paths.install_dir]
     if "noexec" in install.options:
         text = f"{host.paths.install_dir}: {install.mount} is mounted noexec, so etcd can't be started from there"

@@ -84,8 +84,10 @@ def host_probe_script(query: ProbeQuery) -> str:
         # Not in parallel: their lines are long, and would mix with others.
         *(f"look_firewall {n} {shlex.quote(address)}" for n, address in enumerate(query.exposed_addresses)),
     ]
+    root_dirs = [*(path for path in query.paths if path != query.host.paths.data_dir), query.host.paths.timelines_dir]
     parallel_calls = [
         f"look_paths {shlex.join(query.paths)}",
+        f"look_owners {shlex.join(root_dirs)} {shlex.quote(query.host.paths.install_dir)}/etcd-v*",
         "look_rest",
         *(f"look_name {n} {shlex.quote(name)}" for n, name in enumerate(query.names)),
     ]
@@ -144,6 +146,7 @@ def parse_host_probe(query: ProbeQuery, stdout: bytes) -> HostProbe:
             addresses=parse_own_addresses(lines) if lines.first("addresses") else None,
             firewalls=_parse_firewalls(lines, query.exposed_addresses),
             paths=_parse_paths(lines, query.paths),
+            untrusted_paths=[lines.decode_text(refusal) for (refusal,) in lines.rows("untrusted", 1)],
             names=_parse_name_lookups(lines, query.names),
             fsync_ms=None if times is None else [float(word) * 1000 for word in times.split()],
             fsync_failed=lines.first("fsync_failed") or "",
@@ -286,3 +289,4 @@ class HostProbe:
     timesync: bool | None  # whether a time service is running
     container: bool  # whether it is a container, which has its host's clock
     selinux: Literal["enforcing", "permissive", "off"]
+    untrusted_paths: tuple[ForeignText, ...] = ()  # why root would not write to a directory: another user controls it

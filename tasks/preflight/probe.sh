@@ -88,6 +88,13 @@ look_paths() {
   done </proc/self/mounts
 }
 
+# Arguments: directories that root writes to. Prints why it would refuse to.
+look_owners() {
+  for path in "$@"; do
+    refusal=$(require_root_path "$path" 2>&1) || blob untrusted "$refusal"
+  done
+}
+
 look_name() {
   if ! command -v getent >/dev/null 2>&1; then return 0; fi
   code=0

@@ -120,7 +120,13 @@ def test_an_answer_that_never_ends_is_given_up() -> None:
 @contextlib.contextmanager
 def serve_status(error: str, *, compression: grpc.Compression | None = None, abort: bool = False) -> Iterator[str]:
     """Serve as a member whose status has this error, or that refuses the request with it; yield the URL."""
-    status = import_etcd3().etcdrpc.StatusResponse(version="3.6.17", leader=1, dbSizeQuota=1 << 30, errors=[error])
+    rpc = import_etcd3().etcdrpc
+    status = rpc.StatusResponse(
+        header={"member_id": 1}, version="3.6.17", leader=1, dbSizeQuota=1 << 30, errors=[error]
+    )
+    members = rpc.MemberListResponse(
+        members=[{"ID": 1, "name": "etcd-01", "clientURLs": ["http://etcd-01:2379"]}]
+    ).SerializeToString()
 
     def answer(_request: bytes, context: grpc.ServicerContext) -> bytes:
         if abort:
@@ -131,7 +137,12 @@ def serve_status(error: str, *, compression: grpc.Compression | None = None, abo
         methods = {method: grpc.unary_unary_rpc_method_handler(function)}
         return grpc.method_handlers_generic_handler(f"etcdserverpb.{service}", methods)
 
-    handlers = [build_handler("Maintenance", "Status", answer), build_handler("Cluster", "MemberList", lambda *_: b"")]
+    handlers = [
+        build_handler("Maintenance", "Status", answer),
+        build_handler("Cluster", "MemberList", lambda *_: members),
+        build_handler("KV", "Range", lambda *_: b""),
+        build_handler("Maintenance", "Alarm", lambda *_: b""),
+    ]
     with ThreadPoolExecutor(1) as pool:
         server = grpc.server(pool, handlers, compression=compression)
         port = server.add_insecure_port("127.0.0.1:0")

@@ -17,6 +17,8 @@ _FUNCTIONS = load_script(__file__, "other_unit.sh")
 class OtherUnitHost(SystemdHost, OtherSetupHost):
     """A host with the systemd unit of another tool."""
 
+    required_programs = (*SystemdHost.required_programs, "systemd-run")
+
     @property
     def unit(self) -> str:
         """The name in ``etcd.existing``."""

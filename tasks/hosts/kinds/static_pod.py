@@ -33,6 +33,8 @@ _FUNCTIONS = load_script(__file__, "static_pod.sh")
 class StaticPodHost(OtherSetupHost):
     """A host whose kubelet runs etcd."""
 
+    required_programs = ("systemctl", "systemd-run")
+
     manager_name = "the kubelet"
 
     @property

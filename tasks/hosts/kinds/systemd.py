@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from abc import abstractmethod
 from collections.abc import Mapping
+from typing import ClassVar
 
 from tasks.config.cluster import Cluster
 from tasks.hosts.fact_lines import FactLines
@@ -30,7 +31,7 @@ class SystemdHost(HostKind):
     start_summary = "start etcd now and at every boot"
     enabled_note = " and starts at boot"
     reload_note = ", then run `systemctl daemon-reload`"
-    required_programs = ("systemctl", "useradd")
+    required_programs: ClassVar[tuple[str, ...]] = ("systemctl", "useradd")
     neighbor_manifest_paths = (KUBEADM_MANIFEST_PATH,)
     neighbor_certificate_paths = (KUBE_APISERVER_CERT_PATH,)
 

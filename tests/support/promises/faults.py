@@ -127,7 +127,7 @@ def list_setting_faults(site: Site) -> Iterator[Fault]:
         other_value = re.sub(r":23(\d\d)\b", r":24\1", value) if "://" in value else f"{value}-other"
         script, cues = f"echo {name}={other_value} >>{env_file}", (name, other_value, env_file)
         yield Fault(name, "changed, on one host", partial(_run_script, script, _FIRST_HOST), cues)
-        yield Fault(name, "changed, and restarted", partial(_change_and_restart, script), (*cues, host.name))
+        yield Fault(name, "changed, and restarted", partial(_change_and_restart, script), cues)
 
 
 def _change_and_restart(script: str, site: Site) -> None:
@@ -213,7 +213,10 @@ def list_program_faults(site: Site) -> Iterator[Fault]:
     for name in sorted(first_words):
         path = site.hosts[0].exec_result(f"command -v {name}").stdout.strip()
         if path.startswith("/usr/") and "etcd" not in name:
-            yield Fault(f"program {name}", "removed, on one host", partial(_remove_program, path), (name,))
+            cues = (f"missing: {name}", f"{name}: not found", f"{name}: command not found", f"'{name}'")
+            yield Fault(
+                f"program {name}", "removed, on one host", partial(_remove_program, path), cues, is_removal=True
+            )
 
 
 def _remove_program(path: str, site: Site) -> None:

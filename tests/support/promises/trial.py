@@ -88,7 +88,8 @@ class Trial:
 
     def _break(self, faults: Sequence[Fault]) -> None:
         self._site.reset(is_large=False)
-        for fault in faults:
+        # Some need the programs and files that others break.
+        for fault in sorted(faults, key=lambda fault: (fault.is_removal, fault.part.startswith("/"))):
             fault.apply(self._site)
 
     def _break_and_check(self, faults: Sequence[Fault]) -> dict[str, Any]:

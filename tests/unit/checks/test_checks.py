@@ -239,7 +239,7 @@ A_MINUTE_AGO = time.time() - 60
             "there may be a newer one: s3",
         ),
         (NewestBackup(problems=(Refused("a newer snapshot was deleted"),)), "warning", "a newer snapshot was deleted"),
-        (None, "warning", "no store is configured"),
+        (None, "warning", "has no store"),
     ],
     # Not the messages: one has the time, and the workers of a parallel run must agree on the names of the tests.
     ids=["recent", "overdue", "store unreadable", "newer one deleted", "no store"],
