@@ -135,12 +135,12 @@ REMINDER_INTERVAL = timedelta(hours=23)
 _FAULT_BODY = (
     "{{ event.resource['prefect.resource.name'] }}: {{ event.payload['why'] }}\nWhat to do: {{ event.payload['next'] }}"
 )
+_CHECK_OF_RUN = Command("check-cluster", cluster="{{flow_run.parameters.cluster}}")
 _CRASH_BODY = (
     "{{ flow_run.parameters['cluster'] }}: {{ flow.name }} has crashed on worker "
     "{{ flow_run.labels.get('prefect.worker.name', '(unknown)') }}: {{ flow_run.state.message }}\n"
     "What to do: read the log of run {{ flow_run.id }}; if it could not start, first check the free space in that "
-    f"worker's temporary directory. Then run: {Command('check-cluster', cluster=NO_CLUSTER)!s} "
-    "{{ flow_run.parameters['cluster'] }}"
+    f"worker's temporary directory. Then run: {_CHECK_OF_RUN!s}"
 )
 _RESTORE_STATE_BODY = (
     "{{ event.resource['prefect.resource.name'] }}: {{ event.payload['why'] }}\n"

@@ -112,7 +112,9 @@ def _inspect_endpoints(cluster: Cluster) -> HealthInspection:
 @report_phase("check hosts and members")
 def _inspect_hosts(cluster: Cluster) -> HealthInspection:
     inspection = _read_hosts_and_members(cluster)
-    if any(probe.client_port == "serves" for probe in inspection.evidence.probes.values()):
+    has_begun_to_serve = any(probe.client_port == "serves" for probe in inspection.evidence.probes.values())
+    leader_ids = {view.status.leader_id for view in inspection.views.values()}
+    if has_begun_to_serve or ("0" in leader_ids and len(leader_ids) > 1):
         return _read_hosts_and_members(cluster)  # as after an election: the advice would be for a state that has ended
     return inspection
 
