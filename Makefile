@@ -7,6 +7,7 @@
 # make audit      known vulnerabilities of the packages that constraints.txt pins; asks the network
 # make interruptions  flows that change members, killed, powered off and checked for unsynced data, and the services: three hours
 # make robustness  random histories of faults on real hosts, then the advice: SEED=1 COUNT=150, or HISTORY='empty 1 2'
+# make soak       Prefect with two workers and two clusters under random faults: two hours, or MINUTES=30
 # make lab-up N=3 hosts to play with                          make lab-status, make lab-down
 #
 # Each target sets up what it needs: a virtual environment in .venv and, when root on Debian or Ubuntu, packages.
@@ -30,7 +31,7 @@ S3_PACKAGES := debian-archive-keyring
 LAB_PACKAGES := systemd-container debootstrap openssh-client iproute2 e2fsprogs ca-certificates
 
 .DEFAULT_GOAL := help
-.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions promises robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
+.PHONY: help venv dev demo demo-ui test test-slow test-hosts test-all coverage dist interruptions promises soak robustness lint bench audit audit-here docs pictures dashboards kubernetes-fields test-tools lab-tools lab-up lab-down lab-status releases s3-server azurite prometheus clean
 
 help:
 	@sed -n 's/^# \{0,1\}//p' Makefile | sed '/^$$/q'
@@ -133,6 +134,11 @@ interruptions: $(VENV)/.dev lab-tools releases
 # Breaks each part of a cluster in turn, and collects on what check-cluster promises. Some only: FAULTS='peer.key'.
 promises: $(VENV)/.dev test-tools lab-tools releases
 	FAULTS='$(FAULTS)' $(PYTEST) -sv tests/e2e/every_fault.py
+
+# The service under random faults. Some only: FAULTS=worker.
+soak: MINUTES ?= 120
+soak: $(VENV)/.dev test-tools releases s3-server
+	SOAK_MINUTES='$(MINUTES)' SOAK_SEED='$(SEED)' SOAK_FAULTS='$(FAULTS)' $(PYTEST) -s tests/component/test_soak.py
 
 robustness: $(VENV)/.dev test-tools lab-tools releases
 	$(BIN)/python -m tests.support.robustness $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT)) \

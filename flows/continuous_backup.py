@@ -4,7 +4,7 @@ By hand, this is: take a snapshot, run ``etcdctl watch --prefix "" --rev N`` fro
 prints to all stores every few seconds; take another snapshot whenever there is a gap.
 
 It holds the cluster's lock only while it takes a snapshot, so that restores and all other flows can run in the
-meantime. The changes that two runs store may overlap.
+meantime; and it records a restored cluster before the restore has ended. The changes that two runs store may overlap.
 
 Prefect entrypoint: ``flows.continuous_backup.continuous_backup``
 In a checkout, also: ``flows/continuous_backup.py:continuous_backup``
@@ -19,17 +19,12 @@ from flows.reports.continuous_backup import ContinuousBackupReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.backup.continuous import ChangeRecorder, pack_changes, renew_base_snapshot, store_changes
 from tasks.config.cluster import Cluster
-from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 
 
 @cluster_flow(ContinuousBackup)
 def continuous_backup(cluster: Cluster, options: ContinuousBackup) -> ContinuousBackupReport:
-    run_seconds = 60 * options.minutes
-    deadline = time.monotonic() + run_seconds
-    # An earlier run on this machine may still be active. Under Prefect, it ends when it sees this one.
-    with hold_local_command_lock(cluster_state_dir(cluster), "continuous-backup", run_seconds):
-        recorder = ChangeRecorder(cluster, deadline)
-        store_changes(recorder)  # until the deadline; it takes a snapshot whenever there is none to continue from
+    recorder = ChangeRecorder(cluster, deadline=time.monotonic() + 60 * options.minutes)
+    store_changes(recorder)  # until the deadline; it takes a snapshot whenever there is none to continue from
     damage = pack_changes(recorder.cluster)
     renew_base_snapshot(recorder, damage)
     return ContinuousBackupReport.from_status(recorder.status)

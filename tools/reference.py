@@ -25,7 +25,7 @@ from deployments.server.automations import (
     EVENT_NOTIFICATIONS,
     AutomationSpec,
     crash_automations,
-    recorder_automation,
+    recorder_automations,
 )
 from deployments.server.automations import AUTOMATION_PREFIX as OURS
 from flows.declarations import FLOWS
@@ -156,7 +156,7 @@ def _events_page() -> str:
             _describe_trigger(automation),
             automation.subject or getattr(automation.actions[0], "message", ""),
         )
-        for automation in (*crash_automations(), recorder_automation(), *APPROVAL_AUTOMATIONS)
+        for automation in (*crash_automations(), *recorder_automations(), *APPROVAL_AUTOMATIONS)
     ]
     told_of += [(name, f"`{event}`", subject) for name, event, subject, _ in EVENT_NOTIFICATIONS]
     parts = [
@@ -250,7 +250,7 @@ def _usage(declaration: type[FlowOptions]) -> Iterator[str]:
     elif name == "verify-snapshots":  # it locks only the state directory
         sentences.append("A second run on the same machine is refused.")
     elif declaration.flow.always_running:
-        sentences.append("A second run waits until the first one has ended.")
+        sentences.append("A second run is harmless; if the schedule has started it, the first one ends.")
     else:
         sentences.append("It is refused while another run [locks](../glossary.md#lock) the hosts to change them.")
     yield " ".join(sentences)

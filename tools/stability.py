@@ -13,8 +13,6 @@ EXPERIMENTAL_COMMANDS = {
     "enable-monitoring": _GRAFANA,
     "monitoring": _GRAFANA,
     "adopt-cluster": "Tested on real hosts, but with copies of the other tools' setups, not with those tools.",
-    "continuous-backup": "Tested with real etcd and stores, but never for days, and not with random faults. The same "
-    "goes for restores to a point in time.",
     "history": _KUBERNETES_OBJECTS,
     "restore-keys": _KUBERNETES_OBJECTS,
     "salvage": "Tested with real etcd, but only with damage that the tests have made, not with that of a failing disk.",
@@ -27,7 +25,7 @@ STABLE_COMMANDS = frozenset(
         *("add-member", "remove-member", "replace-member", "upgrade-cluster", "maintain-cluster"),
         *("renew-certificates", "rotate-ca", "client-certificate", "etcdctl", "pause"),
         *("status", "check-cluster", "logs", "locks"),
-        *("snapshot-backup", "verify-snapshots", "prune-snapshots", "restore-drill", "snapshots"),
+        *("snapshot-backup", "continuous-backup", "verify-snapshots", "prune-snapshots", "restore-drill", "snapshots"),
         *("disaster-restore", "prune-data-dirs", "restores"),
         *("serve", "deploy", "trigger"),
         *("demo", "schema", "completion", "version"),

@@ -28,7 +28,7 @@ from flows.declarations import FLOWS
 from flows.declarations.backups import ContinuousBackup, SnapshotBackup
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import DEPLOYMENT_TAG
-from flows.runtime.prefect.recorders import RECORDER_SILENCE
+from flows.runtime.prefect.recorders import RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 from tasks.config.cluster import Cluster
@@ -216,7 +216,7 @@ def build_automation_specs(clusters: Mapping[str, Cluster]) -> tuple[AutomationS
     """All automations for these clusters."""
     automations = [
         *crash_automations(),
-        recorder_automation(),
+        *recorder_automations(),
         *APPROVAL_AUTOMATIONS,
         *event_automations(),
     ]
@@ -268,6 +268,24 @@ HEARTBEAT_TIMEOUT = timedelta(minutes=15)
 _STARTING_STATES = ("Pending", "Submitting", "InfrastructurePending")
 
 
+#: Prefect ends such a run before our code could send an event, as when `deploy` and a worker have different versions.
+_INVALID_PARAMETERS_AUTOMATION = AutomationSpec(
+    f"{AUTOMATION_PREFIX}parameters refused",
+    _build_trigger(
+        {"prefect.flow-run.Failed"},
+        {**_RUNS, "prefect.state-message": "Validation of flow parameters failed*"},
+        [_DEPLOYMENT_TAG_LABELS],
+        quiet=REMINDER_INTERVAL,
+        for_each=["related:deployment:prefect.resource.id"],
+    ),
+    (),
+    "A worker refuses the parameters of a run of etcd-flows",
+    "{{ flow_run.parameters['cluster'] }}: {{ flow.name }} could not start: {{ flow_run.state.message }}\n"
+    "What to do: install the same version of etcd-flows on all workers, then run: "
+    f"{Command('deploy', cluster='{{flow_run.parameters.cluster}}')!s}",
+)
+
+
 def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[AutomationSpec, ...]:
     """Automations for runs that crash; the first two end those of a lost worker, as Prefect's documentation suggests.
 
@@ -300,28 +318,38 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
         silence("no heartbeat while being cancelled", StateType.CANCELLED, "Cancelling"),
         notify("run crashed", other_flows, timedelta(0)),
         notify("check or backup crashed", frequent_flows, REMINDER_INTERVAL),
+        _INVALID_PARAMETERS_AUTOMATION,
     )
 
 
-def recorder_automation(silent: timedelta = RECORDER_SILENCE) -> AutomationSpec:
-    """Start a successor for each run of continuous-backup that falls silent without having been completed.
+def recorder_automations(silent: timedelta = RECORDER_SILENCE) -> tuple[AutomationSpec, ...]:
+    """Start a successor for each run of continuous-backup that falls silent, unless it was superseded or skipped.
 
-    That covers each other ending. A run that has not reached our code gets none, since only that code can skip a
-    successor: while no run can start, the schedule would add another series of them each hour.
+    A successor that does not reach our code gets one, too. A scheduled run does not, since its predecessor then gets
+    one: while no run can start, the schedule would otherwise add another series of successors each hour.
     """
     signs_of_life = frozenset(f"prefect.flow-run.{name}" for name in ("heartbeat", "Running"))
-    endings = {f"prefect.flow-run.{name}" for name in ("Completed", SKIPPED_STATE)}
-    related = [_select_flows([ContinuousBackup.flow.name]), _DEPLOYMENT_TAG_LABELS]
+    endings = {f"prefect.flow-run.{name}" for name in (SUPERSEDED_STATE, SKIPPED_STATE)}
+    recorders = [_select_flows([ContinuousBackup.flow.name]), _DEPLOYMENT_TAG_LABELS]
+    successors: list[ResourceLabels] = [
+        *recorders,
+        {"prefect.resource.role": "creator", "prefect.resource.id": "prefect.automation.*"},
+    ]
     start = RunDeployment(
         type="run-deployment",
         source="inferred",
         deployment_id=None,
-        parameters={"cluster": "{{ flow_run.parameters.cluster }}"},  # a shared deployment has no default
+        parameters={"cluster": "{{ flow_run.parameters.cluster }}", **ContinuousBackup.flow.scheduled_parameters},
         job_variables=None,
         schedule_after=timedelta(0),
     )
-    trigger = _build_trigger({*signs_of_life, *endings}, _RUNS, related, missing=silent, after=signs_of_life)
-    return AutomationSpec(f"{AUTOMATION_PREFIX}continuous backup stopped: start it again", trigger, (start,))
+    stopped = _build_trigger({*signs_of_life, *endings}, _RUNS, recorders, missing=silent, after=signs_of_life)
+    taken_by_worker = frozenset({"prefect.flow-run.Pending"})
+    not_started = _build_trigger({"prefect.flow-run.Running"}, _RUNS, successors, missing=silent, after=taken_by_worker)
+    return (
+        AutomationSpec(f"{AUTOMATION_PREFIX}continuous backup stopped: start it again", stopped, (start,)),
+        AutomationSpec(f"{AUTOMATION_PREFIX}continuous backup did not start: try again", not_started, (start,)),
+    )
 
 
 def _select_flows(names: list[str]) -> ResourceLabels:

@@ -62,7 +62,7 @@ class ContinuousBackup(FlowOptions):
     """Store changes continuously, for point-in-time recovery.
 
     Starts from the newest snapshot, and takes a new one if there is a gap in the stored changes. A run ends after an
-    hour; the next one resumes where it ended.
+    hour, or when a newer one has taken over; that resumes after the last stored change.
     """
 
     flow = FlowInfo(
@@ -74,6 +74,7 @@ class ContinuousBackup(FlowOptions):
         schedule=lambda cluster: (
             expand_hashed_cron("H * * * *", cluster.name, "changes") if cluster.snapshots.continuous.interval else None
         ),
+        scheduled_parameters={"minutes": 70},  # so that a run records until the next one has taken over
         always_running=True,
     )
     minutes: int = option("End after this many minutes.", 60, minimum=1)

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -21,7 +21,7 @@ from tasks.backup.earlier_backups import warn_if_backup_lacks_data
 from tasks.backup.pruning import apply_retention
 from tasks.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
 from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
-from tasks.cluster.facts import read_current_timeline
+from tasks.cluster.facts import read_majority_timeline
 from tasks.cluster.locking import capture_lock
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
@@ -29,11 +29,13 @@ from tasks.config.load import load_cluster
 from tasks.copies.inventory import ClusterRevision
 from tasks.copies.marks import list_revision_marks
 from tasks.copies.survey import CopySurvey
-from tasks.errors import EtcdFlowsError, HostError, InputError
+from tasks.errors import EtcdFlowsError, HostError, InputError, LockHeld
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
 from tasks.etcd.watch import RevisionCompacted
+from tasks.hosts.lock import BACKUP_FLOW_NAMES, ClusterLock
+from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.messages import Command, Message
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
@@ -143,17 +145,35 @@ class _WrittenSegment(NamedTuple):
     is_stored: bool
 
 
-def take_base_snapshot(cluster: Cluster, reason: str) -> Manifest:
-    """Lock the cluster, and store a snapshot in all stores, for changes to continue from.
+@contextmanager
+def _lock_against_backups(cluster: Cluster) -> Iterator[ClusterLock | None]:
+    """Hold the cluster's lock; or, if a flow has it that is no backup, go on without it, and yield None.
+
+    A restore keeps the lock for minutes while clients already write, so the first snapshot of a timeline can't wait.
 
     Raises:
-        EtcdFlowsError: Another run holds the lock, no member responds, or no store has taken the snapshot.
+        LockHeld: Another backup has the lock.
     """
-    with capture_lock(cluster, "continuous-backup") as lock:
-        timeline = read_current_timeline(cluster, lock)
+    with ExitStack() as locks:
+        lock = None
+        try:
+            lock = locks.enter_context(capture_lock(cluster, "continuous-backup"))
+        except LockHeld as error:
+            if error.flow in BACKUP_FLOW_NAMES:
+                raise
+        yield lock
+
+
+def take_base_snapshot(cluster: Cluster, reason: str) -> Manifest:
+    """Store a snapshot in all stores, for changes to continue from. The caller has decided whether it needs the lock.
+
+    Raises:
+        EtcdFlowsError: Another backup is running, no member responds, or no store has taken the snapshot.
+    """
+    with _lock_against_backups(cluster) as lock:
         backup = take_snapshot(
             cluster,
-            timeline,
+            read_majority_timeline(cluster, lock.hosts if lock else cluster.hosts),
             "scheduled",
             f"for continuous-backup: {reason}",
             lock,
@@ -200,6 +220,8 @@ class ChangeRecorder:
         self._deadline = deadline
         self._started_at = time.time()
         self._base_snapshot_id = ""  # to continue from; empty to continue from the last stored changes
+        self._resumed_point: ResumePoint | None = None  # of the last attempt
+        self._compacted_point: ResumePoint | None = None  # of the last attempt that has found its changes compacted
         self._published_at = -REPORT_INTERVAL_SECONDS  # artifact and metrics, by the monotonic clock
         self._reported_late_since = 0.0
         self._metrics_update: Future[str | Message] | None = None
@@ -226,7 +248,10 @@ class ChangeRecorder:
                         self._start_from_new_snapshot(gap)
                         gap = ""
                     self._resume()
-            except (RevisionCompacted, HistoryReplaced) as error:
+            except RevisionCompacted as error:  # no gap if another run has stored those changes
+                self._compacted_point = self._resumed_point
+                self._record_failure(error.message)
+            except HistoryReplaced as error:
                 gap = error.message
                 self._record_failure(gap)
                 if isinstance(error, RestoredExternally):
@@ -265,7 +290,7 @@ class ChangeRecorder:
             upload = partial(upload_segment_backlog, backlog_dir=backlog_dir, time_limit=BACKLOG_UPLOAD_SECONDS)
             run_on_stores(stores, upload, STORE_PATIENCE_SECONDS)
             with self._source.connect(cluster) as members:
-                point = self._find_resume_point(stores, members)
+                point = self._resumed_point = self._find_resume_point(stores, members)
                 if point is None:
                     return
                 writer = SegmentWriter(stores, load_encryption_keys(cluster.snapshots), signing_key, backlog_dir)
@@ -296,12 +321,14 @@ class ChangeRecorder:
         self.status.last_error = ""
         if point is None:
             reason = "there is no snapshot to continue from"
+        elif point == self._compacted_point:
+            reason = f"the cluster has compacted the changes after revision {point.after}"
         elif newest_revision - point.after > MAX_CATCH_UP_REVISIONS:
             reason = f"{newest_revision - point.after} revisions are missing"
         else:
             return point
         repository.check_any_store_readable()
-        self._start_from_new_snapshot(reason)
+        self._start_from_new_snapshot(reason, is_first=point is None)
         return None
 
     def _follow_member(
@@ -363,10 +390,20 @@ class ChangeRecorder:
             if self._metrics_update is None or self._metrics_update.done():  # it reads all stores, and one may hang
                 self._metrics_update = start_in_daemon_thread(partial(publish_metrics, self.cluster), "metrics")
 
-    def _start_from_new_snapshot(self, reason: str | Message) -> None:
-        """Take a snapshot to continue from, and store the changes made meanwhile."""
-        # The lock first: it may be refused.
-        with capture_lock(self.cluster, "continuous-backup"), self._record_in_background() as written:
+    def _start_from_new_snapshot(self, reason: str | Message, *, is_first: bool = False) -> None:
+        """Take a snapshot to continue from, and store the changes made meanwhile.
+
+        Args:
+            is_first: Whether a quorum serves a timeline that has no snapshot yet. Any other one waits for a restore,
+                which may be about to replace that data.
+        """
+        cluster = self.cluster
+        # The locks first: they may be refused. A recorder that is refused then continues from the other one's snapshot.
+        with (
+            hold_local_command_lock(cluster_state_dir(cluster), "continuous-backup"),
+            _lock_against_backups(cluster) if is_first else capture_lock(cluster, "continuous-backup"),
+            self._record_in_background() as written,
+        ):
             manifest = self.add_snapshot(reason)
         self._base_snapshot_id, self.lineage = manifest.id, ""
         if written and written[0].segment.after <= manifest.revision_min <= written[-1].segment.until:
@@ -507,7 +544,9 @@ def renew_base_snapshot(recorder: ChangeRecorder, damage: str) -> None:
         with open_repository(recorder.cluster) as repository:
             outdated_id = find_outdated_base_snapshot(repository.catalogs, recorder.lineage)
             if damage or outdated_id:
-                recorder.add_snapshot(damage or f"the changes since {outdated_id} are large or cover more than a day")
+                reason = damage or f"the changes since {outdated_id} are large or cover more than a day"
+                with capture_lock(recorder.cluster, "continuous-backup"):
+                    recorder.add_snapshot(reason)
                 apply_retention(recorder.cluster, repository.stores)
     except EtcdFlowsError as error:
         emit("warning", Message("could not create a full snapshot, or remove old ones: ", error.message))

@@ -151,7 +151,10 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
 
 
 def store_lag_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: float) -> Iterator[Finding]:
-    """Yield the stores that lack the newest backup, or recent changes if the cluster file asks for those.
+    """Yield the stores that lack the newest backup, or recent changes.
+
+    Those are expected if the cluster file asks for them, or if continuous-backup has run within the time for which
+    changes are kept: someone may rely on a recorder that was started in another way.
 
     Args:
         now: Unix time.
@@ -163,7 +166,10 @@ def store_lag_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: float
     if store_names := [store for store, ids in backup_ids_by_store.items() if newest_id and newest_id not in ids]:
         text = f"the newest backup is not in {', '.join(store_names)}"
         yield Finding("warning", "backups", text, None, Command("snapshot-backup", cluster=cluster))
-    if cluster.snapshots.continuous.interval is None:
+    settings = cluster.snapshots.continuous
+    last_change_time = max((segment.ended for catalog in catalogs for segment in catalog.segments), default=0.0)
+    expected_until = last_change_time + settings.keep.total_seconds()
+    if settings.interval is None and now > expected_until:
         return
     for catalog in catalogs:
         if catalog.newest_backup is None:
@@ -172,6 +178,8 @@ def store_lag_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: float
         if now - stored_until > MAX_CHANGES_AGE_SECONDS:
             text = f"{catalog.store} has no changes after {format_time(stored_until)}"
             remedy = Message("find out why this does not run: ", Command("continuous-backup", cluster=cluster))
+            if settings.interval is None:
+                remedy = Message(remedy, f"; if that is intended, this warning ends at {format_time(expected_until)}")
             yield Finding("warning", "backups", text, None, remedy)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -93,12 +93,17 @@ def add_lost_host_remedies(cluster: Cluster, facts: Mapping[str, HostFacts], unr
 
 def read_current_timeline(cluster: Cluster, lock: ClusterLock | None) -> Timeline | None:
     """The timeline that a majority of all hosts uses, asking the locked ones; None if there is no such majority."""
+    return read_majority_timeline(cluster, lock.hosts if lock else ())
+
+
+def read_majority_timeline(cluster: Cluster, hosts: Iterable[Host]) -> Timeline | None:
+    """The timeline that a majority of all hosts uses, asking these; None if there is no such majority."""
 
     def read(host: Host) -> HostFacts:
         with open_shell(host) as shell:
             return read_data_facts(shell, FactQuery.for_host(host, user=cluster.etcd.user, stat=(), contents=()))
 
-    facts, errors = run_on_hosts(lock.hosts if lock else (), in_thread(read))
+    facts, errors = run_on_hosts(hosts, in_thread(read))
     timeline = find_majority_timeline(cluster, confirm_records(facts, cluster.quorum))
     if timeline is None:
         for error in errors.values():

@@ -54,7 +54,11 @@ def _would_be_written(change: Change, effects: set[str]) -> bool:
 
 
 def find_differences(
-    old: Keyspace, current: Keyspace, selection: KeySelection, is_explained: Callable[[Change], bool] = lambda _: False
+    old: Keyspace,
+    current: Keyspace,
+    selection: KeySelection,
+    is_explained: Callable[[Change], bool] = lambda _: False,
+    newer_backup: Keyspace | None = None,
 ) -> Differences:
     """Compare the selected keys, and group the differences as :mod:`tasks.keys.incidents` groups changes.
 
@@ -63,6 +67,7 @@ def find_differences(
         current: The cluster.
         selection: If one of its objects differs, so may others that belong to it; then all objects are compared.
         is_explained: Whether the known changes show how a difference has come about.
+        newer_backup: Keys that it still has were deleted after it, and belong to no incident here.
 
     Returns:
         The incidents that have a selected difference which is not explained.
@@ -72,10 +77,19 @@ def find_differences(
     """
     registry = selection.registry
     changes = list(_iter_changes(old, current, selection, with_all_objects=False))
-    unexplained_keys = {change.key for change in changes if change.role == "requested" and not is_explained(change)}
+
+    def list_requested(changes: Sequence[Change]) -> list[Change]:
+        return [
+            change
+            for change in changes
+            if change.role == "requested"
+            if not (change.is_deletion and newer_backup and newer_backup.read_key(change.key))
+        ]
+
+    unexplained_keys = {change.key for change in list_requested(changes) if not is_explained(change)}
     if any(parse_kubernetes_key(key, registry) for key in unexplained_keys):
         changes = list(_iter_changes(old, current, selection, with_all_objects=True))
-    requested = [change for change in changes if change.role == "requested"]
+    requested = list_requested(changes)
     objects = [change for change in requested if parse_kubernetes_key(change.key, registry)]
     incidents, objects = _extract_releases(objects, registry)
     # The compaction may have happened in the middle of a deletion, which can only be undone as a whole.

@@ -13,7 +13,7 @@ from tasks.errors import InputError
 from tasks.etcd.failover import MemberClients
 from tasks.keys.history import read_key_history
 from tasks.keys.selection import build_key_selection
-from tasks.keys.source import KeySource, find_older_backup, open_keyspaces
+from tasks.keys.source import KeySource, find_older_backups, open_keyspaces
 from tasks.kubernetes.definitions import parse_resource_definition
 from tasks.kubernetes.keys import resource_key_prefixes
 from tasks.kubernetes.resources import match_built_in_resource, match_custom_resources
@@ -48,7 +48,6 @@ def resolve_past_resources(
     words: Sequence[str],
     registry: str,
     since: RecoveryTarget,
-    latest_time: float = math.inf,
 ) -> tuple[str, ...]:
     """As :func:`resolve_resources`, for the resources that the cluster has now, or has had.
 
@@ -58,7 +57,6 @@ def resolve_past_resources(
         words: The names.
         registry: kube-apiserver's --etcd-prefix.
         since: Stored changes from before this time or revision are not read.
-        latest_time: Unix time; later backups are not searched.
 
     Returns:
         The resources.
@@ -69,7 +67,7 @@ def resolve_past_resources(
     """
     finders: list[ResourceFinder] = [
         lambda name: _find_resources_in_state(current_keyspace(members), registry, name),
-        partial(_find_deleted_resources, cluster, members, since, latest_time, registry),
+        partial(_find_deleted_resources, cluster, members, since, registry),
     ]
     return _resolve_names(words, finders)
 
@@ -103,17 +101,17 @@ def _find_resources_in_state(state: Keyspace, registry: str, name: str) -> list[
 
 
 def _find_deleted_resources(
-    cluster: Cluster, members: MemberClients, since: RecoveryTarget, latest_time: float, registry: str, name: str
+    cluster: Cluster, members: MemberClients, since: RecoveryTarget, registry: str, name: str
 ) -> list[str]:
-    """A :data:`ResourceFinder` for deleted definitions: in the known changes, or else in the backup before them."""
+    """A :data:`ResourceFinder` for deleted definitions: in the known changes, or else in older backups."""
     selection, warn = build_key_selection(resources=["crd"], registry=registry), partial(emit, "warning")
     history = read_key_history(cluster, members, selection, since, warn)
     definitions = (parse_resource_definition(version.value) for version in history.versions)
     if resources := match_custom_resources(name, filter(None, definitions)):
         return resources
-    backup = find_older_backup(cluster, members.cluster_id, history.complete_after, latest_time, warn)
-    if backup is None:
-        return []
-    with ExitStack() as stack:
-        old = open_keyspaces(stack, cluster, KeySource(backup.name, members.cluster_id)).snapshot
-        return _find_resources_in_state(old, registry, name)
+    for backup in find_older_backups(cluster, members.cluster_id, history, since.time or math.inf, warn):
+        with ExitStack() as stack:
+            old = open_keyspaces(stack, cluster, KeySource(backup.name, members.cluster_id)).snapshot
+            if resources := _find_resources_in_state(old, registry, name):
+                return resources
+    return []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -16,6 +16,7 @@ from tasks.copies.latest import find_snapshot
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
+from tasks.keys.history import KeyHistory
 from tasks.messages import Command, Message
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size
@@ -131,25 +132,29 @@ def _drop_other_clusters(catalogs: tuple[Catalog, ...], cluster_id: str) -> tupl
     return tuple(catalog.without_snapshots(other_ids) for catalog in catalogs)
 
 
-def find_older_backup(
-    cluster: Cluster, cluster_id: str, revision: int, latest_time: float, warn: Callable[[str | Message], None]
-) -> CatalogEntry | None:
-    """Find the newest stored state of the running cluster from before its known changes.
+#: Each backup that ``history`` compares has to be downloaded. A day has five with the default schedule.
+MAX_COMPARED_BACKUPS = 6
+
+
+def find_older_backups(
+    cluster: Cluster, cluster_id: str, history: KeyHistory, since: float, warn: Callable[[str | Message], None]
+) -> list[CatalogEntry]:
+    """Find stored states of the running cluster that are followed by unknown changes.
 
     Safety snapshots don't count: they are taken because of a mistake, and contain it.
 
     Args:
         cluster: Its stores are searched.
         cluster_id: etcd's id of the running cluster.
-        revision: All changes after this one are known.
-        latest_time: Unix time; later states are ignored too, unless there are only such. Then it is the oldest.
+        history: The known changes.
+        since: Unix time to look back to.
         warn: Called with a message if the stores can't be read.
 
     Returns:
-        None if no readable store has one.
+        See :func:`select_backups_since`; none if no readable store has one.
     """
     if not cluster.snapshots.stores:
-        return None
+        return []
     try:
         with open_repository(cluster) as repository:
             states = [
@@ -162,10 +167,26 @@ def find_older_backup(
             ]
     except EtcdFlowsError as error:
         warn(Message("backups can't be listed: ", error.message))
-        return None
-    older_states = sorted((state for state in states if state.revision < revision), key=attrgetter("revision", "as_of"))
-    candidates = [state for state in older_states if state.as_of <= latest_time] or older_states[:1]
-    return candidates[-1] if candidates else None
+        return []
+    older_states = [state for state in states if history.find_known_start(state.revision + 1) is None]
+    return select_backups_since(older_states, since)
+
+
+def select_backups_since(states: Iterable[CatalogEntry], since: float) -> list[CatalogEntry]:
+    """Return the states after a Unix time and the last one before it, newest first. Pure.
+
+    Of more than :data:`MAX_COMPARED_BACKUPS`, these are the newest, the oldest, and evenly spread ones in between.
+    """
+    states_by_revision = {state.revision: state for state in sorted(states, key=attrgetter("revision", "as_of"))}
+    selected = list[CatalogEntry]()
+    for state in reversed(states_by_revision.values()):
+        selected.append(state)
+        if state.as_of <= since:
+            break
+    if len(selected) <= MAX_COMPARED_BACKUPS:
+        return selected
+    step = (len(selected) - 1) / (MAX_COMPARED_BACKUPS - 1)
+    return [selected[round(number * step)] for number in range(MAX_COMPARED_BACKUPS)]
 
 
 def snapshot_expiry_notes(cluster: Cluster, entry: CatalogEntry) -> tuple[str | Message, ...]:

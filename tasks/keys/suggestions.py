@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
+from tasks.cluster.keyspace import Keyspace
 from tasks.config.cluster import Cluster
+from tasks.errors import EtcdFlowsError
 from tasks.keys.change_log import ChangeLog
 from tasks.keys.changes import Change
 from tasks.keys.differences import Differences, find_differences
@@ -25,6 +28,7 @@ from tasks.keys.undo_options import (
 )
 from tasks.kubernetes.keys import parse_kubernetes_key
 from tasks.kubernetes.writers import hash_desired_state, is_internal_key
+from tasks.messages import Message
 from tasks.output.keys import format_key
 from tasks.snapshots.catalog.model import CatalogEntry
 
@@ -175,30 +179,64 @@ def suggest_restores(differences: Differences, backup: str, selection: KeySelect
     return suggestions
 
 
-def compare_with_backup(
-    cluster: Cluster, backup: CatalogEntry, log: ChangeLog, selection: KeySelection
-) -> Sequence[SuggestedUndo]:
-    """Find the incidents between a backup and the known changes.
+class ComparedBackup(NamedTuple):
+    """A backup, and the incidents between it and the next newer one, or the known changes."""
+
+    backup: CatalogEntry
+    suggestions: Sequence[SuggestedUndo]
+
+
+def compare_with_backups(
+    cluster: Cluster,
+    backups: Sequence[CatalogEntry],
+    log: ChangeLog,
+    selection: KeySelection,
+    warn: Callable[[str | Message], None],
+) -> list[ComparedBackup]:
+    """Find the incidents whose changes are compacted, each with the last backup from before it.
 
     Args:
-        cluster: Its stores have the backup.
-        backup: From :func:`tasks.keys.source.find_older_backup`.
+        cluster: Its stores have the backups.
+        backups: From :func:`tasks.keys.source.find_older_backups`.
         log: What its changes explain is left out.
         selection: The keys that were asked for.
+        warn: Called with a message for each backup that can't be compared; its incidents then belong to the next.
 
     Returns:
-        See :func:`suggest_restores`.
-
-    Raises:
-        EtcdFlowsError: The backup can't be read, or no member responds.
+        Newest first.
     """
-    known_changes = [change for change in log.changes if change.revision > log.history.complete_after]
+    comparisons, newer_state = list[ComparedBackup](), None
+    with ExitStack() as newer_stack:  # at most two backups are on the disk at a time
+        for backup in backups:
+            with ExitStack() as stack:
+                try:
+                    source = KeySource(backup.name, backup.manifest.etcd_cluster_id)
+                    state = open_keyspaces(stack, cluster, source).snapshot
+                    is_explained = _build_explanation_test(backup.revision, newer_state, log, selection)
+                    differences = find_differences(state, log.newest, selection, is_explained, newer_state)
+                except EtcdFlowsError as error:
+                    warn(Message(f"backup {backup.name} can't be compared: ", error.message))
+                    continue
+                comparisons.append(ComparedBackup(backup, suggest_restores(differences, backup.name, selection)))
+                newer_stack.close()
+                newer_stack.enter_context(stack.pop_all())
+                newer_state = state
+    return comparisons
+
+
+def _build_explanation_test(
+    revision: int, newer_backup: Keyspace | None, log: ChangeLog, selection: KeySelection
+) -> Callable[[Change], bool]:
+    """Whether a difference from the backup of a revision has come about in known changes, or after a newer backup."""
+    known_changes = [change for change in log.changes if change.revision > revision]
     first_changes = {change.key: change for change in reversed(known_changes)}
     heartbeat_keys = {
         key for incident in find_incidents(known_changes, selection) if incident.repetitions for key in incident.keys
     }
 
     def is_explained(difference: Change) -> bool:
+        if newer_backup and _have_same_content(difference, newer_backup.get(difference.key), selection.registry):
+            return True
         first_change = first_changes.get(difference.key)
         if first_change is None:
             return False
@@ -206,9 +244,7 @@ def compare_with_backup(
             return True
         return _have_same_content(difference, first_change.previous, selection.registry)
 
-    with ExitStack() as stack:
-        old = open_keyspaces(stack, cluster, KeySource(backup.name, backup.manifest.etcd_cluster_id)).snapshot
-        return suggest_restores(find_differences(old, log.newest, selection, is_explained), backup.name, selection)
+    return is_explained
 
 
 def _have_same_content(difference: Change, value: bytes | None, registry: str) -> bool:

@@ -7,7 +7,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import httpx
@@ -15,6 +17,7 @@ import pytest
 
 from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.declarations.options import DEPLOYMENT_TAG
+from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 from tasks.output.events import EVENT_NAME_PREFIX, RECOVERY_BY_FAULT
 from tests.lab.system import wait_until
 from tests.support.prefect.server import PrefectServer
@@ -23,7 +26,7 @@ from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
 # Extended: it mostly waits, and a loaded machine would change what it measures.
 pytestmark = [pytest.mark.component, pytest.mark.extended]
 
-REMINDER_SECONDS, BACKUP_SECONDS = 60, 30
+REMINDER_SECONDS, BACKUP_SECONDS, SILENCE_SECONDS = 60, 30, 30
 REGISTER = f"""
 from datetime import timedelta
 from prefect.client.orchestration import get_client
@@ -32,7 +35,9 @@ missed_backups = [
     automations.missed_backup_automation(name, timedelta(seconds={BACKUP_SECONDS}), name) for name in ("once", "never")
 ]
 specs = (*automations.event_automations(timedelta(seconds={REMINDER_SECONDS})), *missed_backups)
-specs += automations.crash_automations()
+silence = timedelta(seconds={SILENCE_SECONDS})
+specs += (*automations.crash_automations(silence), *automations.recorder_automations(silence))
+specs += automations.APPROVAL_AUTOMATIONS
 with get_client(sync_client=True) as client:
     automations.register_automations(client, specs, "custom-webhook/on-call")
 """
@@ -65,6 +70,23 @@ class OnCall:
     def post(self, path: str, **body: Any) -> Any:
         return httpx.post(f"{self.server.url}{path}", json=body, timeout=60).raise_for_status().json()
 
+    def deploy(self, flow: str, cluster: str) -> str:
+        """Create a deployment that no worker serves, and return its id."""
+        fields = {"name": cluster, "tags": [DEPLOYMENT_TAG], "parameters": {"cluster": cluster}}
+        return str(self.post("/deployments/", flow_id=self.post("/flows/", name=flow)["id"], **fields)["id"])
+
+    def start_run(self, deployment_id: str, *states: dict[str, Any]) -> str:
+        """Create a run, give it these states as a worker would, and return its id."""
+        run = self.post(f"/deployments/{deployment_id}/create_flow_run", labels={"prefect.worker.name": "w1"})
+        for state in states:
+            self.post(f"/flow_runs/{run['id']}/set_state", state=state, force=True)
+        return str(run["id"])
+
+    def list_runs(self, deployment_id: str) -> list[dict[str, Any]]:
+        """Oldest first."""
+        runs = self.post("/flow_runs/filter", deployments={"id": {"any_": [deployment_id]}})
+        return sorted(runs, key=lambda run: run["created"])
+
     def list_messages(self, text: str) -> list[dict[str, str]]:
         return [message for message in self.webhook.bodies if text in message["body"]]
 
@@ -76,6 +98,14 @@ class OnCall:
     def count_events(self, cluster: str) -> int:
         resource = {"id": [f"{EVENT_NAME_PREFIX}cluster.{cluster}"]}
         return int(self.post("/events/filter", filter={"resource": resource})["total"])
+
+
+@contextmanager
+def takes(seconds: float) -> Iterator[None]:
+    """Assert how long the block waits. The server evaluates its triggers every five seconds."""
+    began = time.monotonic()
+    yield
+    assert seconds - 6 < time.monotonic() - began < seconds + 15
 
 
 @pytest.fixture(scope="module")
@@ -93,9 +123,10 @@ def on_call(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OnCall]:
 
 def test_a_missed_backup_is_told_one_period_after_the_last_one_also_if_there_was_none(on_call: OnCall) -> None:
     on_call.python(SEND, "once", "", "snapshot.completed")
-    backed_up_at = time.monotonic()
-    on_call.wait_for("once has had no complete backup", 1)
-    assert 0.8 < (time.monotonic() - backed_up_at) / BACKUP_SECONDS < 1.5
+    with takes(BACKUP_SECONDS):
+        on_call.wait_for("once has had no complete backup", 1)
+    with takes(2 * BACKUP_SECONDS):
+        on_call.wait_for("once has had no complete backup", 2)
     assert on_call.list_messages("never has had no complete backup")
 
 
@@ -127,13 +158,64 @@ def test_a_fault_that_has_ended_and_returns_is_told_again(on_call: OnCall) -> No
 
 def test_each_crash_of_a_restore_is_told_but_of_a_check_only_the_first(on_call: OnCall) -> None:
     for flow in ("check-cluster", "disaster-restore"):
-        flow_id = on_call.post("/flows/", name=flow)["id"]
-        fields = {"name": "gamma", "flow_id": flow_id, "tags": [DEPLOYMENT_TAG], "parameters": {"cluster": "gamma"}}
-        deployment_id = on_call.post("/deployments/", **fields)["id"]
+        deployment_id = on_call.deploy(flow, "gamma")
         for _ in range(2):
-            run = on_call.post(f"/deployments/{deployment_id}/create_flow_run", labels={"prefect.worker.name": "w1"})
-            on_call.post(
-                f"/flow_runs/{run['id']}/set_state", state={"type": "CRASHED", "message": "killed"}, force=True
-            )
+            on_call.start_run(deployment_id, {"type": "CRASHED", "message": "killed"})
     on_call.wait_for("gamma: disaster-restore has crashed on worker w1: killed", 2)
     on_call.wait_for("gamma: check-cluster has crashed on worker w1: killed", 1)
+
+
+def test_the_runs_of_a_lost_worker_end_after_the_time_without_a_heartbeat(on_call: OnCall) -> None:
+    deployment_id = on_call.deploy("upgrade-cluster", "delta")
+    for state in ("PENDING", "RUNNING", "CANCELLING"):
+        on_call.start_run(deployment_id, {"type": state})
+    on_call.start_run(deployment_id, {"type": "RUNNING"}, {"type": "COMPLETED"})
+
+    def list_states() -> list[str]:
+        return [run["state_name"] for run in on_call.list_runs(deployment_id)]
+
+    with takes(SILENCE_SECONDS):
+        on_call.wait_for("delta: upgrade-cluster has crashed on worker w1: no heartbeat", 2)
+        wait_until("all have ended", lambda: list_states() == ["Crashed", "Crashed", "Cancelled", "Completed"], 30)
+
+
+def test_an_approval_is_asked_for_at_once_and_its_timeout_is_told_when_it_is_over(on_call: OnCall) -> None:
+    deadline = datetime.now(UTC) + timedelta(seconds=2 * SILENCE_SECONDS)  # waiting is no missing heartbeat
+    details = {"pause_timeout": deadline.isoformat(), "pause_reschedule": True}
+    waiting = {"type": "PAUSED", "name": AWAITING_APPROVAL_STATE, "message": "approve this", "state_details": details}
+    deployment_id = on_call.deploy("remove-member", "epsilon")
+    run_id = on_call.start_run(deployment_id, {"type": "RUNNING"}, waiting)
+    with takes(2 * SILENCE_SECONDS):
+        with takes(0):
+            on_call.wait_for("approve this", 1)
+        on_call.wait_for(f"(run {run_id}): its plan was not approved in time", 1)
+        wait_until("it is refused", lambda: on_call.list_runs(deployment_id)[0]["state_name"] == "Refused", 30)
+
+
+def test_parameters_that_a_worker_refuses_are_told_once(on_call: OnCall) -> None:
+    deployment_id = on_call.deploy("snapshot-backup", "zeta")
+    message = "Validation of flow parameters failed with error: kind"
+    with takes(0):
+        for text in ("another error", message, message):
+            on_call.start_run(deployment_id, {"type": "FAILED", "message": text})
+        time.sleep(5)
+        on_call.wait_for("zeta: snapshot-backup could not start", 1)
+
+
+def test_a_recorder_gets_successors_until_one_starts_unless_it_was_superseded(on_call: OnCall) -> None:
+    running, crashed = {"type": "RUNNING"}, {"type": "CRASHED"}
+    needing_none = on_call.deploy("continuous-backup", "eta")
+    on_call.start_run(needing_none, running, {"type": "COMPLETED", "name": "Superseded"})
+    on_call.start_run(needing_none, running, {"type": "COMPLETED", "name": "Skipped"})
+    on_call.start_run(needing_none, {"type": "PENDING"}, crashed)  # its predecessor is still running
+    deployment_id = on_call.deploy("continuous-backup", "theta")
+    on_call.start_run(deployment_id, running, {"type": "COMPLETED"})
+    with takes(SILENCE_SECONDS):
+        wait_until("it has a successor", lambda: len(on_call.list_runs(deployment_id)) == 2, 120)
+    successor = on_call.list_runs(deployment_id)[-1]
+    assert successor["parameters"] == {"cluster": "theta", "minutes": 70}
+    for state in ({"type": "PENDING"}, crashed):
+        on_call.post(f"/flow_runs/{successor['id']}/set_state", state=state)
+    with takes(SILENCE_SECONDS):
+        wait_until("that has a successor", lambda: len(on_call.list_runs(deployment_id)) == 3, 120)
+    assert len(on_call.list_runs(needing_none)) == 3

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tasks.config.load import load_cluster
 from tasks.config.release import RELEASES_VARIABLE
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
@@ -83,6 +84,16 @@ def run_etcd_relay(address: str, port: int, *words: str) -> Iterator[None]:
 def is_listening(address: str, port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex((address, port)) == 0
+
+
+def test_continuous_backup_with_encryption_is_recommended_only_for_kubernetes(operator: Operator) -> None:
+    assert "Recommended" not in operator.run("init", "plain", "--backups", "backups")
+    operator.run("etcdctl", "plain", "--", "put", "/registry/namespaces/default", "object")
+    assert "turn on `continuous` and `encryption`" in operator.run("init", "kube", "--backups", "backups")
+    operator.run("etcdctl", "plain", "--", "del", "/registry/namespaces/default")
+    file = operator.home / "kube.yaml"
+    file.write_text(file.read_text().replace("# continuous:", "continuous:"))
+    assert load_cluster(file).cluster.snapshots.continuous.interval
 
 
 def test_behind_a_grpc_proxy_backups_can_be_restored(cluster: KubeadmEtcd, operator: Operator) -> None:

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
-import urllib.request
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -24,11 +20,9 @@ import yaml
 from tasks.config.load import load_cluster
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tests.lab.system import wait_until
-from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.ports import free_ports
-from tests.support.prefect.postgresql import run_postgresql
-from tests.support.prefect.server import PrefectServer
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
+from tests.support.prefect.worker_site import WorkerSite, kill, run_worker_site
 from tests.support.processes import process_tree
 
 # Extended: test_outages.py kills a worker too; only this one has PostgreSQL and several workers.
@@ -36,7 +30,6 @@ pytestmark = [pytest.mark.component, pytest.mark.extended]
 
 COUNT = 4
 CLI = (sys.executable, "-m", "deployments.cli.main")
-ROOT = Path(__file__).parents[2]
 
 #: Prefect's shortest interval between heartbeats is 30 seconds.
 SHORT_CRASH_TIMEOUT = """
@@ -61,91 +54,31 @@ print(json.dumps(plans))
 """
 
 
-@dataclass
-class WorkerSite:
-    """Cluster files, their one etcd member, a Prefect server, workers."""
-
-    directory: Path
-    server: PrefectServer
-    workers: list[subprocess.Popen[bytes]] = field(default_factory=list)
-
-    @property
-    def environ(self) -> dict[str, str]:
-        return {
-            **os.environ,
-            "ETCD_FLOWS_CLUSTERS": str(self.directory / "clusters"),
-            "HOME": str(self.directory),
-            "PREFECT_HOME": str(self.directory / "client"),
-            "PREFECT_API_URL": self.server.url,
-            "PREFECT_WORKER_QUERY_SECONDS": "2",
-            "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30",
+def write_cluster_files(site: WorkerSite, mirror: Path) -> list[str]:
+    """Write cluster files for the same real member, each with its own name, locks and store."""
+    client, peer, metrics = free_ports(3)
+    (site.directory / "clusters").mkdir()
+    (site.directory / "backups").mkdir()
+    (site.directory / "operator").mkdir(mode=0o700)
+    names = ["real", *(f"c{number:02}" for number in range(1, COUNT))]
+    for name in names:
+        host = {"name": "etcd-01", "address": "127.0.0.1", "prefix": str(site.directory / "hosts" / name)}
+        state = site.directory / f"operator-{name}"
+        state.symlink_to("operator")
+        ports = {"client_port": client, "peer_port": peer, "metrics_port": metrics}
+        document = {
+            "name": name,
+            "hosts": [{**host, **ports, "connection": "local", "service": "supervisor"}],
+            "ssh": {"sudo": "none"},
+            "etcd": {"release": {"source": str(mirror), "cache": str(site.directory / "cache")}},
+            "pki": {"state_dir": str(state)},
+            "snapshots": {
+                "schedule": "0 0 1 * *",
+                "stores": [{"name": "local", "directory": str(site.directory / "backups")}],
+            },
         }
-
-    def write_cluster_files(self, mirror: Path) -> list[str]:
-        """Write cluster files for the same real member, each with its own name, locks and store."""
-        client, peer, metrics = free_ports(3)
-        (self.directory / "clusters").mkdir()
-        (self.directory / "backups").mkdir()
-        (self.directory / "operator").mkdir(mode=0o700)
-        names = ["real", *(f"c{number:02}" for number in range(1, COUNT))]
-        for name in names:
-            host = {"name": "etcd-01", "address": "127.0.0.1", "prefix": str(self.directory / "hosts" / name)}
-            state = self.directory / f"operator-{name}"
-            state.symlink_to("operator")
-            ports = {"client_port": client, "peer_port": peer, "metrics_port": metrics}
-            document = {
-                "name": name,
-                "hosts": [{**host, **ports, "connection": "local", "service": "supervisor"}],
-                "ssh": {"sudo": "none"},
-                "etcd": {"release": {"source": str(mirror), "cache": str(self.directory / "cache")}},
-                "pki": {"state_dir": str(state)},
-                "snapshots": {
-                    "schedule": "0 0 1 * *",
-                    "stores": [{"name": "local", "directory": str(self.directory / "backups")}],
-                },
-            }
-            (self.directory / "clusters" / f"{name}.yaml").write_text(yaml.safe_dump(document))
-        return names
-
-    def run(self, *words: str) -> str:
-        result = FORK_SERVER.run(words, ROOT, self.environ, timeout=300)
-        assert result.returncode == 0, f"{words}: {result.stdout}{result.stderr}"
-        return result.stdout
-
-    def start_worker(self, name: str, **environ: str) -> subprocess.Popen[bytes]:
-        words = ["-m", "prefect", "worker", "start", "--pool", "etcd-flows", "--type", "process", "--limit", "2"]
-        with (self.directory / f"{name}.log").open("wb") as log:
-            worker = subprocess.Popen(
-                [sys.executable, *words, "--name", name],
-                env=self.environ | environ,
-                cwd=self.directory,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-        self.workers.append(worker)
-        return worker
-
-    def request(self, path: str, body: Any = None) -> Any:
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(f"{self.server.url}{path}", data, {"content-type": "application/json"})  # noqa: S310
-        with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
-            return json.load(answer)
-
-    def runs(self, flow: str = "snapshot-backup", *, started: bool = True) -> list[dict[str, Any]]:
-        """Return the runs of a flow that have started, or those that are only scheduled."""
-        states = {"not_any_": ["SCHEDULED"]} if started else {"any_": ["SCHEDULED"]}
-        query = {"flow_runs": {"state": {"type": states}}, "flows": {"name": {"any_": [flow]}}}
-        flow_runs: list[dict[str, Any]] = self.request("/flow_runs/filter", query)
-        return flow_runs
-
-
-def kill(worker: subprocess.Popen[bytes]) -> None:
-    """Kill a worker and its runs, as a power cut would."""
-    for pid in process_tree(worker.pid):
-        os.kill(pid, signal.SIGKILL)
-    worker.wait(30)
+        (site.directory / "clusters" / f"{name}.yaml").write_text(yaml.safe_dump(document))
+    return names
 
 
 def has_a_running_run(site: WorkerSite, worker: subprocess.Popen[bytes]) -> bool:
@@ -171,26 +104,12 @@ def suspend_during_run(site: WorkerSite, worker: subprocess.Popen[bytes]) -> boo
 
 @pytest.fixture
 def site(etcd_release_dir: Path) -> Iterator[WorkerSite]:
-    directory = Path(tempfile.mkdtemp(prefix="efl-many-", dir="/tmp"))
-    (directory / "server").mkdir()
-    with run_postgresql() as database:
-        server = PrefectServer(directory / "server", PREFECT_API_DATABASE_CONNECTION_URL=database.url)
-        worker_site = WorkerSite(directory, server)
-        try:
-            worker_site.server.wait_ready()
-            yield worker_site
-        finally:
-            for worker in worker_site.workers:
-                if worker.poll() is None:
-                    kill(worker)
-            worker_site.server.stop()
-            for pid_file in (directory / "hosts").glob("*/**/supervisord.pid"):
-                os.kill(int(pid_file.read_text()), signal.SIGTERM)
-            shutil.rmtree(directory, ignore_errors=True)
+    with run_worker_site() as worker_site:
+        yield worker_site
 
 
 def test_the_other_worker_takes_the_backups_of_a_killed_one(site: WorkerSite, etcd_release_dir: Path) -> None:
-    names = site.write_cluster_files(etcd_release_dir)
+    names = write_cluster_files(site, etcd_release_dir)
     site.run(*CLI, "bootstrap-cluster", "real")
     site.run(*CLI, "deploy")
     same_pool_plan, other_pool_plan = json.loads(site.run(sys.executable, "-c", PLAN_REGISTRATIONS))
@@ -228,7 +147,7 @@ def test_the_other_worker_takes_the_backups_of_a_killed_one(site: WorkerSite, et
 def test_a_new_cluster_that_is_deployed_alone_runs_where_the_others_do(
     site: WorkerSite, etcd_release_dir: Path
 ) -> None:
-    first, second, *_ = site.write_cluster_files(etcd_release_dir)
+    first, second, *_ = write_cluster_files(site, etcd_release_dir)
     site.run(*CLI, "deploy", first, "--pool", "own", "--git", "https://git.example.com/clusters")
     deploy_report = json.loads(site.run(*CLI, "deploy", second, "--json"))["deployments"]
     kinds = {
@@ -241,7 +160,7 @@ def test_a_new_cluster_that_is_deployed_alone_runs_where_the_others_do(
 
 def start_real_cluster(site: WorkerSite, mirror: Path, **snapshot_settings: Any) -> Path:
     """Build one cluster, and return its file."""
-    site.write_cluster_files(mirror)
+    write_cluster_files(site, mirror)
     file = site.directory / "clusters/real.yaml"
     document = yaml.safe_load(file.read_text())
     document["snapshots"] |= snapshot_settings
@@ -293,7 +212,7 @@ def test_a_recorder_is_back_within_five_minutes_and_the_older_of_two_ends(
     last_run = wait_for_new_recorder()
     for pid in frozen_pids:
         os.kill(pid, signal.SIGCONT)
-    assert "a newer run has taken over" in wait_for_state(frozen_run, "Completed")
+    assert "a newer run has taken over" in wait_for_state(frozen_run, "Superseded")
     site.run(*CLI, "etcdctl", "real", "--", "put", "last-key", "value")
     time.sleep(40)  # a heartbeat from before the freeze may arrive now, and cause a successor that is skipped
 

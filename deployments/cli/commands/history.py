@@ -27,15 +27,15 @@ from deployments.cli.options import show_secrets_option
 from deployments.cli.output import print_message, print_report
 from flows.declarations.backups import RestoreKeys
 from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, InputError
+from tasks.errors import InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
 from tasks.keys.change_log import ChangeLog, read_change_log
 from tasks.keys.history import read_key_history
 from tasks.keys.resource_names import resolve_past_resources
 from tasks.keys.selection import KeySelection, build_key_selection
-from tasks.keys.source import find_older_backup
-from tasks.keys.suggestions import compare_with_backup, suggest_undos
+from tasks.keys.source import find_older_backups
+from tasks.keys.suggestions import compare_with_backups, suggest_undos
 from tasks.keys.value_text import ValueFormatter
 from tasks.kubernetes.keys import parse_kubernetes_key
 from tasks.messages import Command, Message
@@ -86,7 +86,7 @@ def run_history(
     """List what has happened to keys, and how to undo it.
 
     Changes since the last compaction are read from the cluster. Older ones, and when each was made, come from
-    continuous-backup. Without those, the keys are compared with the newest backup from before the compaction.
+    continuous-backup. Without those, the keys are compared with the backups from before the compaction.
     """
     if bool(show) + bool(diff) + as_json > 1:
         raise InputError("--show, --diff and --json each print something else", remedy="give only one of them")
@@ -96,12 +96,11 @@ def run_history(
     cluster = load_cluster_with_secrets(cluster_name)
     start = parse_utc_time(since) if since else datetime.now(UTC) - timedelta(days=1)
     target = RecoveryTarget(time=start.timestamp())
-    latest_backup_time = target.time if since else math.inf
     with connect_to_members(cluster) as members:
-        resources = resolve_past_resources(cluster, members, resources, kubernetes_prefix, target, latest_backup_time)
+        resources = resolve_past_resources(cluster, members, resources, kubernetes_prefix, target)
         selection = selection.with_resources(resources)
         if not (diff or show):
-            report = build_history_report(cluster, members, selection, target, latest_backup_time)
+            report = build_history_report(cluster, members, selection, target)
             return print_report(report, as_json=as_json)
         history = read_key_history(cluster, members, selection, target, _warn)
     formatter = ValueFormatter(show_secrets, kubernetes_prefix)
@@ -111,16 +110,15 @@ def run_history(
 
 
 def build_history_report(
-    cluster: Cluster, members: MemberClients, selection: KeySelection, since: RecoveryTarget, latest_backup_time: float
+    cluster: Cluster, members: MemberClients, selection: KeySelection, since: RecoveryTarget
 ) -> HistoryReport:
-    """Find the incidents in the known changes, and compare with a backup if those don't reach back far enough.
+    """Find the incidents in the known changes, and compare with backups if those don't reach back far enough.
 
     Args:
         cluster: Its stores have older changes and backups.
         members: The running cluster.
         selection: The keys that were asked for.
         since: The time to look back to.
-        latest_backup_time: Unix time; later backups are not compared.
 
     Returns:
         The report; what can't be read from the stores is printed as a warning.
@@ -139,26 +137,18 @@ def build_history_report(
         known_after_revision=history.complete_after,
         known_since=format_iso_time(log.find_start_time(selection.registry)),
         is_complete=is_complete,
-        comparison=None if is_complete else _compare_with_backup(cluster, members, log, selection, latest_backup_time),
+        comparison=None if is_complete else _compare_with_backups(cluster, members, log, selection, since),
         has_objects=any(parse_kubernetes_key(version.key, selection.registry) for version in history.versions),
         lost_keys_command=history.replaced and Command("restore-keys", "--from", history.replaced, *selection.words),
     )
 
 
-def _compare_with_backup(
-    cluster: Cluster, members: MemberClients, log: ChangeLog, selection: KeySelection, latest_time: float
+def _compare_with_backups(
+    cluster: Cluster, members: MemberClients, log: ChangeLog, selection: KeySelection, since: RecoveryTarget
 ) -> CompactedIncidents | None:
-    backup = find_older_backup(cluster, members.cluster_id, log.history.complete_after, latest_time, _warn)
-    if backup is None:
-        return None
-    try:
-        suggestions = compare_with_backup(cluster, backup, log, selection)
-    except EtcdFlowsError as error:
-        _warn(Message(f"backup {backup.name} can't be compared: ", error.message))
-        return None
-    incidents = [IncidentEntry.from_suggestion(suggestion) for suggestion in suggestions]
-    backup_time = datetime.fromtimestamp(backup.as_of, UTC)
-    return CompactedIncidents(backup=backup.name, at=backup_time.isoformat(), incidents=incidents)
+    backups = find_older_backups(cluster, members.cluster_id, log.history, since.time, _warn)
+    comparisons = compare_with_backups(cluster, backups, log, selection, _warn)
+    return CompactedIncidents.from_comparisons(comparisons) if comparisons else None
 
 
 def _warn(text: str | Message) -> None:

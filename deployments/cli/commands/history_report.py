@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from deployments.cli.output import truncate_rows
 from tasks.keys.history import KeyEventKind, KeyVersion
-from tasks.keys.suggestions import SuggestedUndo
+from tasks.keys.suggestions import ComparedBackup, SuggestedUndo
 from tasks.messages import Command, Message, Options
 from tasks.output.blocks import Block, CommandLine, Headline, Table, Text
 from tasks.output.keys import KeyName
@@ -93,23 +93,38 @@ class IncidentEntry(ReportPart):
 
 
 class CompactedIncidents(ReportPart):
-    """How the selected keys differ from the newest backup before the known changes."""
+    """How the selected keys differ from the backups before the known changes."""
 
     backup: str
+    """The oldest one that was compared."""
     at: str
     """The time of its data, ISO 8601, UTC."""
     incidents: list[IncidentEntry]
-    """The differences that the known changes don't explain."""
+    """The differences that the known changes don't explain; those after the newest backup first."""
+    comparisons: RenderOnly[Sequence[ComparedBackup]]
+
+    @classmethod
+    def from_comparisons(cls, comparisons: Sequence[ComparedBackup]) -> CompactedIncidents:
+        """Describe the comparisons with at least one backup, newest first."""
+        oldest = comparisons[-1].backup
+        suggestions = (suggestion for comparison in comparisons for suggestion in comparison.suggestions)
+        return cls(
+            backup=oldest.name,
+            at=datetime.fromtimestamp(oldest.as_of, UTC).isoformat(),
+            incidents=[IncidentEntry.from_suggestion(suggestion) for suggestion in suggestions],
+            comparisons=comparisons,
+        )
 
     def render(self) -> Iterator[Block]:
-        """Yield the differences, and how to compare with an older backup."""
-        backup = f"backup {self.backup} of {format_time(datetime.fromisoformat(self.at))}"
-        older = Message("To compare with an older backup, set ", Options("--since"), ".")
-        if self.incidents:
-            yield Text(f"Between {backup} and that revision:")
-            yield from _render_incidents(self.incidents)
-        else:
-            yield Text(Message(f"No other difference from {backup} was found. ", older))
+        """Yield the differences after each backup, and how to look further back."""
+        end = "that revision"
+        for backup, suggestions in self.comparisons:
+            if suggestions:
+                yield Text(f"Between backup {backup.name} of {format_time(backup.as_of)} and {end}:")
+                yield from _render_incidents([IncidentEntry.from_suggestion(suggestion) for suggestion in suggestions])
+            end = format_time(backup.as_of)
+        text = f"No other difference from the backups since {end} was found. To look further back, set "
+        yield Text(Message(text, Options("--since"), "."))
 
 
 class HistoryReport(Report):

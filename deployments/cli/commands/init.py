@@ -11,6 +11,7 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -28,6 +29,7 @@ from deployments.cli.etcdctl_variables import (
 )
 from deployments.cli.output import print_message, print_report
 from deployments.cli.ssh_config import SshConfigEntry, run_openssh, split_destination
+from tasks.cluster.keyspace import prefix_key_range
 from tasks.config.cluster import Cluster, Host, is_loopback_address
 from tasks.config.current_cluster import use_cluster
 from tasks.config.load import parse_cluster
@@ -37,6 +39,8 @@ from tasks.config.snapshots import parse_store_location
 from tasks.config.values import ClusterName
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
+from tasks.etcd.connect import connect_to_members
+from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
 from tasks.local.state_dir import may_create_files_in, write_file_atomically
 from tasks.messages import NO_CLUSTER, Command, Message
 from tasks.output.blocks import Block, CommandLine, Headline, Text
@@ -53,6 +57,7 @@ class InitReport(Report):
     file: Path
     is_existing_cluster: bool
     age_key: Path | None = None
+    is_for_kubernetes: bool = False
     password_reference: str = ""
     state_dir: Path | None = None  # where the CA will be; None if another tool has one
     next_flow: str = "check-cluster"  # for an existing cluster
@@ -64,6 +69,12 @@ class InitReport(Report):
                 f"Backups are encrypted with {self.age_key}. Without it, none can be restored: keep a copy outside "
                 "your data centre.",
                 "warning",
+            )
+        if self.is_for_kubernetes:
+            settings = "`continuous`" if self.age_key else "`continuous` and `encryption`"
+            yield Text(
+                f"Recommended: turn on {settings} in {self.file}. Kubernetes makes etcd forget its changes after five "
+                "minutes; continuous-backup stores them all, also each version of each Secret, for an exact undo."
             )
         if self.password_reference:
             yield Text(f"The password is not in the file: each run reads it from {self.password_reference}.")
@@ -167,7 +178,8 @@ def _init_from_hosts(
     text = render_cluster_file(
         name, logins, backups, existing, certificate=bool(pems), credentials=credentials, recipient=recipient
     )
-    client_login = parse_cluster(text.encode(), file, os.environ).cluster.client_login
+    described_cluster = parse_cluster(text.encode(), file, os.environ).cluster
+    client_login = described_cluster.client_login
     for part, pem in zip(_CERTIFICATE_FILES.values(), pems, strict=False):
         write_file_atomically(Path(f"{name}-{part}"), pem.encode(), 0o600)
     _write_cluster_file(cluster, file, text)
@@ -175,6 +187,7 @@ def _init_from_hosts(
         file=file,
         is_existing_cluster=True,
         age_key=age_key_file if recipient else None,
+        is_for_kubernetes=_is_kubeadm(existing) or _has_kubernetes_objects(described_cluster),
         password_reference=str(client_login.password) if client_login else "",
     )
 
@@ -219,7 +232,21 @@ def _init_from_etcdctl_variables(name: str, file: Path, backups: str, server_nam
     _ensure_backup_directory(backups)
     _write_cluster_file(cluster, file, _render_endpoints_file(name, urls, backups, server_name))
     reference = str(cluster.client_login.password) if cluster.client_login else ""
-    return InitReport(file=file, is_existing_cluster=True, password_reference=reference, next_flow="snapshot-backup")
+    return InitReport(
+        file=file,
+        is_existing_cluster=True,
+        is_for_kubernetes=_has_kubernetes_objects(cluster),
+        password_reference=reference,
+        next_flow="snapshot-backup",
+    )
+
+
+def _has_kubernetes_objects(cluster: Cluster) -> bool:
+    """False if that can't be read: it only decides about a recommendation, and the next command reports the error."""
+    registry = prefix_key_range(normalize_registry_prefix(DEFAULT_KUBERNETES_PREFIX))
+    with suppress(EtcdFlowsError), use_cluster(cluster), connect_to_members(cluster) as members:
+        return bool(members.page(registry.start, registry.end, limit=1, revision=0, keys_only=True).items)
+    return False
 
 
 def _render_endpoints_file(name: str, urls: list[str], backups: str, server_name: str) -> str:
@@ -350,6 +377,7 @@ def _render_snapshots_section(backups: str) -> list[str]:
         "snapshots:",
         f'  schedule: "H H/6 * * *"{"":16}# every six hours, while `{serve_command!s}` runs',
         f"  stores: [{format_yaml_value(store)}]",
+        "  # continuous: {interval: 10s}".ljust(41) + "# also store each change; recommended for Kubernetes",
     ]
 
 

@@ -24,7 +24,7 @@ from flows.runtime.prefect.advice import find_deployed_cluster, format_option_he
 from flows.runtime.prefect.failures import publish_run_failure
 from flows.runtime.prefect.interruption import build_interruption_hooks
 from flows.runtime.prefect.logs import RESULT_LOGGER_NAME, quiet_engine_logs, write_run_log
-from flows.runtime.prefect.recorders import yield_to_newer_recorder
+from flows.runtime.prefect.recorders import SUPERSEDED_STATE, yield_to_newer_recorder
 from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
 from flows.runtime.prefect.schedules import SKIPPED_STATE, scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
@@ -183,7 +183,8 @@ def _run_unless_skipped(run: Callable[[], Report]) -> State[Any]:
         return Failed(name=STATE_NAMES_BY_EXIT_CODE[error.exit_code], message=message, data=error)
     blocks = current_run().format_messages_in(report.render())
     write_run_log(RESULT_LOGGER_NAME, logging.INFO, format_plain(blocks))
-    return Completed(message=format_state_message(blocks, failed=False), data=report)
+    name = SUPERSEDED_STATE if current_run().superseded.is_set() else "Completed"
+    return Completed(name=name, message=format_state_message(blocks, failed=False), data=report)
 
 
 def wait_for_prefect_api() -> None:

@@ -1,7 +1,7 @@
 """Keeps one recorder running for each cluster: which run of continuous-backup starts, and which one ends (rule 82).
 
-Each run that is not completed gets a successor from an automation, and a schedule starts one each hour. Nobody has to
-find out whether an earlier run is alive: the newest one takes over.
+A schedule starts a run each hour, and each run that ends without another having taken over gets a successor from an
+automation. Nobody has to find out whether an earlier run is alive: the newest one takes over.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from tasks.run import current_run
 
 #: A recorder without a sign of life for this time gets a successor. Prefect sends a heartbeat every three minutes.
 RECORDER_SILENCE = timedelta(minutes=4)
+#: Name of the completed state of a recorder from which a newer run has taken over.
+SUPERSEDED_STATE = "Superseded"
 #: Seconds between two looks for a newer run.
 _POLL_SECONDS = 20.0
 

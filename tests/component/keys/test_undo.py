@@ -208,6 +208,33 @@ def test_compacted_changes_are_found_by_comparing_with_a_backup(tmp_path: Path, 
         seeded.member.stop()
 
 
+def test_a_mistake_is_found_although_later_backups_have_it(tmp_path: Path, etcd_release_dir: Path) -> None:
+    """As on the next morning. The undo uses the last backup before the mistake, and keeps a later change."""
+    seeded = create_seeded_cluster(tmp_path, etcd_release_dir)
+    nights: list[dict[str, str | None]] = [
+        {"/app/a": "old", "/app/b": "old"},
+        {"/app/a": "good"},
+        {"/app/a": None},
+        {"/app/b": "wanted"},
+        {"/other": "unrelated"},
+    ]
+    try:
+        with seeded.client() as client:
+            backups = []
+            for changes in nights:
+                write(client, changes)
+                backups.append(seeded.back_up())
+            seeded.member.etcdctl("compact", str(client.put(b"/later", b"")))
+            report = json.loads(run("history", str(seeded.file), "--prefix", "/app/", "--json"))
+            later_change, mistake = (incident for incident in report["comparison"]["incidents"] if incident["command"])
+            assert f"--from {backups[2]}" in later_change["command"]
+            plan_report = json.loads(run(*shlex.split(mistake["command"])[1:], "--json"))
+            run("restore-keys", str(seeded.file), "--apply", plan_report["plan"], "--confirm", "prod-a")
+            assert [item.value for item in client.get_prefix(b"/app/")] == [b"good", b"wanted"]
+    finally:
+        seeded.member.stop()
+
+
 def test_keys_deleted_by_a_cluster_restore_can_be_restored(seeded: SeededCluster) -> None:
     """The newest state before the restore counts, not one before an earlier deletion."""
     snapshot_path, host = seeded.root / "before.db", seeded.member.host

@@ -21,10 +21,12 @@ class Webhook:
 
     def __init__(self) -> None:
         self.bodies: list[dict[str, str]] = []
-        bodies = self.bodies
+        self.arrival_times: list[float] = []  # Unix time of each body
+        bodies, arrival_times = self.bodies, self.arrival_times
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_POST(self) -> None:
+                arrival_times.append(time.time())
                 bodies.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
                 self.send_response(200)
                 self.end_headers()

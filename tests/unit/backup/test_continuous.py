@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,20 +14,16 @@ from typing import Any
 
 import pytest
 
-from flows.continuous_backup import continuous_backup
-from flows.declarations.backups import ContinuousBackup
 from flows.reports.continuous_backup import ContinuousBackupReport
-from flows.runtime.cluster_flow import get_direct_flow
 from tasks.backup import change_watcher
 from tasks.backup import continuous as recording
-from tasks.backup.continuous import ChangeRecorder, ChangeSource, renew_base_snapshot
+from tasks.backup.continuous import MAX_CATCH_UP_REVISIONS, ChangeRecorder, ChangeSource, renew_base_snapshot
 from tasks.backup.resume_point import find_resume_point
 from tasks.cluster.locking import host_lock
 from tasks.config.cluster import Cluster
 from tasks.config.load import load_cluster
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import InputError, SnapshotError
-from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.errors import SnapshotError
 from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.snapshots.catalog import segment_backlog
 from tasks.snapshots.catalog.model import Catalog
@@ -286,16 +281,23 @@ def test_changes_are_stored_while_a_slow_store_gets_the_snapshot(
     assert (point.after, recorder.status.revision) == (5000, 0 if has_backlog else 5000)
 
 
-def test_no_changes_are_stored_for_a_snapshot_that_the_lock_refuses(tmp_path: Path, clock: Clock) -> None:
-    """Each attempt, every few seconds, would leave a segment."""
+@pytest.mark.parametrize(
+    ("lock_holder", "is_first", "waits"),
+    [("continuous-backup", True, True), ("disaster-restore", True, False), ("disaster-restore", False, True)],
+)
+def test_only_the_first_snapshot_of_a_timeline_does_not_wait_for_a_restore(
+    tmp_path: Path, clock: Clock, lock_holder: str, is_first: bool, waits: bool
+) -> None:
+    """While it waits, it stores nothing: each attempt, every few seconds, would leave a segment."""
     cluster = replace(make_cluster(tmp_path), hosts=(local_host(str(tmp_path / "etcd-01")),))
-    scripted = ScriptedCluster(ClockedMember(100, clock))
+    if not is_first:
+        add_base_snapshot(store_of(cluster), HOUR_AGO, 10)
+    scripted = ScriptedCluster(ClockedMember(2 * MAX_CATCH_UP_REVISIONS, clock))
     recorder = scripted.make_recorder(cluster, 5.0)
-    with host_lock(cluster.hosts, cluster.name, "disaster-restore"):
+    with host_lock(cluster.hosts, cluster.name, lock_holder):
         Context().run(recorder.record_until_deadline)  # as another run, which does not share this lock
-    assert "disaster-restore" in recorder.status.last_error
-    assert scripted.snapshot_reasons == []
-    assert not read_first_store(cluster).segments
+    assert (lock_holder in recorder.status.last_error) == waits
+    assert bool(scripted.snapshot_reasons) == bool(read_first_store(cluster).segments) == (not waits)
 
 
 def test_a_run_that_continued_a_long_chain_of_changes_ends_with_a_snapshot(tmp_path: Path, clock: Clock) -> None:
@@ -344,24 +346,3 @@ def test_each_attempt_uses_the_current_cluster_file(tmp_path: Path, clock: Clock
     write_cluster_file(path, "nas")
     recorder.record_until_deadline()
     assert [store.name for store in recorder.cluster.snapshots.stores] == ["nas"]
-
-
-def test_a_run_waits_for_the_previous_one(tmp_path: Path) -> None:
-    """Otherwise nothing would be stored until the next full hour."""
-    path, is_waiting, is_locked = tmp_path / "prod-a.yaml", threading.Event(), threading.Event()
-    write_cluster_file(path, store_name=None)  # so the run ends as soon as it has started
-
-    def previous_run() -> None:
-        with hold_local_command_lock(cluster_state_dir(load_cluster(str(path)).cluster), "continuous-backup"):
-            is_locked.set()
-            is_waiting.wait(30)
-
-    def notice_waiting(event: ProgressEvent) -> None:
-        if str(event.text).startswith("waiting for another continuous-backup"):
-            is_waiting.set()
-
-    threading.Thread(target=previous_run, daemon=True).start()
-    assert is_locked.wait(30)
-    with subscribe_to_progress(notice_waiting), pytest.raises(InputError, match="no store for snapshots"):
-        get_direct_flow(continuous_backup)(str(path), ContinuousBackup(minutes=1))
-    assert is_waiting.is_set()

@@ -16,6 +16,7 @@ from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.findings import stored_backup_findings
 from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
 from tests.support.snapshots.samples import sample_cluster
+from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, add_stored_snapshot, read_store_catalog
 
 STRANGER = str(OTHER_IDENTITY.to_public())
@@ -71,12 +72,24 @@ def test_a_store_without_the_newest_backup_is_named(tmp_path: Path) -> None:
     assert [finding.text for finding in findings] == ["the newest backup is not in offsite"]
 
 
-@pytest.mark.parametrize(("interval", "minutes", "is_late"), [("10s", 14, False), ("10s", 16, True), (None, 16, False)])
-def test_stored_changes_have_to_be_recent_if_the_cluster_file_asks_for_them(
-    tmp_path: Path, interval: str | None, minutes: int, is_late: bool
+@pytest.mark.parametrize(
+    ("interval", "has_run", "minutes", "is_late"),
+    [
+        ("10s", False, 14, False),
+        ("10s", False, 16, True),
+        (None, False, 16, False),
+        (None, True, 14, False),
+        (None, True, 16, True),
+        (None, True, 8 * 24 * 60, False),
+    ],
+)
+def test_stored_changes_have_to_be_recent_if_the_cluster_file_asks_for_them_or_a_recorder_has_run(
+    tmp_path: Path, interval: str | None, has_run: bool, minutes: int, is_late: bool
 ) -> None:
     store = DirectoryStore("local", tmp_path, "prod-a")
     add_stored_snapshot(store, NOW)
+    if has_run:
+        add_segments(store, make_changes(10, 20, EARLIER))
     cluster = sample_cluster(tmp_path / "state", continuous={"interval": interval} if interval else {})
     findings = store_lag_findings(cluster, [read_store_catalog(store)], NOW.timestamp() + 60 * minutes)
     assert ["local has no changes after" in finding.text for finding in findings] == [True] * is_late

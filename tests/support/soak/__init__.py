@@ -1,0 +1,1 @@
+"""The service under random faults, for hours: `make soak`."""
