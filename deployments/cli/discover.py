@@ -97,6 +97,7 @@ class DiscoveredEtcd:
             "name": (self.name, None),
             "address": (client.hostname, None),
             "peer_address": (peer.hostname, client.hostname),
+            "client_port": (client.port, 2379),
             "peer_port": (peer.port, 2380),
             "metrics_port": (metrics.port, 2381),
             "data_dir": (self.settings.get("ETCD_DATA_DIR", f"{self.name}.etcd"), "/var/lib/etcd"),
@@ -119,7 +120,7 @@ def _assume_static_pod(host: Host) -> Host:
 
 
 def discover_etcd(host: Host) -> DiscoveredEtcd | None:
-    """The etcd that serves port 2379 of a host; None if there is none, or if etcd-flows has set it up.
+    """The etcd that serves a host's client port; None if there is none, or if etcd-flows has set it up.
 
     Raises:
         HostError: The host can't be reached, or refuses the login.

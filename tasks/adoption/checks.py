@@ -8,7 +8,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster, Host
+from tasks.config.cluster import Cluster, Host, is_loopback_address
 from tasks.config.etcd import MANAGED_SETTINGS
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
@@ -46,6 +46,8 @@ _TUNING_KEYS = {
     "election_ms": ("ETCD_ELECTION_TIMEOUT", "1000"),
     "tls_min_version": ("ETCD_TLS_MIN_VERSION", "TLS1.2"),
 }
+
+_ALL_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - only compared
 
 
 def format_existing_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Message:
@@ -173,6 +175,13 @@ def lost_capability_errors(
             remedy='for other addresses, set listen_address of this host to "0.0.0.0" or "::". Other ports are not '
             "supported: once no client uses them, close them with the current tool",
         )
+    if lost_urls := _list_lost_metrics_urls(host, settings):
+        yield Refused(
+            f"etcd serves its metrics on {', '.join(lost_urls)}, where whatever scrapes them would no longer get them",
+            host=host.name,
+            remedy=f"{_describe_metrics_settings(host, lost_urls[0])}; or, if nothing does, `metrics_address: "
+            f"{host.loopback_address}`",
+        )
     missing_sections = dict[str, object]()
     if missing_keys := _find_missing_etcd_keys(cluster, settings):
         missing_sections["etcd"] = missing_keys
@@ -218,3 +227,27 @@ def _list_lost_client_urls(host: Host, settings: Mapping[str, str]) -> list[str]
         if url.port != host.client_port or not is_address_kept:
             lost_urls.append(url.geturl())
     return lost_urls
+
+
+def _list_lost_metrics_urls(host: Host, settings: Mapping[str, str]) -> list[str]:
+    """Return the URLs at which other machines get a member's metrics now, and would not with the cluster file."""
+    if host.metrics_address == host.loopback_address:  # the operator has chosen that
+        return []
+    lost_urls, planned = list[str](), urlsplit(host.scrape_url)
+    for url in map(urlsplit, filter(None, settings.get("ETCD_LISTEN_METRICS_URLS", "").split(","))):
+        is_address_kept = host.metrics_address and url.hostname in (planned.hostname, *_ALL_ADDRESSES)
+        is_kept = is_address_kept and (url.scheme, url.port) == (planned.scheme, planned.port)
+        if not is_kept and not is_loopback_address(url.hostname or ""):
+            lost_urls.append(url.geturl())
+    return lost_urls
+
+
+def _describe_metrics_settings(host: Host, text: str) -> str:
+    url = urlsplit(text)
+    address = host.address if url.hostname in _ALL_ADDRESSES else url.hostname
+    settings = f"for this host, set `metrics_address: {format_yaml_value(address)}`"
+    if url.port != host.metrics_port:
+        settings += f" and `metrics_port: {url.port}`"
+    if url.scheme != host.metrics_scheme:
+        settings += f", and for the cluster `monitoring: {{metrics: {{scheme: {url.scheme}}}}}`"
+    return settings

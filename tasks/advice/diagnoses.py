@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tasks.advice import access, data, hosts, kubeadm, membership, network, processes, restore
+from tasks.advice import access, data, hosts, kubeadm, membership, network, other_tools, processes, restore
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.steps import add_prerequisites, describe_reasons, describe_stake
@@ -93,10 +93,10 @@ _HOSTS = (
     ),
     Diagnosis(
         "node-reset",
-        "A node of kubeadm has neither etcd's manifest nor data.",
-        "Remove its member with `etcdctl`; then `kubeadm reset` and `kubeadm join`. Unless the others serve the newest "
-        "data, first switch it off, and repair them, if necessary with `disaster-restore`.",
-        kubeadm.advise_on_reset_nodes,
+        "A host of another tool has neither etcd's manifest or unit, nor data.",
+        "Remove its member with `etcdctl`; then join it with kubeadm, etcdadm or kubespray. Unless the others serve "
+        "the newest data, first switch it off, and repair them, if necessary with `disaster-restore`.",
+        other_tools.advise_on_reset_nodes,
     ),
     Diagnosis(
         "host-blocked",
@@ -122,8 +122,15 @@ _HOSTS = (
         "A member does not serve, and its host lacks the address that it has to listen on; or another tool has "
         "started it on another client port.",
         "Give the host that address, or the cluster file the new one, and run `bootstrap-cluster`. "
+        "Another tool's member is removed with `etcdctl`, and joins again at the new address. "
         "For a port, correct etcd's setting or the cluster file.",
         hosts.advise_on_missing_addresses,
+    ),
+    Diagnosis(
+        "setup-refused",
+        "Another tool's member does not start: etcd refuses a flag, or the kubelet can't read the manifest.",
+        "Correct that, and run `bootstrap-cluster`.",
+        other_tools.advise_on_refused_setup,
     ),
     Diagnosis(
         "port-taken",
@@ -174,7 +181,7 @@ _NETWORK = (
     Diagnosis(
         "certificates-invalid",
         "There is no quorum, and too many members run with certificates that have expired, or are for other hosts.",
-        "`renew-certificates`; `rotate-ca` if the CA has expired; or the tool that manages the cluster. With "
+        "`renew-certificates`; `rotate-ca` if the CA has expired; or the commands of the other tool. With "
         "kubeadm, `bootstrap-cluster` then restarts the control plane.",
         network.advise_on_invalid_certificates,
     ),
@@ -459,6 +466,12 @@ _DATA = (
         "The member list has one member under the name of another one, which has run on a copy of its data.",
         "Restart the members with `maintain-cluster`.",
         membership.advise_on_misnamed_members,
+    ),
+    Diagnosis(
+        "manifest-copied",
+        "All members serve, but a kubelet also reads a copy of a manifest, or has one under another name.",
+        "Move it, on one host at a time: that stops the pod. `bootstrap-cluster` starts it.",
+        other_tools.advise_on_other_manifests,
     ),
     Diagnosis(
         "kubernetes-certificates-expired",

@@ -8,8 +8,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from tasks.advice.evidence import Evidence
-from tasks.advice.kubeadm import is_control_plane, list_rejoin_steps
+from tasks.advice.kubeadm import is_control_plane
 from tasks.advice.model import Advice
+from tasks.advice.other_tools import list_rejoin_steps
 from tasks.advice.steps import (
     bootstrap_step,
     bring_back_steps,
@@ -21,9 +22,9 @@ from tasks.advice.steps import (
 )
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import bracket_ipv6
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.service_logs import find_unassignable_address
 from tasks.install.host_steps import DataDirChanged
 from tasks.install.unmanaged import StartedByHand
 from tasks.messages import Message
@@ -133,17 +134,23 @@ def advise_on_missing_addresses(evidence: Evidence) -> Advice | None:
     address_by_name = {name: address for name in evidence.probes if (address := _find_missing_address(evidence, name))}
     if not address_by_name:
         return _advise_on_wrong_ports(evidence)
-    steps = []
-    for name, address in address_by_name.items():
-        text = f"Give {name} the address {address} again; if it has a new one for good, put that into the cluster file"
-        steps.append(NextStep("fix", text, members=(name,)))
     details = []
     for name in address_by_name:
         addresses = sorted(filter(_is_routable, evidence.probes[name].addresses or ()))
         details.append(f"{name} has {', '.join(addresses[:6]) or 'no address'}")
     hosts = "; ".join(f"{name} lacks its address {address}" for name, address in address_by_name.items())
-    steps += start_steps(evidence)
-    return Advice(f"{hosts}.", tuple(steps), tuple(address_by_name), details=tuple(details))
+    advice = Advice(f"{hosts}.", members=tuple(address_by_name), details=tuple(details))
+    returns = list[NextStep]()
+    for name, address in address_by_name.items():
+        host = evidence.cluster.host(name)
+        text = f"Give {name} the address {address} again; if it has a new one for good, put that into the cluster file"
+        if address not in find_missing_addresses(host, evidence.probes[name].addresses or ()):
+            text = f"Give {name} the address {address} again, also in the cluster file"
+            if evidence.state.quorum and not evidence.needs_choice_of_data:  # only its tool can issue certificates
+                advice = advice.with_alternatives(NextStep("fix", text, members=(name,)))
+                return advice.with_steps(*list_rejoin_steps(evidence.state, name))
+        returns.append(NextStep("fix", text, members=(name,)))
+    return advice.with_steps(*returns, *start_steps(evidence))
 
 
 def _advise_on_wrong_ports(evidence: Evidence) -> Advice | None:
@@ -171,12 +178,11 @@ def _find_missing_address(evidence: Evidence, name: str) -> str:
     host, host_addresses = evidence.cluster.host(name), evidence.probes[name].addresses
     if host_addresses is None:
         return ""
-    # Another tool's member may listen elsewhere than the cluster file says, behind NAT; its error names the address.
-    failure = evidence.state.facts[name].service.failure
-    for address in find_missing_addresses(host, host_addresses):
-        if get_host_kind(host).permits_setup_changes or f"{bracket_ipv6(address)}:" in failure:
-            return address
-    return ""
+    if get_host_kind(host).permits_setup_changes:
+        return next(iter(find_missing_addresses(host, host_addresses)), "")
+    # Another tool's member listens where its own settings say, not the cluster file; its error names the address.
+    address = find_unassignable_address(evidence.state.facts[name].service.failure)
+    return "" if address in host_addresses else address
 
 
 def advise_on_taken_ports(evidence: Evidence) -> Advice | None:

@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
-from dataclasses import replace
 from datetime import UTC, datetime
 
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
-from tasks.advice.steps import bootstrap_step, describe_reasons, join_names, remove_member_step
+from tasks.advice.steps import bootstrap_step, describe_reasons, join_names
 from tasks.cluster.state import ClusterState
 from tasks.kubernetes.api_server import API_SERVER_LOG, find_api_servers
 from tasks.kubernetes.certificates import KUBELET_CONFIG
-from tasks.next_steps import NextStep, run_step
+from tasks.next_steps import NextStep
 
 _KUBECTL = "kubectl --kubeconfig /etc/kubernetes/admin.conf"
 _PRINT_JOIN_COMMAND = (
@@ -32,56 +31,13 @@ def is_control_plane(state: ClusterState) -> bool:
     return bool(find_api_servers(state.cluster, state.facts))
 
 
-def advise_on_reset_nodes(evidence: Evidence) -> Advice | None:
-    """Advise to join a node again that has neither etcd's manifest nor data, once the others serve the newest."""
-    state = evidence.state
-    names = tuple(name for name in state.facts if _is_reset(state, name))
-    if not names or not is_control_plane(state):
-        return None
-    if state.quorum is None or evidence.needs_choice_of_data:
-        return _advise_to_repair_others_first(evidence, names)
-    # kubeadm joins no node while any member is down, so those that are listed come first.
-    listed_names = [name for name in names if name in state.quorum.membership_by_host]
-    name = (listed_names or names)[0]
-    headline = f"{name} was reset or reinstalled; the other members still serve clients."
-    details = ("its member is still listed, so kubeadm can't join it",) if listed_names else ()
-    return Advice(headline, list_rejoin_steps(state, name), (name,), details=details)
-
-
-def _is_reset(state: ClusterState, name: str) -> bool:
-    """If the member list has another address, the cluster file may name the wrong machine, and the member may run."""
-    facts, entry = state.facts[name], state.quorum.membership_by_host.get(name) if state.quorum else None
-    if entry and state.cluster.host(name).peer_url not in entry.peer_urls:
-        return False
-    return not facts.service.known and not facts.data_dir.has_wal
-
-
-def _advise_to_repair_others_first(evidence: Evidence, names: tuple[str, ...]) -> Advice:
-    """No flow uses a node without etcd's manifest, or gives up a host that responds."""
-    state = evidence.state
-    headline = f"{join_names(names)} was reset or reinstalled, and no cluster with the newest data is there to join."
-    text = f"Switch {join_names(names)} off until the others serve that data"
-    advice = Advice(headline, (NextStep("stop", text, members=names),), names)
-    members_with_data = [name for name, facts in state.facts.items() if facts.data_dir.has_wal]
-    if state.quorum is None and len(members_with_data) + len(state.unreachable_hosts) >= state.cluster.quorum:
-        return advice
-    restore = replace(state, lost_hosts=(*names, *state.unreachable_hosts)).restore_command()
-    return advice.with_steps(run_step("Restore the newest data on the others", restore))
-
-
-def list_rejoin_steps(state: ClusterState, name: str) -> tuple[NextStep, ...]:
-    """Return the steps that give a node a new member of the serving cluster; its old member is removed first."""
-    other_name = state.serving_members[0]
+def describe_node_join(state: ClusterState, name: str) -> str:
+    """Say how kubeadm joins a node to the serving control plane again."""
     preparation = f"{_KUBECTL} delete node {shlex.quote(name)} --ignore-not-found; {_PRINT_JOIN_COMMAND}"
-    text = (
-        f"Run `{preparation}` on {other_name}. On {name}, or a new machine in its place, run `kubeadm reset --force`, "
-        "and then the command that was printed"
+    return (
+        f"Run `{preparation}` on {state.serving_members[0]}. On {name}, or a new machine in its place, run "
+        "`kubeadm reset --force`, and then the command that was printed"
     )
-    join = NextStep("join", text, members=(name,))
-    entry = state.quorum.membership_by_host.get(name) if state.quorum else None
-    if entry is None:
-        return (join,)
-    return remove_member_step(state.cluster, entry.member_id, "Remove its member, so that a node can join"), join
 
 
 def advise_on_expired_certificates(evidence: Evidence) -> Advice | None:

@@ -9,6 +9,7 @@ from statistics import mode
 from tasks.advice.evidence import Evidence
 from tasks.advice.kubeadm import list_renewal_steps
 from tasks.advice.model import Advice
+from tasks.advice.other_tools import describe_certificate_renewal
 from tasks.advice.renewal import advise_renewal
 from tasks.advice.steps import describe_reasons, join_names, start_steps
 from tasks.cluster.member_probe import describe_refused_handshakes
@@ -42,10 +43,13 @@ def advise_on_invalid_certificates(evidence: Evidence) -> Advice | None:
     headline = f"The certificates on {join_names(reasons)} {why}, so the members refuse each other."
     if cluster.hosts[0].is_kubeadm_node and not is_ca_expired:  # kubeadm renews no CA
         return Advice(headline, list_renewal_steps(evidence, reasons), tuple(reasons))
+    if cluster.is_externally_managed and not is_ca_expired:
+        texts = (describe_certificate_renewal(evidence.state, cluster.host(name)) for name in reasons)
+        steps = tuple(NextStep("fix", text) for text in dict.fromkeys(texts))
+        return Advice(headline, steps, tuple(reasons), details=("the data needs no restore",))
     if cluster.is_externally_managed:
-        files = "the CA and all certificates" if is_ca_expired else "them"
-        text = f"Replace {files} with the tool that manages etcd, then check again. The data needs no restore"
-        step = NextStep("fix", text, members=tuple(reasons))
+        text = "Create a new CA, issue the certificates of all members and clients with it, and restart etcd"
+        step = NextStep("fix", f"{text}. The data needs no restore", members=tuple(reasons))
     else:
         renewal = advise_renewal(cluster, "ca" if is_ca_expired else "peer", evidence.rotation_stage)
         step = run_step("Replace the CA" if is_ca_expired else "Renew them", renewal.command)

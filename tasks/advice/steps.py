@@ -11,6 +11,7 @@ from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, join_remedies
+from tasks.install.static_pod_checks import other_manifest_errors
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_size
@@ -120,6 +121,19 @@ def add_prerequisites(evidence: Evidence, advice: Advice) -> Advice:
         advice = require_store(advice, backup.problems, "the data that is replaced is stored there")
     for flow in sorted(advice.flows):
         advice = _require_disk_space(evidence, advice, flow)
+    return _require_stoppable_pods(evidence, advice)
+
+
+def _require_stoppable_pods(evidence: Evidence, advice: Advice) -> Advice:
+    """Only on the hosts whose members the command of the advice stops anyway."""
+    state = evidence.state
+    names = advice.members[:1] if advice.flow in _JOIN_FLOWS else ()
+    if advice.flow == "disaster-restore":
+        names = tuple(state.facts)
+    for host in state.cluster.with_only_hosts(state.facts.keys() & names).hosts:
+        for error in other_manifest_errors(host, state.facts[host.name]):
+            advice = advice.with_details(*describe_reasons({host.name: error.message}))
+            advice = advice.with_steps(*remedy_steps(error.remedy, [host.name]))
     return advice
 
 

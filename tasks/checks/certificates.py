@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 
+from tasks.advice.other_tools import describe_certificate_renewal
 from tasks.advice.renewal import advise_renewal, read_next_rotation_stage
 from tasks.checks.inspection import HealthInspection
+from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_ERROR_DAYS, CERTIFICATE_WARNING_DAYS
 from tasks.findings import Finding, FindingLevel
@@ -22,7 +24,7 @@ from tasks.run import task
 def certificate_findings(inspection: HealthInspection) -> list[Finding]:
     """Check the certificates of this machine and of all members; of another tool's, only when they expire."""
     if inspection.state is None or inspection.cluster.is_externally_managed:
-        member_findings = endpoint_expiry_findings(_list_external_expiries(inspection))
+        member_findings = endpoint_expiry_findings(_list_external_expiries(inspection), inspection.state)
     else:
         member_findings = host_certificate_findings(inspection.cluster, inspection.facts)
     return [*member_findings, *client_certificate_findings(inspection.cluster)]
@@ -112,11 +114,14 @@ def first_expiry_finding(
     return Finding(level, "certificates", text, host_name, advise_renewal(cluster, cert_name, rotation_stage).remedy)
 
 
-def endpoint_expiry_findings(expiries: Mapping[str, Mapping[str, datetime]]) -> Iterator[Finding]:
+def endpoint_expiry_findings(
+    expiries: Mapping[str, Mapping[str, datetime]], state: ClusterState | None = None
+) -> Iterator[Finding]:
     """Yield one finding about the certificate that expires first; none if there are no certificates.
 
     Args:
         expiries: From :func:`tasks.etcd.endpoints.read_endpoint_cert_expiries`, by member.
+        state: Shows which tool renews them; None without SSH.
     """
     certificates = [(expiry, kind, member) for member, by_kind in expiries.items() for kind, expiry in by_kind.items()]
     if not certificates:
@@ -128,4 +133,6 @@ def endpoint_expiry_findings(expiries: Mapping[str, Mapping[str, datetime]]) -> 
         yield Finding("ok", "certificates", text, member)
         return
     remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`), and check again"
+    if state and kind != "ca":
+        remedy = f"{describe_certificate_renewal(state, state.cluster.host(member))}; then check again"
     yield Finding(level, "certificates", text, member, remedy)

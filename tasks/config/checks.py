@@ -97,9 +97,8 @@ def _report_existing_etcd_problems(context: ConfigCheckContext) -> None:
         message = "this has no effect, since another tool has set up etcd (etcd.existing)"
         context.add_problem(("etcd", name), message, "leave it out", "warning")
     for index, host in enumerate(context.file.hosts):
-        if host.prefix or host.service == "supervisor":
-            key = "prefix" if host.prefix else "service"
-            context.add_problem(("hosts", index, key), "this can't be used with etcd.existing", "leave it out")
+        if host.service == "supervisor":
+            context.add_problem(("hosts", index, "service"), "this can't be used with etcd.existing", "leave it out")
     _forbid_monitoring_host(context, "a monitoring host can't be set up for an etcd that another tool has set up")
 
 
@@ -314,10 +313,8 @@ def _report_monitoring_problems(context: ConfigCheckContext) -> None:
         _report_monitoring_section_problems(context, monitoring)
     for index, host in context.hosts:
         key: KeyPath = ("hosts", index, "metrics_address")
-        if monitoring is not None:
+        if monitoring is not None or context.file.hosts[index].metrics_address:
             _report_metrics_address_problems(context, key, host)
-        elif context.file.hosts[index].metrics_address:
-            context.add_problem(key, "has no effect without a `monitoring` section", "monitoring: {}", "warning")
 
 
 def _report_metrics_address_problems(context: ConfigCheckContext, key: KeyPath, host: Host) -> None:

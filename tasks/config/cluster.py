@@ -337,13 +337,19 @@ class Cluster:
                 remedy="replace `endpoints` by `hosts: [{name: MEMBER, address: ADDRESS}, ...]`, and set etcd.existing "
                 "if another tool has set up etcd. k3s and rke2 restore a fetched snapshot with their own command",
             )
+        remedy = Message(
+            "use that tool; for a broken host or expiring certificates, its steps are printed by ",
+            Command("check-cluster", cluster=self).in_backticks,
+        )
+        if not self.hosts[0].is_kubeadm_node:
+            adoption = Command("adopt-cluster", "--plan", cluster=self)
+            remedy += Message(
+                ". To take full control of a healthy cluster, remove `existing` from its file, and run: ", adoption
+            )
         raise InputError(
             f"{command} changes programs, settings or certificates of etcd, which another tool manages here "
             f"(etcd.existing: {self.etcd.existing})",
-            remedy=Message("use that tool; for a broken node, run: ", Command("check-cluster", cluster=self))
-            if self.hosts[0].is_kubeadm_node
-            else "use that tool. To take full control instead, remove `existing` from the cluster file, and run: "
-            + Command("adopt-cluster", "--plan", cluster=self),
+            remedy=remedy,
         )
 
     def with_only_hosts(self, names: Container[str]) -> Cluster:

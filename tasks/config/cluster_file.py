@@ -207,7 +207,7 @@ class ClusterResolver:
             ssh=_resolve_ssh(self.file.ssh, host.ssh, host.address),
             paths=self._resolve_paths(host),
             login=self.file.client_login,
-            metrics_address=_resolve_metrics_address(host, listen) if monitoring else None,
+            metrics_address=_resolve_metrics_address(host, listen) if monitoring else host.metrics_address,
             metrics_scheme=monitoring.metrics.scheme if monitoring else "http",
         )
 
@@ -232,7 +232,7 @@ class ClusterResolver:
             env_file=f"{prefix}{etcd.config_dir}/etcd.env",
             etcdctl_env=f"{prefix}{etcd.config_dir}/etcdctl.env",
             unit_file=f"{prefix}/etc/systemd/system/etcd.service",
-            data_dir=prefix + (host.data_dir or etcd.data_dir),
+            data_dir=("" if etcd.existing else prefix) + (host.data_dir or etcd.data_dir),
             record_dir=f"{prefix}/var/lib/etcd-flows",
             etcdctl_wrapper=f"{prefix}/usr/local/bin/etcdctl",
         )

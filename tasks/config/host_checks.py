@@ -178,7 +178,7 @@ def _listeners_conflict(first: tuple[str, int], second: tuple[str, int]) -> bool
 
 
 def _report_login_problems(context: ConfigCheckContext, index: int, host: Host) -> None:
-    if host.paths.prefix and host.service == "systemd":
+    if host.paths.prefix and host.service == "systemd" and not context.file.etcd.existing:
         context.add_problem(
             ("hosts", index, "prefix"),
             "systemd reads no units below a prefix",

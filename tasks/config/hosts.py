@@ -186,8 +186,8 @@ class HostSection(ConfigSection):
     )
     metrics_address: IpAddress | None = config_field(
         None,
-        "IP address of this host on which metrics are served in addition to loopback, if the file has a `monitoring` "
-        "section. Default: `listen_address` or `address`, whichever is an IP address of this host.",
+        "IP address of this host on which metrics are served in addition to loopback. Default: with a `monitoring` "
+        "section, `listen_address` or `address`, whichever is an IP address of this host; otherwise none.",
         "10.9.0.11",
     )
     labels: TextByName = config_field(
@@ -203,7 +203,8 @@ class HostSection(ConfigSection):
     )
     prefix: HostPath | None = config_field(
         None,
-        "Directory put in front of every path on this host, for several members on one machine. Default: none.",
+        "Directory put in front of every path on this host, for several members on one machine. With `etcd.existing`, "
+        "only in front of etcd-flows' own files, for a second cluster on the same hosts. Default: none.",
         "/srv/member-1",
     )
     data_dir: HostPath | None = config_field(

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+
+from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, Host
 from tasks.control_plane.prepare import LostControlPlane
@@ -17,6 +20,8 @@ from tasks.errors import CommandFailed
 from tasks.hosts.node_files import kubeadm_config_path
 from tasks.install.host_steps import control_plane_record_path
 from tasks.kubernetes.api_server import StartControlPlane
+from tasks.kubernetes.objects import get_items
+from tasks.kubernetes.webhooks import WEBHOOK_RESOURCES, list_webhook_remedies
 from tasks.output.progress import emit
 from tasks.plans.model import Phase, PlainAction, RunContext, Step, fingerprint
 from tasks.plans.phases import host_phase
@@ -143,11 +148,23 @@ def _run_on_node(shell: Shell, endpoint: str, command: str, what: str) -> None:
     """Run a command that uses the functions of ``register_node.sh``."""
     host = shell.host
     values = shell_assignments(config=kubeadm_config_path(host), node=host.name, endpoint=endpoint)
+    functions = values + _REGISTER_NODE_FUNCTIONS
     try:
-        shell.run(f"{values}{_REGISTER_NODE_FUNCTIONS}{command}\n", timeout=_KUBEADM_SECONDS, what=what)
+        shell.run(f"{functions}{command}\n", timeout=_KUBEADM_SECONDS, what=what)
     except CommandFailed as error:
-        error.remedy = f"make sure that {endpoint} leads to the new hosts; `journalctl -u kubelet` on them shows more"
+        error.remedy = "; ".join(_find_webhook_remedies(shell, functions)) or (
+            f"make sure that {endpoint} leads to the new hosts; `journalctl -u kubelet` on them shows more"
+        )
         raise
+
+
+def _find_webhook_remedies(shell: Shell, functions: str) -> list[str]:
+    """None unless the API's endpoint works. A resumed run has no snapshot, so the API server is asked."""
+    script = f"{functions}admin get {','.join(WEBHOOK_RESOURCES)} -o json\n"
+    output = shell.run(script, check=False, what="listing the webhooks")
+    with suppress(ValueError):
+        return list_webhook_remedies(get_items(from_json(output.stdout), "items"))
+    return []
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
@@ -32,6 +32,7 @@ from tasks.hosts.static_pods import parse_static_pod
 from tasks.install.host_steps import control_plane_record_path
 from tasks.kubernetes.encryption import sample_stored_values
 from tasks.kubernetes.stored_keys import StoredKeys, find_stored_keys
+from tasks.kubernetes.webhooks import list_webhook_remedies, read_webhook_configurations
 from tasks.messages import Command, Message, Options
 from tasks.parallel import run_on_hosts
 from tasks.restore.model import RestoreRequest
@@ -46,9 +47,10 @@ from tasks.untrusted_input import ForeignText, build_validated, translate_parse_
 class LostControlPlane:
     """What the new nodes get. Not a dataclass: Prefect inspects those, and this has secrets."""
 
-    def __init__(self, keys: StoredKeys, record: ControlPlaneRecord) -> None:
+    def __init__(self, keys: StoredKeys, record: ControlPlaneRecord, webhook_remedies: Sequence[str] = ()) -> None:
         self.keys = keys
         self.record = record
+        self._webhook_remedies = webhook_remedies
 
     def render_files(self, cluster: Cluster, host: Host) -> list[FileWrite]:
         """Return the files of a new node."""
@@ -65,16 +67,16 @@ class LostControlPlane:
         return planned_facts
 
     @property
-    def notes(self) -> tuple[str, str | Message]:
-        """Notes for the plan: on the keys, and on the endpoint."""
+    def notes(self) -> tuple[str | Message, ...]:
+        """Notes for the plan: on the keys, on the endpoint, and on webhooks."""
+        return self.keys.evidence, self._describe_endpoint(), *self._webhook_remedies
+
+    def _describe_endpoint(self) -> str | Message:
         endpoint, old_endpoint = self.record.endpoint, self.record.previous_endpoint
         if endpoint == old_endpoint:
-            return self.keys.evidence, f"the API keeps its endpoint {endpoint}: make it lead to these hosts"
+            return f"the API keeps its endpoint {endpoint}: make it lead to these hosts"
         change = f"the API moves from {old_endpoint} to {endpoint}: afterwards, set that on the workers and for clients"
-        return (
-            self.keys.evidence,
-            Message(f"{change}; to choose another endpoint: ", Options("--api-endpoint", "HOST:PORT")),
-        )
+        return Message(f"{change}; to choose another endpoint: ", Options("--api-endpoint", "HOST:PORT"))
 
 
 def is_control_plane_lost(state: ClusterState) -> bool:
@@ -157,7 +159,8 @@ def fetch_lost_control_plane(
         endpoint = with_api_port(endpoint, keys.files)
     else:
         endpoint = choose_endpoint(keys.files, {*lost_names, *_list_lost_addresses(cluster, source, keys)}, cluster)
-    return LostControlPlane(keys, ControlPlaneRecord(endpoint, get_stored_endpoint(keys.files), lost_names))
+    record = ControlPlaneRecord(endpoint, get_stored_endpoint(keys.files), lost_names)
+    return LostControlPlane(keys, record, list_webhook_remedies(read_webhook_configurations(source.path)))
 
 
 def _list_lost_addresses(cluster: Cluster, source: RestoreSource, keys: StoredKeys) -> set[str]:

@@ -17,7 +17,10 @@ retry() {
 # What `kubeadm init` does after the control plane has started. The kubelet gets the certificate that it can renew from
 # the controller manager; until it has that, kubelet-finalize succeeds without doing anything.
 register_node() {
-  retry admin get node "$node"
+  if ! retry admin get node "$node"; then
+    journalctl -u kubelet -n 1000 --no-pager -o cat | sed -n 's/.*\("Unable to register node\)/the kubelet: \1/p' | tail -n 1 >&2
+    exit 1
+  fi
   run_trusted kubeadm init phase mark-control-plane --config "$config"
   grep -qx 'rotateCertificates: true' /var/lib/kubelet/config.yaml || return 0
   retry ls /var/lib/kubelet/pki/kubelet-client-current.pem

@@ -70,6 +70,11 @@ _NEEDED_VERSION = re.compile(
 )
 
 
+#: What etcd, or the kubelet, logs about settings with which no member starts.
+_REFUSED_SETUP = re.compile(r"flag provided but not defined|invalid value .* for flag|couldn't parse as pod")
+_UNASSIGNABLE_ADDRESS = re.compile(r"listen tcp \[?([0-9a-f.:]+)]?:\d+: bind: cannot assign requested address")
+
+
 #: The fields of a line in JSON that make up its message.
 _MESSAGE_FIELDS = ("msg", "error", "panic", "remote-peer-id", "determined-cluster-version")
 
@@ -89,7 +94,7 @@ _SEVERITY_BY_PATTERN: tuple[tuple[re.Pattern[str], int], ...] = (
     (re.compile(r"^\S+\.service: (Failed at step |Main process exited, code=(killed|dumped))"), 2),
     (re.compile(r"was skipped because|resulted in .* being skipped|^Dependency failed|^\S+: Job .* failed"), 5),
     (re.compile(r"^(panic|fatal error|runtime): "), 3),  # etcd logs the cause in JSON just before
-    (re.compile(r"flag provided but not defined"), 4),
+    (_REFUSED_SETUP, 4),
     (re.compile(r": not found$|No such file or directory$|[Pp]ermission denied$|command not found|No space left"), 4),
 )
 
@@ -119,6 +124,25 @@ def find_needed_version(reason: str) -> str:
     """
     match = _NEEDED_VERSION.search(reason)
     return match[1] or match[2] if match else ""
+
+
+def find_unassignable_address(reason: str) -> str:
+    """The address on which etcd could not listen, since its host lacks it; empty if it has ended for another reason.
+
+    Args:
+        reason: Result of :func:`explain_service_failure`.
+    """
+    match = _UNASSIGNABLE_ADDRESS.search(reason)
+    return match[1] if match else ""
+
+
+def is_setup_error(reason: str) -> bool:
+    """Whether etcd does not start with its settings, whatever data it has.
+
+    Args:
+        reason: Result of :func:`explain_service_failure`.
+    """
+    return bool(_REFUSED_SETUP.search(reason) or _UNASSIGNABLE_ADDRESS.search(reason))
 
 
 def is_log_error(reason: str) -> bool:

@@ -20,7 +20,7 @@ from tasks.hosts.systemd_units import effective_unit_lines
 from tasks.install.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig, readiness_timeout
 from tasks.install.binaries import exec_permission_errors, with_member_version
 from tasks.install.config import member_config_paths, render_config_files
-from tasks.install.identity import same_machine_errors
+from tasks.install.identity import choose_second_cluster_prefix, same_machine_errors
 from tasks.install.previous_setup import previous_setup_path
 from tasks.install.static_pod_checks import static_pod_errors
 from tasks.install.unmanaged import (
@@ -116,9 +116,14 @@ def moved_data_dir_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     state = get_state_file(facts)
     if state is None or _is_below(state.data_dir, host.paths.data_dir):
         return ()
+    actual_dir = find_base_data_dir(state.data_dir)
+    if host.existing and state.initial_cluster and f":{host.peer_port}," not in f"{state.initial_cluster},":
+        message = f"the state file is that of another cluster on this host, with its data in {actual_dir}"
+        prefix = choose_second_cluster_prefix(host.client_port)
+        remedy = f"give this one a place of its own: set `prefix: {prefix}` for each of its hosts"
+        return (DataDirChanged(message, host=host.name, state="nothing was changed", remedy=remedy),)
     if static_pod_errors(host, facts):  # the manifest decides where the data is, and these errors say so
         return ()
-    actual_dir = find_base_data_dir(state.data_dir)
     if facts.service.next_data_dir == host.paths.data_dir:
         message = f"the state file is about the data in {actual_dir}, which {host.existing} no longer uses"
         remedy = f"if etcd has the right data in {host.paths.data_dir}, run on the host: rm {host.paths.state_file}"

@@ -16,6 +16,11 @@ from tasks.timelines.host_timelines import claimed_timelines, get_data_dir_timel
 from tasks.timelines.record import Timeline, is_plausible_timeline_number
 
 
+def choose_second_cluster_prefix(client_port: int) -> str:
+    """A ``prefix`` for our files about a member of another tool, on a host that has those of another cluster."""
+    return f"/var/lib/etcd-flows-{client_port}"
+
+
 def latest_host_timeline(facts: HostFacts) -> Timeline | None:
     """The timeline in use; if that data is gone, the newest one that the host has; None if it has none."""
     timelines = [
@@ -88,8 +93,12 @@ def member_identity_error(cluster: Cluster, host: Host, facts: HostFacts) -> Etc
             f"if the name was changed in the cluster file, set `name: {format_yaml_value(timeline.cluster)}` "
             "again: an existing cluster "
         )
-        remedy += "can't be renamed. Otherwise correct the address of this host. If its data is not needed, move the "
-        remedy += f"contents of {host.paths.data_dir} to another place, and remove {host.paths.state_file}"
+        remedy += "can't be renamed. Otherwise correct the address of this host. "
+        if kind.permits_setup_changes:
+            remedy += f"If its data is not needed, move the contents of {host.paths.data_dir} to another place, and "
+            remedy += f"remove {host.paths.state_file}"
+        else:
+            remedy += "If it runs both clusters, set the `data_dir` of this one"
     elif member and member != host.name:
         message = f"this host is the member {member!r}, the cluster file calls it {host.name!r}"
         remedy = (

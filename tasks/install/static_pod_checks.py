@@ -15,13 +15,15 @@ from tasks.timelines.host_timelines import get_state_file
 
 
 def static_pod_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
-    """Why etcd-flows could not stop the host's pods, or give its member other data; empty if it can."""
+    """Why etcd-flows could not start the host's member, or give it other data; empty if it can."""
     etcd_pod = find_pod_by_manifest(facts.static_pods, host.existing)
     if etcd_pod is None:
         return ()
     if error := _different_data_error(host, facts, etcd_pod):
         return (error,)
-    return (*_other_manifest_errors(host, facts, etcd_pod), *_data_dir_errors(host, facts, etcd_pod))
+    # Their remedy restarts the member, so while that runs, they must not keep the other members from being repaired.
+    manifest_errors = () if facts.service.running else other_manifest_errors(host, facts)
+    return (*manifest_errors, *_data_dir_errors(host, facts, etcd_pod))
 
 
 def _different_data_error(host: Host, facts: HostFacts, etcd_pod: StaticPod) -> Refused | None:
@@ -41,8 +43,11 @@ def _different_data_error(host: Host, facts: HostFacts, etcd_pod: StaticPod) -> 
     )
 
 
-def _other_manifest_errors(host: Host, facts: HostFacts, etcd_pod: StaticPod) -> Iterator[Refused]:
-    """Pods are stopped by moving their manifests away. The kubelet would then run a copy, with the previous data."""
+def other_manifest_errors(host: Host, facts: HostFacts) -> Iterator[Refused]:
+    """Yield why pods can't be stopped by moving their manifests away: the kubelet would run a copy, on the old data."""
+    etcd_pod = find_pod_by_manifest(facts.static_pods, host.existing)
+    if etcd_pod is None:
+        return
     directory = posixpath.dirname(host.existing)
     usual_paths = {etcd_pod.name: host.existing, **{name: f"{directory}/{name}.yaml" for name in CONTROL_PLANE_PODS}}
     file_names = {posixpath.basename(pod.path) for pod in facts.static_pods}
@@ -63,8 +68,7 @@ def _other_manifest_errors(host: Host, facts: HostFacts, etcd_pod: StaticPod) ->
         yield Refused(
             f"the kubelet also runs copies of manifests, so their pods could not be stopped: {', '.join(copies)}",
             host=host.name,
-            remedy="one host at a time, since the kubelet then restarts these pods, which stops the cluster for that "
-            f"time unless the other members are a quorum, run on the host: {move}",
+            remedy=f"move them, on one host at a time, since that stops these pods; on {host.name}, run `{move}`",
         )
 
 

@@ -18,6 +18,7 @@ from tasks.etcd.members import MemberStatus
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDirProcess, HostFacts
 from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.service_logs import is_setup_error
 from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH
 from tasks.hosts.systemd_units import SYSTEMD_UNIT, format_disable_command, is_service_name
 from tasks.install.identity import has_managed_etcd, member_identity_error
@@ -253,6 +254,16 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
         return (_other_data_dir_error(host, data_dir),)
     problems = (*_data_location_problems(host, facts), *_wal_location_problems(host, facts))
     return tuple(Refused(message, host=host.name, remedy=remedy) for message, remedy in problems)
+
+
+def refused_setup_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
+    """Return an error if another tool's member would not start with any data, since its settings are wrong."""
+    if get_host_kind(host).permits_setup_changes or facts.service.running or not is_setup_error(facts.service.failure):
+        return ()
+    remedy = f"Correct {host.existing} on {host.name}"
+    if not host.is_kubeadm_node:
+        remedy = f"On {host.name}, correct the settings of {host.existing}, and restart it"
+    return (Refused(f"etcd can't start here: {facts.service.failure}", host=host.name, remedy=remedy),)
 
 
 def _moved_by_other_tool_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:

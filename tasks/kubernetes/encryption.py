@@ -167,7 +167,7 @@ def sample_stored_values(database: Path) -> list[StoredValue]:
         for key, (_, label) in live.items():
             keys_by_kind[_resource_of(key), label].append(key)
         return [
-            StoredValue(resource, label, key, _read_value(file, key, live[key][0]))
+            StoredValue(resource, label, key, read_stored_value(file, key, live[key][0]))
             for (resource, label), keys in sorted(keys_by_kind.items())[:_MAX_SAMPLED_KINDS]
             for key in dict.fromkeys((keys[0], keys[-1]))
         ]
@@ -182,7 +182,8 @@ def _resource_of(key: bytes) -> str:
     return to_printable_text(key.removeprefix(b"/").partition(b"/")[2].partition(b"/")[0].decode(errors="replace"))
 
 
-def _read_value(file: BoltFile, key: bytes, revision: int) -> bytes:
+def read_stored_value(file: BoltFile, key: bytes, revision: int) -> bytes:
+    """Read the value that a key has got at a revision; raises ``SnapshotDamaged`` if there is none."""
     for _, start, end in file.item_offsets(b"key", revision.to_bytes(8, "big")):
         record = file.data[start:end]
         if next(iter_protobuf_fields(record, _KEY_FIELD), None) == key and _revision_of(record) >= revision:

@@ -25,7 +25,7 @@ from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
 from tasks.install.binaries import plan_install_etcd
-from tasks.install.unmanaged import effective_etcd_settings
+from tasks.install.unmanaged import effective_etcd_settings, refused_setup_errors
 from tasks.membership.checks import downgrade_errors, joining_host_errors, membership_change_errors, quorum_loss_errors
 from tasks.messages import Message
 from tasks.output.units import plural
@@ -177,7 +177,7 @@ def _require_quorum_and_usable_host(state: ClusterState, host: Host) -> Quorum:
     """Return the quorum. Without one, or if the host can't be used, raise an error that says what to do instead."""
     if error := state.blocking_errors.get(host.name):
         raise diagnose_cluster(replace(state, blocking_errors={host.name: error})).to_error()
-    if state.quorum is None or state.unmounted.get(host.name):
+    if state.quorum is None or state.unmounted.get(host.name) or refused_setup_errors(host, state.facts[host.name]):
         raise diagnose_cluster(state).to_error()
     return state.quorum
 

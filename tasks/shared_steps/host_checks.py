@@ -6,6 +6,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.facts import HostFacts
 from tasks.install.host_steps import unmounted_disk_errors
+from tasks.install.static_pod_checks import other_manifest_errors
 from tasks.install.unmanaged import member_conflict_errors, unmanageable_data_errors
 from tasks.messages import Command, Message
 from tasks.output.units import format_size
@@ -40,5 +41,9 @@ def host_ownership_errors(cluster: Cluster, host: Host, facts: HostFacts) -> lis
     """Return the reasons not to write to this host: it does not belong to the cluster, or its data disk is missing."""
     return [
         *unmounted_disk_errors(host, facts),
-        *(member_conflict_errors(cluster, host, facts) or unmanageable_data_errors(cluster, host, facts)),
+        *(
+            member_conflict_errors(cluster, host, facts)
+            or unmanageable_data_errors(cluster, host, facts)
+            or other_manifest_errors(host, facts)
+        ),
     ]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import httpx
 import pytest
+import yaml
 
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
@@ -190,3 +192,21 @@ def check_replaced_host_ends_the_adoption(adoption: AdoptableCluster) -> None:
     assert [command.split()[1] for command in product.follow_advice()] == ["replace-member"]
     product.run_ok("check-cluster")
     assert len(adoption.members().splitlines()) == len(members.splitlines())
+
+
+@pytest.mark.extended  # a cluster of its own
+def test_metrics_stay_where_their_prometheus_scrapes_them(
+    lab: Lab, make_product: MakeProduct, etcd_binaries: Binaries
+) -> None:
+    (host,) = hosts = lab.boot_fresh_hosts(1)
+    adoption = AdoptableCluster.create("etcdadm", make_product(), hosts, etcd_binaries(VERSION))
+    adoption.prepare()
+    url = f"http://{host.address}:2381"
+    host.exec(f"echo ETCD_LISTEN_METRICS_URLS={url} >>/etc/etcd/etcd.env; systemctl restart etcd")
+    (refusal,) = adoption.product.run("adopt-cluster", "--plan").errors
+    content = yaml.safe_load(adoption.product.file.read_text())
+    content["hosts"][0] |= yaml.safe_load(refusal["remedy"].split("`")[1])
+    adoption.product.write(content)
+    adoption.product.run_ok("adopt-cluster", *CONFIRM)
+    adoption.assert_adopted()
+    assert "etcd_server_has_leader 1" in httpx.get(f"{url}/metrics", trust_env=False).text

@@ -21,7 +21,7 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
 from tests.support.ci.wheel import install_from_readme
-from tests.support.cli.cluster_cli import KILLED_CLI
+from tests.support.cli.cluster_cli import CLI, KILLED_CLI, CliResult, join_advice
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.etcd.members import raw_client
 from tests.support.existing_clusters import etcdadm, kubeadm, other_units
@@ -30,6 +30,7 @@ from tests.support.existing_clusters.external_cluster import (
     ExternalCluster,
     describe_files,
     init_cluster_file,
+    set_up_operator,
 )
 from tests.support.interruptions.injection import SSH_REFUSED, interrupt, wait_until_hosts_are_clean
 
@@ -445,3 +446,42 @@ def test_the_check_says_what_a_restore_of_the_etcd_of_etcdadm_needs(
     product.write(content | {"etcd": content["etcd"] | {"version": VERSION}})
     assert "raise revisions" not in product.run("check-cluster").output
     product.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
+
+
+@pytest.mark.extended  # two clusters of its own
+def test_a_second_cluster_on_the_same_hosts_is_restored_and_repaired_without_touching_the_first(
+    lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
+) -> None:
+    hosts, layout, product = lab.boot_fresh_hosts(3), other_units.KUBESPRAY_EVENTS, make_product()
+    for each_layout in (other_units.KUBESPRAY, layout):
+        other_units.install_cluster(each_layout, hosts, etcd_binaries(VERSION))
+    main = ExternalCluster.discover(make_product(), hosts, other_units.KUBESPRAY.etcdctl_command, "/etc/etcd.env")
+    main.etcdctl(hosts[0], "put kept main")
+    main.product.run_ok("snapshot-backup")
+    main.product.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "prod-a")
+    main_pids = [host.exec("systemctl show -p MainPID etcd") for host in hosts]
+
+    product.store_dir.mkdir()
+    environ = set_up_operator(product, hosts) | {"ETCDCTL_ENDPOINTS": f"https://{hosts[0].address}:2383"}
+    words = ("init", "events", *(host.address for host in hosts), "--backups", str(product.store_dir))
+    init = CliResult.from_process(product.start(*CLI, *words, **environ))
+    assert init.code == 0, init.output
+    content = yaml.safe_load((product.directory / "events.yaml").read_text())
+    content["etcd"]["release"] = {"source": str(product.mirror), "cache": str(product.cache)}
+    product.write(content | {"hosts": [entry | {"prefix": None} for entry in content["hosts"]]})
+    advice = join_advice(product.run("check-cluster").json)
+    assert f"set `prefix: {content['hosts'][0]['prefix']}`" in advice
+    assert "not needed" not in advice
+
+    product.write(content)
+    events = ExternalCluster(product, hosts, layout.etcdctl_command, ("/etc/etcd-events.env",), [])
+    events.etcdctl(hosts[0], "put kept before")
+    product.run_ok("snapshot-backup")
+    events.etcdctl(hosts[0], "put kept after")
+    product.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "events")
+    hosts[1].exec(f"systemctl stop {layout.unit}; find {layout.data} -mindepth 1 -delete")
+    events.wait(hosts[0])
+    product.run_ok("replace-member", hosts[1].name, "--confirm", "events")
+    assert (events.value("kept"), main.value("kept")) == (["before"] * 3, ["main"] * 3)
+    assert [host.exec("systemctl show -p MainPID etcd") for host in hosts] == main_pids
+    assert [cluster.product.run("check-cluster").json["diagnosis"] for cluster in (main, events)] == ["healthy"] * 2

@@ -11,11 +11,13 @@ import shutil
 from typing import Any
 
 import pytest
+import yaml
 
 from tests.lab import kubernetes
 from tests.lab.hosts import LabHost
 from tests.lab.kubernetes import IGNORED_PREFLIGHT_CHECKS, Release, run_kubectl
 from tests.lab.lab import Lab
+from tests.lab.system import run, wait_until
 from tests.support.cli.cluster_cli import CLI, list_alternatives
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters.external_cluster import LOSE_DATA, ExternalCluster, describe_files
@@ -85,6 +87,19 @@ def assert_repaired(nodes: ExternalCluster, config_map: str) -> None:
 
 def accept_new_files(nodes: ExternalCluster) -> None:
     nodes.before = [describe_files(host, *nodes.setup) for host in nodes.hosts]
+
+
+def follow_join_step(nodes: ExternalCluster, step: dict[str, Any], node: LabHost) -> None:
+    preparation, reset = find_shell_commands(step)
+    printed_command = nodes.hosts[0].exec(preparation, timeout=300).splitlines()[-1]
+    node.exec(f"{reset}; {printed_command} {IGNORED_PREFLIGHT_CHECKS}", timeout=600)
+    accept_new_files(nodes)
+
+
+def wait_for_diagnosis(nodes: ExternalCluster, diagnosis: str) -> dict[str, Any]:
+    """The kubelet takes up to two minutes to act on a manifest."""
+    wait_until(diagnosis, lambda: nodes.product.run("check-cluster").json["diagnosis"] == diagnosis, 300)
+    return check(nodes, diagnosis)
 
 
 def test_the_survivor_of_two_emptied_nodes_is_restored_and_not_added_to_an_empty_cluster(
@@ -161,10 +176,7 @@ def test_a_reset_node_whose_member_is_still_listed_joins_again(nodes: ExternalCl
     assert_refused(nodes, "was reset", "replace-member", second.name)
     run_advised(nodes, removal["command"])
     assert check(nodes, "node-reset")["steps"] == [join]
-    preparation, reset = find_shell_commands(join)
-    printed_command = first.exec(preparation, timeout=300).splitlines()[-1]
-    second.exec(f"{reset}; {printed_command} {IGNORED_PREFLIGHT_CHECKS}", timeout=600)
-    accept_new_files(nodes)
+    follow_join_step(nodes, join, second)
     assert_repaired(nodes, "before-the-reset")
 
 
@@ -188,3 +200,65 @@ def test_after_all_certificates_have_expired_the_controllers_work_again(nodes: E
     run_advised(nodes, restart["command"])
     accept_new_files(nodes)
     assert_repaired(nodes, "before-the-expiry")
+
+
+@pytest.mark.parametrize(
+    ("edit", "cause"),
+    [
+        ("s/--snapshot-count/--snapshot-cnt/", "flag provided but not defined: -snapshot-cnt"),
+        ("s/^ *\\(- --snapshot-count\\)/\\t\\1/", "found a tab character"),
+    ],
+    ids=["flag", "tab"],
+)
+def test_a_mistake_in_the_manifest_is_named_and_no_member_is_rebuilt_for_it(
+    nodes: ExternalCluster, edit: str, cause: str
+) -> None:
+    third = nodes.hosts[2]
+    third.exec(f"cp {MANIFEST} /root/valid.yaml; sed '{edit}' /root/valid.yaml >{MANIFEST}")
+    report = wait_for_diagnosis(nodes, "setup-refused")
+    assert any(cause in line for line in report["details"])
+    assert not report["alternatives"]
+    assert cause in nodes.product.run("logs", third.name).output
+    assert_refused(nodes, cause, "replace-member", third.name)
+    third.exec(f"cp /root/valid.yaml {MANIFEST}")
+    run_advised(nodes, report["command"])
+    accept_new_files(nodes)
+    assert_works(nodes)
+
+
+def test_a_copy_of_the_manifest_is_moved_only_after_the_other_members_are_repaired(nodes: ExternalCluster) -> None:
+    _, second, third = nodes.hosts
+    second.exec(f"cp {MANIFEST} {MANIFEST}.bak; sleep 30; {WAIT_FOR_ETCD}", timeout=300)
+    wait_for_diagnosis(nodes, "manifest-copied")
+    third.exec("kill -STOP $(pidof etcd)")
+    (thaw,) = check(nodes, "process-frozen")["steps"]
+    third.exec(*find_shell_commands(thaw))
+
+    move, start = wait_for_diagnosis(nodes, "manifest-copied")["steps"]
+    second.exec(f"{find_shell_commands(move)[0]}; sleep 5; rm /etc/kubernetes/etcd.yaml.bak")
+    run_advised(nodes, start["command"])
+    assert_works(nodes)
+
+
+def test_a_node_with_a_new_address_joins_again(nodes: ExternalCluster) -> None:
+    """The last test: the lab does not know that address."""
+    third, product = nodes.hosts[2], nodes.product
+    new_address = f"{third.address.rpartition('.')[0]}.113"
+    route = run("ip", "-n", third.namespace, "route", "show", "default").split()
+    run("ip", "-n", third.namespace, "address", "delete", f"{third.address}/24", "dev", "eth0")
+    run("ip", "-n", third.namespace, "address", "add", f"{new_address}/24", "dev", "eth0")
+    if route:
+        run("ip", "-n", third.namespace, "route", "replace", *route)
+    third.exec(f"sed -i 's/{third.address}/{new_address}/' /var/lib/kubelet/kubeadm-flags.env; kill -9 $(pidof etcd)")
+    with (product.directory / ".ssh/known_hosts").open("a") as known_hosts:
+        known_hosts.write(third.known_hosts_lines().replace(third.address, new_address))
+    product.write(yaml.safe_load(product.file.read_text().replace(third.address, new_address)))
+
+    report = wait_for_diagnosis(nodes, "address-missing")
+    assert f"lacks its address {third.address}" in report["headline"]
+    assert_refused(nodes, "lacks its address", "replace-member", third.name)
+    removal, join = report["steps"]
+    run_advised(nodes, removal["command"])
+    assert check(nodes, "address-missing")["steps"] == [join]
+    follow_join_step(nodes, join, third)
+    wait_for_diagnosis(nodes, "healthy")

@@ -113,6 +113,14 @@ class KubeadmSite:
         reader.replace("ed25519:11qY...", signer)
         return reader
 
+    def find_cluster_file(self, operator: ClusterCli) -> None:
+        """Lose everything, and give the new operator the cluster file from the store."""
+        reader = self.lose_everything(operator)
+        reader.run_commands(reader.chapter("2.")[0].commands[0])
+        operator.file.symlink_to("found/cluster.yaml")
+        for name in ("client-ca.crt", "client.crt", "client.key", "state"):
+            (operator.directory / name).symlink_to(f"found/{name}")
+
     def assert_restored(self, endpoint: str, workers: list[LabHost]) -> None:
         first = self.new_nodes[0]
         first.write("/root/old.conf", self.admin_kubeconfig)
@@ -201,11 +209,7 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
     ca_key = node.read("/etc/kubernetes/pki/ca.key").splitlines()[1].encode()
     assert not [path for path in old.directory.rglob("*") if path.is_file() and ca_key in path.read_bytes()]
 
-    reader = site.lose_everything(operator)
-    reader.run_commands(reader.chapter("2.")[0].commands[0])
-    operator.file.symlink_to("found/cluster.yaml")
-    for name in ("client-ca.crt", "client.crt", "client.key", "state"):
-        (operator.directory / name).symlink_to(f"found/{name}")
+    site.find_cluster_file(operator)
     refusal = operator.run(*RESTORE)
     assert (refusal.code, f"running elsewhere (https://{node.address}:2379)" in refusal.output) == (3, True), refusal
     node.power_cut()
@@ -226,6 +230,36 @@ def test_keys_are_verified_and_an_interrupted_restore_is_resumed(lab: Lab, make_
     operator.run_ok(*RESTORE)
     site.assert_restored("api.test", [])
     assert operator.run_ok(*RESTORE).json["plan"]["empty"]
+
+
+def test_a_webhook_that_refuses_the_new_nodes_is_named_in_the_plan_and_in_the_error(
+    lab: Lab, make_product: MakeProduct
+) -> None:
+    hosts = lab.boot_fresh_hosts(4, [kubernetes.NODE_IMAGE])
+    node, *new_nodes = hosts
+    site, operator = KubeadmSite.build(make_product(), [node], new_nodes, node.address), make_product()
+    webhook = {
+        "name": "policy.example.com",
+        "clientConfig": {"service": {"namespace": "default", "name": "lost"}},
+        "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["CREATE"], "resources": ["nodes"]}],
+        "sideEffects": "None",
+        "admissionReviewVersions": ["v1"],
+    }
+    kind = {"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration"}
+    node.exec(
+        f"{KUBECTL} create -f -", stdin=json.dumps(kind | {"metadata": {"name": "policy"}, "webhooks": [webhook]})
+    )
+    site.operator.run_ok("snapshot-backup")
+    site.find_cluster_file(operator)
+    node.power_cut()
+
+    (note,) = (note for note in operator.run_ok(*RESTORE, "--plan").json["plan"]["notes"] if "/policy " in note)
+    error, *_ = operator.run(*RESTORE).errors
+    assert "policy.example.com" in error["message"]
+    assert error["remedy"] == note
+    new_nodes[0].exec(note.split("`")[1])
+    operator.run_ok(*RESTORE)
+    site.assert_restored(new_nodes[0].address, [])
 
 
 def restore_and_measure_outage(operator: ClusterCli, node: LabHost, *options: str) -> tuple[dict[str, Any], float]:

@@ -12,6 +12,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -40,6 +41,7 @@ from tasks.config.values import ClusterName
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
 from tasks.etcd.connect import connect_to_members
+from tasks.install.identity import choose_second_cluster_prefix
 from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
 from tasks.local.state_dir import may_create_files_in, write_file_atomically
 from tasks.messages import NO_CLUSTER, Command, Message
@@ -118,7 +120,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: b
     """Write a cluster file for hosts, or for a running etcd.
 
     For hosts, user, port and jump host are taken from your SSH configuration. Unknown host keys are shown, to
-    be compared.
+    be compared. If they run two clusters, the port in ETCDCTL_ENDPOINTS selects one.
 
     Without hosts, the endpoints, the certificates and the login are taken from the ETCDCTL_* variables, and tested.
     """
@@ -159,7 +161,9 @@ def _init_from_hosts(
     for login in dict.fromkeys(logins.values()):
         _trust_host_key(login)
     _ensure_backup_directory(backups)
-    running = {host: _discover_or_warn(cluster_host) for host, cluster_host in zip(logins, cluster.hosts, strict=True)}
+    client_port = _choose_client_port(cluster.hosts[0], os.environ)
+    cluster_hosts = [replace(host, client_port=client_port) for host in cluster.hosts]
+    running = {host: _discover_or_warn(cluster_host) for host, cluster_host in zip(logins, cluster_hosts, strict=True)}
     existing = {host: etcd for host, etcd in running.items() if etcd}
     if kubernetes_keys and not _is_kubeadm(existing):
         raise InputError("these hosts are not control-plane nodes of kubeadm", remedy="omit --kubernetes-keys")
@@ -169,7 +173,7 @@ def _init_from_hosts(
     if lacking := [host for host in logins if host not in existing]:
         message = f"etcd was found on {', '.join(existing)}, but not on {', '.join(lacking)}"
         raise InputError(message, remedy="start it there, or correct the login")
-    pems = fetch_existing_client_cert(cluster.hosts[0])
+    pems = fetch_existing_client_cert(cluster_hosts[0])
     age_key_file = Path(f"{name}-age.key")
     recipient = _ensure_age_key(age_key_file) if _ask_to_store_kubernetes_keys(existing, kubernetes_keys) else ""
     credentials = render_login_section(os.environ)
@@ -190,6 +194,15 @@ def _init_from_hosts(
         is_for_kubernetes=_is_kubeadm(existing) or _has_kubernetes_objects(described_cluster),
         password_reference=str(client_login.password) if client_login else "",
     )
+
+
+def _choose_client_port(host: Host, environ: Mapping[str, str]) -> int:
+    """The port that etcdctl uses, if an etcd has it on the host: that may run two, as with kubespray's etcd-events."""
+    with suppress(ValueError, HostError):  # a failed login is reported next
+        port = urlsplit(environ.get("ETCDCTL_ENDPOINTS", "").partition(",")[0]).port
+        if port and port != host.client_port and discover_etcd(replace(host, client_port=port)):
+            return port
+    return host.client_port
 
 
 def _write_cluster_file(cluster: Cluster, file: Path, text: str) -> None:
@@ -436,6 +449,8 @@ def _render_host_sections(
             if existing
             else {"name": _choose_member_name(host, number), "address": login.address}
         )
+        if isinstance(port := member.get("client_port"), int):  # the default place may be another cluster's, too
+            member["prefix"] = choose_second_cluster_prefix(port)
         host_login = login.ssh_section[1:-1] if other_logins else ""
         if member["address"] != login.address:
             host_login = f"address: {login.address}{host_login and f', {host_login}'}"

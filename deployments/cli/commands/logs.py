@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -72,6 +73,8 @@ _SEVERITIES = {"debug": 0, "info": 1, "warn": 2, "error": 3, "panic": 4, "fatal"
 _LEVEL_TONES: dict[str, Tone] = {"warn": "warning", "error": "error", "panic": "error", "fatal": "error"}
 #: A line of `journalctl -o short-unix`: time, host, program, message.
 _JOURNAL_LINE = re.compile(r"([0-9]{1,11}\.[0-9]+) \S+ [^:]+: (.*)")
+#: A line of a pod's log: time, stream, whether it is complete, message.
+_POD_LINE = re.compile(r"(\d{4}-\d\d-\d\dT[0-9:.]+(?:Z|[+-]\d\d:\d\d)) std(?:out|err) [FP] (.*)")
 #: Fields of etcd's log entries that are not appended to the message.
 _STANDARD_FIELDS = ("ts", "level", "msg", "caller", "logger", "stacktrace")
 
@@ -129,11 +132,15 @@ def parse_member_log(member: str, log: str) -> Iterator[LogLine]:
     """Parse a member's log, from the journal or from a file. A line without a time has that of the line before."""
     time = ""
     for line in log.splitlines():
-        journal_match = _JOURNAL_LINE.fullmatch(line)
-        text = journal_match[2] if journal_match else line
+        journal_match, pod_match = _JOURNAL_LINE.fullmatch(line), _POD_LINE.fullmatch(line)
+        match = journal_match or pod_match
+        text = match[2] if match else line
         entry = _parse_entry(text)
         if journal_match:
             time = datetime.fromtimestamp(float(journal_match[1]), UTC).isoformat(timespec="microseconds")
+        elif pod_match:
+            with suppress(ValueError, OverflowError):
+                time = datetime.fromisoformat(pod_match[1]).astimezone(UTC).isoformat(timespec="microseconds")
         elif entry:
             time = datetime.fromisoformat(str(entry["ts"])).astimezone(UTC).isoformat(timespec="microseconds")
         if entry:

@@ -52,6 +52,7 @@ class OtherSetupHost(HostKind):
             etcd_runs=host.existing,
             etcd_member=host.name,
             etcd_peer_url=host.peer_url,
+            etcd_join_unit=f"etcd-flows-join-{host.client_port}" if host.paths.prefix else "etcd-flows-join",
             etcd_data_functions=DURABLE_FUNCTIONS + _DATA_FUNCTIONS,
         )
         return values + _DATA_FUNCTIONS + MEMBER_SETTINGS_FUNCTIONS + _FUNCTIONS + self._functions_script()

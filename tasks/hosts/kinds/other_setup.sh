@@ -11,7 +11,7 @@
 #   etcd_given_version   prints what `etcd --version` would at the next start
 #   etcd_given           prints the settings of the next start
 : "${etcd_base?}" "${etcd_state?}" "${etcd_bin?}" "${etcd_port?}" "${etcd_runs?}" "${etcd_data_functions?}"
-: "${etcd_member?}" "${etcd_peer_url?}"
+: "${etcd_member?}" "${etcd_peer_url?}" "${etcd_join_unit?}"
 
 # Replaces the function of privileges.sh. If etcd runs as root, its files are root's, whoever owns their directory; that
 # user can already make etcd write anywhere.
@@ -29,7 +29,7 @@ is_in_unit() {
 
 # Whether root has started a process as the member. Name, arguments and environment prove nothing: anyone can choose them.
 etcd_is_member() {
-  etcd_is_started_by_setup "$1" || is_in_unit "$1" etcd-flows-join
+  etcd_is_started_by_setup "$1" || is_in_unit "$1" "$etcd_join_unit"
 }
 
 # Finds the member, which serves the host's client port: etcd_pid (0 if none runs) and etcd_used, its settings.
@@ -125,11 +125,11 @@ etcd_join() {
   set -- -p User="$(etcd_user)" -p EnvironmentFile="${etcd_state%/*}/join.env"
   etcd_unit_settings Group SupplementaryGroups WorkingDirectory | {
     while IFS= read -r etcd_name; do set -- "$@" -p "$etcd_name"; done
-    systemd-run -q --collect --unit=etcd-flows-join "$@" "$etcd_bin/etcd"
+    systemd-run -q --collect --unit="$etcd_join_unit" "$@" "$etcd_bin/etcd"
   }
 }
 
-etcd_end_join() { systemctl stop etcd-flows-join 2>/dev/null || :; }
+etcd_end_join() { systemctl stop "$etcd_join_unit" 2>/dev/null || :; }
 
 # Before each start: checks what the unit of our own clusters checks, too, and links the data that the state file names.
 # Sets etcd_joins if the member has to join first.

@@ -103,12 +103,12 @@ class StaticPodHost(OtherSetupHost):
 
     @property
     def log_location(self) -> str:
-        """The kubelet's directory for logs."""
-        return "the logs below /var/log/pods on the host"
+        """The kubelet's directory for logs, and its own."""
+        return "the logs below /var/log/pods on the host, or `journalctl -u kubelet`"
 
     def read_log_script(self, lines: int) -> str:
-        """Print the newest lines of each log that the kubelet has kept of etcd's containers."""
-        return f"pod_log {lines}\n"
+        """Print the newest lines of each log that the kubelet has kept of etcd's containers, and its own error."""
+        return f"pod_log {lines}\nmanifest_complaint\n"
 
     def report_failure_script(self) -> str:
         """Print the problems at the end of the log."""

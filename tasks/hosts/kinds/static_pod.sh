@@ -93,14 +93,26 @@ pod_status() {
   else echo "inactive 0 0"; fi
 }
 
+# Arguments: the number of lines of each log; a file, to read only the logs that were written after it.
 pod_log() {
   for etcd_log in /var/log/pods/*_etcd-*/etcd/*.log; do
-    [ ! -f "$etcd_log" ] || tail -n "$1" -- "$etcd_log" | sed 's/^[^ ]* std[a-z]* [FP] //'
+    [ ! -f "$etcd_log" ] || [ "$etcd_log" -ot "${2-}" ] || tail -n "$1" -- "$etcd_log"
   done
 }
 
+# A manifest that the kubelet can't read leaves no pod, and no log. Prints its last complaint about the current file.
+manifest_complaint() {
+  [ -e "$etcd_runs" ] || return 0
+  journalctl -u kubelet --since "@$(($(stat -c %Z -- "$etcd_runs") + 1))" -n 5000 --no-pager -o short-unix 2>/dev/null |
+    grep -F "$etcd_runs: couldn't parse" | tail -n 1 | sed 's/^\([^ ]* [^ ]* [^ ]* \).* err="\(.*\)" path=.*/\1\2/'
+}
+
 # As unit_report of ../service_report.sh, whose functions it needs; a pod has no properties before its log.
-pod_report() { echo; echo; pod_log 400 | mark_starts | select_problems; }
+pod_report() {
+  printf '\n\n'
+  pod_log 400 "$etcd_runs" | sed 's/^[^ ]* std[a-z]* [FP] //' | mark_starts | select_problems
+  manifest_complaint | cut -d ' ' -f 4-
+}
 
 # Reports the facts of the pod, with the functions of ../observe.sh.
 report_pod() {
@@ -142,7 +154,7 @@ etcd_is_started_by_setup() { is_in_static_pod "$1"; }
 # A pod can change its own files, so its programs are taken from the layers of its image. The kernel lists these, and
 # only a process that has left the host's user namespace, to which there is no way back, can have mounted others.
 etcd_layers() {
-  if is_in_unit "$etcd_pid" etcd-flows-join; then echo /; return 0; fi
+  if is_in_unit "$etcd_pid" "${etcd_join_unit?}"; then echo /; return 0; fi
   sed -n 's/^[^ ]* [^ ]* [^ ]* [^ ]* \/ .* - overlay .*[ ,]lowerdir=\([^,]*\).*/\1/p' "/proc/$etcd_pid/mountinfo"
   [ "/proc/$etcd_pid/ns/user" -ef /proc/self/ns/user ]
 }

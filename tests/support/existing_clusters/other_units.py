@@ -32,6 +32,8 @@ class Layout:
     key_group: str = ""
     client_scheme: str = "https"
     peer_scheme: str = "https"
+    client_port: int = 2379
+    peer_port: int = 2380
 
     @property
     def unit(self) -> str:
@@ -45,7 +47,7 @@ class Layout:
             return f"{self.programs}/etcdctl --endpoints=http://{{address}}:2379"
         client = f"{self.pki}/{self.certificates['etcdctl-etcd-client']}"
         login = f"--cacert={self.pki}/ca.pem --cert={client}.pem --key={client}-key.pem"
-        return f"{self.programs}/etcdctl --endpoints=https://{{address}}:2379 {login}"
+        return f"{self.programs}/etcdctl --endpoints=https://{{address}}:{self.client_port} {login}"
 
     @property
     def setup(self) -> tuple[str, ...]:
@@ -154,6 +156,25 @@ ETCD_PEER_CLIENT_CERT_AUTH=True
     },
 )
 
+_EVENTS_SETTINGS = KUBESPRAY.files["/etc/etcd.env"].replace(":2379", ":2383").replace(":2380", ":2382")
+#: The second cluster on the same hosts, with kubespray's `etcd_events_cluster_enabled`; here with files of its own.
+KUBESPRAY_EVENTS = replace(
+    KUBESPRAY,
+    pki="/etc/ssl/etcd-events/ssl",
+    programs="/opt/events",
+    data="/var/lib/etcd-events",
+    client_port=2383,
+    peer_port=2382,
+    files={
+        "/etc/systemd/system/etcd-events.service": KUBESPRAY.files["/etc/systemd/system/etcd.service"]
+        .replace("etcd.env", "etcd-events.env")
+        .replace("/usr/local/bin", "/opt/events"),
+        "/etc/etcd-events.env": _EVENTS_SETTINGS.replace("/lib/etcd", "/lib/etcd-events").replace(
+            "/ssl/etcd/", "/ssl/etcd-events/"
+        ),
+    },
+)
+
 #: A hand-written setup: a unit with another name, and a configuration file.
 BY_HAND = Layout(
     pki="/srv/tls",
@@ -230,7 +251,7 @@ WITHOUT_PEER_TLS = replace(
 def install_cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.EtcdadmAuthority:
     """Install and start all members at the same time; returns their CA."""
     ca = etcdadm.EtcdadmAuthority()
-    initial = ",".join(f"{host.name}={layout.peer_scheme}://{host.address}:2380" for host in hosts)
+    initial = ",".join(f"{host.name}={layout.peer_scheme}://{host.address}:{layout.peer_port}" for host in hosts)
     for host in hosts:
         host.exec(
             f"useradd --system etcd; mkdir -p {layout.programs}; install -d -m 700 -o {layout.user} {layout.data}"

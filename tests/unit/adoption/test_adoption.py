@@ -139,6 +139,8 @@ DOCKER = with_cgroup(f"/system.slice/docker-{'ab' * 32}.scope")
         (with_another_ca("peer"), "not all signed by the first CA"),
         (with_another_ca("server"), "not all signed by the first CA"),
         (with_setting("ETCD_LISTEN_CLIENT_URLS", "https://127.0.0.1:4001"), "Other ports are not supported"),
+        (with_setting("ETCD_LISTEN_METRICS_URLS", "http://10.0.0.12:2381"), "set `metrics_address: 10.0.0.12`;"),
+        (with_setting("ETCD_LISTEN_METRICS_URLS", "http://0.0.0.0:9379"), "10.0.0.12` and `metrics_port: 9379`"),
         (with_other_names, "pki: {extra_sans: [vip, 10.9.9.9]}"),
         (lambda hosts, host: change_facts(hosts, host, etcd_version="3.4.23"), "runs etcd 3.4.23"),
         (
@@ -170,6 +172,7 @@ def test_a_member_that_is_unhealthy_or_would_lose_something_is_refused(
         with_setting("ETCD_WAL_DIR", "/var/lib/etcd/member/wal"),
         with_setting("ETCD_DATA_DIR", "/var/lib/etcd/"),
         with_setting("ETCD_ENABLE_V2", "false"),
+        with_setting("ETCD_LISTEN_METRICS_URLS", "http://127.0.0.1:2381"),
         with_setting("ETCD_HEARTBEAT_INTERVAL", "100"),
     ],
 )

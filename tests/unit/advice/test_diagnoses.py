@@ -23,8 +23,9 @@ from tasks.etcd.health import MemberMetrics
 from tasks.etcd.members import HashKV, MemberListEntry
 from tasks.findings import Finding
 from tasks.hosts.facts import EtcdIds
-from tasks.hosts.static_pods import StaticPod
+from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH, StaticPod
 from tasks.install.host_steps import DataDirChanged, moved_data_dir_errors
+from tasks.install.static_pod_checks import static_pod_errors
 from tasks.install.unmanaged import StartedByHand
 from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
@@ -124,6 +125,24 @@ def observe_control_plane(conditions: str) -> Evidence:
     return Evidence(on_control_plane(make_state(conditions)))
 
 
+def observe_other_tool(conditions: str, existing: str, name: str, **changes: Any) -> Evidence:
+    """Another tool runs the members, and these facts of one host differ; `failure` and `environ` are its service's."""
+    state, kind = make_state(conditions), "static-pod" if existing == KUBEADM_MANIFEST_PATH else "systemd"
+    hosts = tuple(replace(host, existing=existing, service=cast(Any, kind)) for host in HOSTS)
+    cluster = replace(CLUSTER, hosts=hosts, etcd=CLUSTER.etcd.model_copy(update={"existing": existing}))
+    service_changes = {key: changes.pop(key) for key in ("failure", "environ") if key in changes}
+    facts = replace(state.facts[name], service=replace(state.facts[name].service, **service_changes), **changes)
+    return Evidence(replace(state, cluster=cluster, facts={**state.facts, name: facts}))
+
+
+def observe_copied_manifest(conditions: str) -> Evidence:
+    pods = tuple(StaticPod(f"{KUBEADM_MANIFEST_PATH}{end}", False, "etcd", {}, {}, "") for end in ("", ".bak"))
+    evidence = observe_other_tool(conditions, KUBEADM_MANIFEST_PATH, "etcd-02", static_pods=pods)
+    host, facts = evidence.cluster.host("etcd-02"), evidence.state.facts["etcd-02"]
+    blocking_errors = dict(zip([host.name], static_pod_errors(host, facts), strict=False))
+    return Evidence(replace(evidence.state, blocking_errors=blocking_errors))
+
+
 def observe_certificates(expiries: dict[str, datetime], *outdated_programs: str) -> Evidence:
     certificates = {THIRD.name: NodeCertificates(expiries, outdated_programs)}
     return observe("runs, runs, runs", kubernetes_certificates=certificates)
@@ -150,6 +169,9 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "disk-not-mounted": observe("runs, runs, unmounted"),
     "disk-unwritable": observe("runs, runs, read-only"),
     "address-missing": probe_third("exits", addresses=frozenset({"127.0.0.1", "192.0.2.7"})),
+    "setup-refused": observe_other_tool(
+        "runs, runs, exits", "etcd.service", THIRD.name, failure="flag provided but not defined: -a"
+    ),
     "port-taken": probe_third("exits", sockets=(ListeningSocket(THIRD.address, 2380, 77, "nginx"),)),
     "files-of-another-user": change_data_dirs("runs, runs, exits", {}, {}, ROOT_OWNS_FILES),
     "process-frozen": probe_third("stalled", process=replace(OLD_PROCESS, is_frozen=True)),
@@ -213,6 +235,7 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
         "runs, runs, runs", wrong_voters=Membership(ENTRIES, frozenset({"a0", "a1", "a2", "f"}))
     ),
     "member-misnamed": change_member_list("runs, runs, runs", (replace(ENTRIES[0], name=THIRD.name), *ENTRIES[1:])),
+    "manifest-copied": observe_copied_manifest("runs, runs, runs"),
     "kubernetes-certificates-expired": observe_certificates({"scheduler.conf": LONG_AGO}),
     "api-server-down": observe("runs, runs, runs", api_servers={"etcd-01": ApiServerStatus("failing")}),
     "controllers-not-restarted": observe_certificates({}, "kube-scheduler"),
@@ -494,3 +517,46 @@ def test_a_reset_node_does_not_join_before_the_others_serve_the_newest_data(cond
 def test_the_member_of_a_lost_node_is_removed_and_not_replaced() -> None:
     advice = diagnose(observe_control_plane("runs, runs, off"))
     assert (advice.diagnosis, advice.flows) == ("host-unreachable", {"etcdctl"})
+
+
+@pytest.mark.parametrize(
+    ("conditions", "is_moved"),
+    [
+        ("runs, runs, off", False),
+        ("runs, runs, stopped", False),
+        ("runs, runs, emptied", False),
+        ("runs, stopped, runs", True),
+        ("emptied, runs, emptied", True),
+    ],
+)
+def test_a_copy_of_a_manifest_is_not_moved_while_the_quorum_needs_its_member(conditions: str, is_moved: bool) -> None:
+    advice = diagnose(replace(observe_copied_manifest(conditions), backup=BACKUP))
+    assert ("etcd.yaml.bak" in advice.text) == is_moved, advice.text
+
+
+@pytest.mark.parametrize(
+    ("certificate", "join"),
+    [
+        ("/etc/etcd/pki/peer.crt", f"--name etcd-03 --bind-address {THIRD.address} --version"),
+        ("/etc/ssl/etcd/ssl/member-a.pem", "kubespray's cluster.yml"),
+        ("/srv/peer.pem", "Set up etcd on etcd-03 as on etcd-01"),
+    ],
+)
+def test_the_member_of_a_reinstalled_host_is_removed_before_its_tool_joins_it(certificate: str, join: str) -> None:
+    settings = {"ETCD_PEER_CERT_FILE": certificate}
+    removal, joining = diagnose(
+        observe_other_tool("runs, runs, new", "etcd.service", "etcd-01", environ=settings)
+    ).steps
+    assert "member remove" in str(removal.command)
+    assert join in joining.text
+
+
+@pytest.mark.parametrize(("conditions", "flows"), [("runs, runs, exits", {"etcdctl"}), ("runs, off, exits", set())])
+def test_a_member_of_another_tool_joins_again_at_a_new_address_if_the_others_serve(
+    conditions: str, flows: set[str]
+) -> None:
+    failure = "discovery failed: listen tcp 192.0.2.99:2380: bind: cannot assign requested address"
+    evidence = observe_other_tool(conditions, "etcd.service", THIRD.name, failure=failure)
+    advice = diagnose(replace(evidence, probes={THIRD.name: MemberProbe(addresses=frozenset({THIRD.address}))}))
+    assert "etcd-03 lacks its address 192.0.2.99" in advice.headline
+    assert advice.flows - {"bootstrap-cluster"} == flows

@@ -57,12 +57,10 @@ def test_an_unusable_metrics_address_or_port_is_refused(host: str, rest: str, wo
     assert any(words in str(problem) and problem.key.startswith("hosts[0].metrics_") for problem in problems), problems
 
 
-def test_a_metrics_address_without_the_section_causes_a_warning() -> None:
-    (warning,) = parse_cluster_text(
-        cluster_text_with_hosts("name: a, address: 10.0.0.1, metrics_address: 10.9.0.1")
-    ).warnings
-    assert warning.key == "hosts[0].metrics_address"
-    assert "monitoring" in warning.message
+def test_without_the_section_metrics_are_served_only_on_an_address_that_is_named() -> None:
+    hosts = "[{name: a, address: 10.0.0.1, metrics_address: 10.9.0.1}, {name: b, address: 10.0.0.2}]"
+    cluster = parse_cluster_text(f"name: a\nhosts: {hosts}\n").cluster
+    assert [host.scrape_url for host in cluster.hosts] == ["http://10.9.0.1:2381", "http://127.0.0.1:2381"]
 
 
 def test_a_broken_address_is_reported_once() -> None:

@@ -89,7 +89,7 @@ def test_a_host_is_refused_if_its_pods_could_not_be_stopped_or_given_data(files:
     facts = replace(
         bare_host_facts(CLUSTER, host), static_pods=tuple(parse(name, text) for name, text in files.items())
     )
-    remedies = [str(error.remedy or "") for error in static_pod_errors(host, facts)]
+    remedies = [str(error.remedy or "").rstrip("`") for error in static_pod_errors(host, facts)]
     assert [text[-len(remedy) :] for text in remedies] == ([remedy] if remedy else [])
 
 
