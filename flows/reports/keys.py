@@ -207,6 +207,9 @@ class KeysComparedReport(KeysReport):
         if self.has_writes:
             yield Text("Nothing was changed. To apply this plan (kept for two weeks):")
             yield CommandLine(self.apply_command, indent=2)
+        elif conflict_count := self.counts["conflict"].key_count:
+            conflicts = plural(conflict_count, "key")
+            yield Text(f"This plan restores nothing: it leaves {conflicts} with later changes unchanged.", "warning")
         else:
             yield Text("nothing to do")
 

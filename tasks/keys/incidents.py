@@ -20,6 +20,7 @@ from tasks.keys.bursts import (
 )
 from tasks.keys.changes import Change
 from tasks.keys.dependencies import is_namespace_key
+from tasks.keys.history import KeyVersion
 from tasks.keys.selection import KeySelection
 from tasks.kubernetes.helm import HELM_WRITER, HelmRelease, find_object_release, may_start_uninstall, parse_record_key
 from tasks.kubernetes.keys import parse_kubernetes_key
@@ -41,6 +42,11 @@ class Incident:
     release: HelmRelease | None = None  # if it is an operation of Helm
     repetitions: Sequence[Change] = field(default=(), repr=False)  # for a heartbeat, the changes before its last one
     doubtful_keys: Sequence[bytes] = ()  # see :func:`tasks.keys.bursts.find_doubtful_keys`
+
+    @property
+    def start(self) -> KeyVersion:
+        """The version that the first change has written. No other incident has it, unlike its revision."""
+        return self.changes[0].version
 
     @property
     def first(self) -> int:

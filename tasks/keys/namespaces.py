@@ -38,6 +38,7 @@ class NamespaceVolumes:
     to_restore: list[bytes] = field(default_factory=list)
     disk_deleted: list[bytes] = field(default_factory=list)  # Kubernetes has deleted their disks, or is doing so
     replaced: list[bytes] = field(default_factory=list)  # their claims were created again, and are kept
+    replaced_without_disk: list[bytes] = field(default_factory=list)  # the same, but the old claims would be of no use
     unreadable: list[bytes] = field(default_factory=list)
 
     def warnings(self) -> list[str | Message]:
@@ -45,9 +46,13 @@ class NamespaceVolumes:
         warnings: list[str | Message] = []
         if self.disk_deleted:
             warnings.append(
-                f"the data of {_list_volumes(self.disk_deleted)} is probably lost: with the reclaim policy Delete, "
-                "Kubernetes deletes the disks, which are not in etcd. Restore them from the backups of your storage, "
-                "or delete their claims to start empty"
+                f"{_describe_loss(self.disk_deleted)}. Restore them from the backups of your storage, or delete their "
+                "claims to start empty"
+            )
+        if self.replaced_without_disk:
+            warnings.append(
+                f"{_describe_loss(self.replaced_without_disk)}. The claims were created again, and restoring the old "
+                "ones would not bring the data back. Restore it from the backups of your storage"
             )
         if self.replaced:
             problem = f"{_list_volumes(self.replaced)} will not be used: the claims were created again"
@@ -56,6 +61,13 @@ class NamespaceVolumes:
             problem = f"it is unknown whether {_list_volumes(self.unreadable)} belonged to the namespace"
             warnings.append(Message(f"{problem}; to restore them, add ", Options("--key")))
         return warnings
+
+
+def _describe_loss(keys: list[bytes]) -> str:
+    return (
+        f"the data of {_list_volumes(keys)} is probably lost: with the reclaim policy Delete, Kubernetes deletes the "
+        "disks, which are not in etcd"
+    )
 
 
 def _list_volumes(keys: list[bytes]) -> str:
@@ -86,12 +98,14 @@ def sort_namespace_volumes(
         if not _is_live_claim(get_old(claim.key), claim):
             continue  # the volume was already released
         current_claim, binding = get_current(claim.key), parse_volume_claim(key, volume) if volume else None
+        is_released = bool(binding and binding.uid == claim.uid and binding.released)
+        is_disk_deleted = claim.deletes if volume is None else is_released
         if current_claim is not None and not _is_live_claim(current_claim, claim) and not overwrite:
-            result.replaced.append(key)
-        elif volume is None:
+            (result.replaced_without_disk if is_disk_deleted else result.replaced).append(key)
+            continue
+        if volume is None:
             result.to_restore.append(key)
-            result.disk_deleted += [key] if claim.deletes else []
-        elif binding and binding.uid == claim.uid and binding.released:
+        if is_disk_deleted:
             result.disk_deleted.append(key)
     return result
 

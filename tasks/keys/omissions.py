@@ -9,6 +9,7 @@ from functools import partial
 
 from tasks.cluster.keyspace import current_keyspace
 from tasks.config.cluster import Cluster
+from tasks.keys.bursts import find_namespace
 from tasks.keys.change_log import ChangeLog, read_change_log
 from tasks.keys.changes import NEARBY_REVISIONS
 from tasks.keys.differences import find_differences
@@ -23,7 +24,7 @@ from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 @dataclass(frozen=True)
 class RelatedKeys:
-    """The keys of the incidents that a plan undoes, and those that may belong to them."""
+    """The keys of the incidents that a plan undoes, and the cluster-wide ones that may belong to them."""
 
     keys: frozenset[bytes] = frozenset()
     earlier_keys: frozenset[bytes] = frozenset()  # those of them that were already changed in the plan's old state
@@ -62,16 +63,23 @@ def find_related_keys(
         if can_be_undone(incident) and any(old.revision < change.revision <= last for change in incident.changes)
     ]
     if incidents:
-        return _collect_keys(incidents, log, old.revision)
+        return collect_related_keys(incidents, log, old.revision, selection.registry)
     differences = find_differences(old, current_keyspace(live), selection)
     deletions = [incident for incident in differences.incidents if "deleted" in incident.effects.values()]
-    return RelatedKeys(_collect_keys(deletions, log, old.revision).keys)
+    return RelatedKeys(collect_related_keys(deletions, log, old.revision, selection.registry).keys)
 
 
-def _collect_keys(incidents: Iterable[Incident], log: ChangeLog, old_revision: int) -> RelatedKeys:
+def collect_related_keys(
+    incidents: Iterable[Incident], log: ChangeLog, old_revision: int, registry: str
+) -> RelatedKeys:
+    """The keys that a plan for these incidents has to restore or name.
+
+    Doubtful namespaces and their objects are mostly someone else's work, so only ``history`` names them. Cluster-wide
+    objects count, since ``--undelete`` may be run without it, and nothing else would show that they are missing.
+    """
     keys, earlier_keys = set[bytes](), set[bytes]()
     for incident in incidents:
         keys |= {key for key, effect in incident.effects.items() if effect != "deleted" or log.is_gone(key)}
-        keys.update(incident.doubtful_keys)
+        keys |= {key for key in incident.doubtful_keys if not find_namespace(key, registry)}
         earlier_keys |= {change.key for change in incident.changes if change.revision <= old_revision}
     return RelatedKeys(frozenset(keys), frozenset(earlier_keys))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.keys.change_log import ChangeLog
 from tasks.keys.changes import Change
 from tasks.keys.differences import Differences, find_differences
+from tasks.keys.earlier_incidents import find_earlier_incidents
 from tasks.keys.incident_text import list_keys, summarize_incident
 from tasks.keys.incidents import Incident, find_incidents, is_guess, is_long_deletion
 from tasks.keys.selection import KeySelection
@@ -73,9 +75,15 @@ def suggest_undos(log: ChangeLog, selection: KeySelection) -> list[SuggestedUndo
     routine_writes = {
         (change.revision, change.key) for change in log.changes if change.role == "routine" and not change.is_deletion
     }
+    undone_flags = [
+        can_be_undone(incident) and _is_undone(incident, last_restores, log, registry) for incident in incidents
+    ]
+    remaining_incidents = (
+        incident for incident, is_undone in zip(incidents, undone_flags, strict=True) if not is_undone
+    )
+    earlier_incidents = find_earlier_incidents(remaining_incidents, registry)
     suggestions = []
-    for incident in incidents:
-        is_undone = can_be_undone(incident) and _is_undone(incident, last_restores, log, registry)
+    for incident, is_undone in zip(incidents, undone_flags, strict=True):
         words, notes = tuple[str, ...](), list[str]()
         if can_be_undone(incident) and not is_undone:
             other_keys = {
@@ -88,6 +96,8 @@ def suggest_undos(log: ChangeLog, selection: KeySelection) -> list[SuggestedUndo
             if shared_keys := _list_shared_keys(incident, log):
                 notes.append(f"also undoes what others have changed in these revisions: {_format_keys(shared_keys)}")
             notes += _iter_notes(incident, registry)
+            if earlier := earlier_incidents[incident.start]:
+                notes.append(_describe_earlier_incidents(earlier))
         suggestions.append(
             SuggestedUndo(
                 incident,
@@ -118,6 +128,8 @@ def _list_shared_keys(incident: Incident, log: ChangeLog) -> list[bytes]:
 def _is_undone(incident: Incident, last_restores: dict[bytes, int], log: ChangeLog, registry: str) -> bool:
     """Whether an undo has followed, and has left nothing out."""
     restored_keys = {key for key in incident.effects if last_restores.get(key, 0) > incident.last}
+    if restored_keys:
+        restored_keys &= _list_reverted_keys(incident, log)
     if not restored_keys:
         return False
     kept_keys = list_created_containers(incident, registry)
@@ -125,14 +137,40 @@ def _is_undone(incident: Incident, last_restores: dict[bytes, int], log: ChangeL
     if incident.effects.keys() - restored_keys - deleted_keys - set(kept_keys):
         return False
     deleted_keys |= {change.key for change in incident.consequences if change.role == "requested"}
-    # A key that was restored, and deleted again on purpose, belongs to a later incident.
+    # A key that was restored, and deleted again on purpose or by another undo, belongs to a later incident.
     later_deletions = {
         change.key
         for change in log.changes
-        if change.is_deletion and change.revision > last_restores.get(change.key, math.inf)
+        if change.is_deletion and change.revision >= last_restores.get(change.key, math.inf)
         if change.cause is None or change.cause > incident.last
     }
     return not any(log.is_gone(key) for key in deleted_keys - later_deletions)
+
+
+def _list_reverted_keys(incident: Incident, log: ChangeLog) -> set[bytes]:
+    """The keys that an undo has returned to a value from before an incident.
+
+    The undo of a later incident writes a value that the key has had since this one.
+    """
+    last_revisions = {change.key: change.revision for change in incident.changes}
+    first_revisions = dict[tuple[bytes, bytes], int]()  # by key and value
+    for version in log.list_versions(incident.first, sys.maxsize):
+        if version.revision >= last_revisions.get(version.key, math.inf):
+            first_revisions.setdefault((version.key, version.value), version.revision)
+    return {
+        change.key
+        for change in log.list_changes(incident.last + 1, sys.maxsize)
+        if change.role == "restored"
+        if change.is_deletion or first_revisions.get((change.key, change.version.value)) == change.revision
+    }
+
+
+def _describe_earlier_incidents(incidents: Sequence[Incident]) -> str:
+    revisions = list_keys([format_revisions(incident.first, incident.last) for incident in incidents])
+    return (
+        f"this does not undo earlier incidents of the same objects, in revision {revisions}; if those were mistakes "
+        "too, undo them afterwards, newest first"
+    )
 
 
 def _iter_notes(incident: Incident, registry: str) -> Iterator[str]:

@@ -24,7 +24,7 @@ from tests.support.kubernetes.apiserver import controller_manager
 from tests.support.kubernetes.cluster import KubernetesCluster, run_kubernetes
 from tests.support.kubernetes.helm import HELM_VERSIONS, Helm, format_manifests, make_application
 from tests.support.kubernetes.incidents import create_crd, make_crd
-from tests.support.kubernetes.workloads import Manifest, make_manifest
+from tests.support.kubernetes.workloads import Manifest, make_controller, make_manifest
 
 #: In `make test`, tests/unit/keys has the rules.
 pytestmark = [pytest.mark.component, pytest.mark.timeout(900), pytest.mark.extended]
@@ -118,7 +118,7 @@ def undo_newest(cluster: KubernetesCluster, namespace: str) -> tuple[dict[str, A
     assert exit_code == 0, plan
     exit_code, report = cluster.apply(plan["plan"])
     assert exit_code == 0, report
-    assert [key for key in report["omitted"] if "/counter-" not in key] == []
+    assert report["omitted"] == []
     return incident, [key["key"] for key in plan["keys"] if key["what"] in ("add", "overwrite", "delete")]
 
 
@@ -247,6 +247,50 @@ def test_an_application_is_restored_with_its_cluster_wide_objects(cluster: Kuber
     assert f"unrelated-{source}" not in cluster.api.kubectl("get", "priorityclasses")
     for name in ("reader", "readers", "check"):
         assert f"/{namespace}-{name}" in undelete_output.partition("NOT included")[2]
+
+
+def test_the_plan_for_a_claim_that_was_created_again_says_that_its_disk_is_gone(cluster: KubernetesCluster) -> None:
+    storage = {"storageClassName": "", "accessModes": ["ReadWriteOnce"]}
+    volume = {
+        **storage,
+        "capacity": {"storage": "1Gi"},
+        "csi": {"driver": "disks.example.com", "volumeHandle": "lost"},
+        "claimRef": {"namespace": "claim", "name": "data-db-0"},
+        "persistentVolumeReclaimPolicy": "Delete",
+    }
+    template = {"metadata": {"name": "data"}, "spec": {**storage, "resources": {"requests": {"storage": "1Gi"}}}}
+    manifests = [
+        make_manifest("v1", "Namespace", "claim"),
+        make_manifest("v1", "PersistentVolume", "lost", spec=volume),
+        make_controller("StatefulSet", "db", replicas=1, volumeClaimTemplates=[template]),
+    ]
+    apply_with_kubectl(cluster, "claim", manifests)
+
+    def read_phases() -> list[str]:
+        return cluster.api.kubectl("-n", "claim", "get", "pvc", "-ojsonpath={..status.phase}").split()
+
+    wait_until("the claim is bound", lambda: read_phases() == ["Bound"], 120, max_interval=2)
+    cluster.api.kubectl("-n", "claim", "delete", "pvc/data-db-0", "pod/db-0")
+    wait_until("the claim is created again", lambda: read_phases() == ["Pending"], 120, max_interval=2)
+    cluster.api.kubectl("wait", "pv/lost", "--for=jsonpath={.status.phase}=Released")
+    cluster.api.kubectl("delete", "pv", "lost")  # as its provisioner does, once the disk is deleted
+    (incident,) = [incident for incident in read_incidents(cluster, "-n", "claim") if incident["command"]]
+    output = invoke(["restore-keys", str(cluster.etcd.file), *shlex.split(incident["command"])[3:]]).output
+    print(output)
+    assert "the data of 1 volume (lost) is probably lost" in output
+    assert output.splitlines()[-1].startswith("This plan restores nothing")
+
+
+def test_a_bad_apply_before_a_deletion_is_named_and_can_be_undone_after_it(cluster: KubernetesCluster) -> None:
+    apply_with_kubectl(cluster, "two", [make_manifest("v1", "Namespace", "two"), *make_application("two")])
+    before = wait_until_running(cluster, "two")
+    apply_with_kubectl(cluster, "two", [*make_application("two", mode="wrong"), make_manifest("v1", "Secret", "new")])
+    cluster.api.kubectl("-n", "two", "delete", "configmap/settings", "service/web", "secret/new")
+    deletion, _ = undo_newest(cluster, "two")
+    bad_apply, _ = undo_newest(cluster, "two")
+    assert f"in revision {bad_apply['revisions']};" in deletion["notes"][0]
+    assert wait_until_running(cluster, "two") == before
+    assert [incident["summary"] for incident in read_incidents(cluster, "-n", "two") if incident["command"]] == []
 
 
 def test_resources_are_named_as_with_kubectl(cluster: KubernetesCluster) -> None:

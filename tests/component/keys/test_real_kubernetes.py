@@ -217,7 +217,8 @@ def test_a_random_namespace_is_undeleted_with_one_command(
     assert wait_until_settled(api, namespace) == before
     assert ("until its deletion were not found" in output) == (source == "earlier snapshot")
     assert ("is probably lost" in output) == ("'persistentVolumeReclaimPolicy': 'Delete'" in str(before))
-    assert "nothing to do" in run(etcd, "restore-keys", "--undelete", namespace, "--confirm", "prod-a")
+    output = run(etcd, "restore-keys", "--undelete", namespace, "--confirm", "prod-a")
+    assert "nothing to do" in output or "This plan restores nothing" in output  # if a status was reported since
 
 
 @extended

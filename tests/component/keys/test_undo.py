@@ -181,6 +181,14 @@ def test_the_command_that_history_prints_undoes_the_change(seeded: SeededCluster
     assert "etcd-flows restore-keys" not in listing
 
 
+def test_a_plan_with_only_conflicts_ends_by_saying_that_it_restores_nothing(seeded: SeededCluster) -> None:
+    with seeded.client() as client:
+        _, revision, _ = (client.put(b"/conflict/a", value) for value in (b"good", b"wrong", b"later"))
+    output = run("restore-keys", str(seeded.file), "--undo", str(revision))
+    assert "This plan restores nothing: it leaves 1 key with later changes unchanged." in output
+    assert "nothing to do" not in output
+
+
 def test_compacted_changes_are_found_by_comparing_with_a_backup(tmp_path: Path, etcd_release_dir: Path) -> None:
     seeded = create_seeded_cluster(tmp_path, etcd_release_dir)
     words, before = ("history", str(seeded.file), "--prefix", "/app/"), {b"/app/a": b"good", b"/app/b": b"good"}

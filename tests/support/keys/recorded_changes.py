@@ -81,12 +81,16 @@ class Recording:
         """The current state."""
         return make_keyspace(dict(self.values))
 
-    def suggest(self, selection: KeySelection) -> list[SuggestedUndo]:
-        """All incidents of the selected keys."""
+    def read_log(self, selection: KeySelection) -> ChangeLog:
+        """The classified changes."""
         newest = self.take_backup()
         changes = ChangeClassifier(self.versions, selection, newest, self._read_previous, {}).classify()
         changes = list(estimate_times(changes, self.versions, self.registry))
-        return suggest_undos(ChangeLog(KeyHistory([]), self.versions, changes, newest), selection)
+        return ChangeLog(KeyHistory([]), self.versions, changes, newest)
+
+    def suggest(self, selection: KeySelection) -> list[SuggestedUndo]:
+        """All incidents of the selected keys."""
+        return suggest_undos(self.read_log(selection), selection)
 
     def list_commands(self, selection: KeySelection) -> list[str]:
         """The options of all suggested commands."""

@@ -9,6 +9,7 @@ import pytest
 
 from tasks.cluster.keyspace import Keyspace
 from tasks.keys.differences import find_differences
+from tasks.keys.omissions import collect_related_keys
 from tasks.keys.selection import KeySelection, build_key_selection
 from tasks.keys.suggestions import SuggestedUndo, suggest_restores
 from tests.support.keys.recorded_changes import CONTROLLERS, KUBECTL, Recording
@@ -275,3 +276,79 @@ def test_a_plain_key_that_is_newer_than_the_backup_is_listed_without_a_command()
     recording.put("/app/new", b"value")
     (suggestion,) = compare(recording, backup, EVERYTHING)
     assert (suggestion.summary, suggestion.words) == ("1 key created: /app/new", ())
+
+
+def format_earlier_note(revisions: object) -> str:
+    return (
+        f"this does not undo earlier incidents of the same objects, in revision {revisions}; "
+        "if those were mistakes too, undo them afterwards, newest first"
+    )
+
+
+def test_an_incident_names_the_previous_one_of_each_of_its_objects(shop: Recording) -> None:
+    revisions = []
+    for number, path in enumerate((WEB, WEB, SETTINGS, "configmaps/shop/other")):
+        revisions.append(shop.write(path, spec=f"wrong {number}"))
+        shop.wait()
+    shop.delete(SETTINGS)
+    shop.delete(WEB)
+    assert [suggestion.notes for suggestion in shop.suggest(SHOP) if suggestion.words] == [
+        (format_earlier_note(f"{revisions[2]}, {revisions[1]}"),),
+        (),
+        (),
+        (format_earlier_note(revisions[0]),),
+        (),
+    ]
+
+
+@pytest.mark.parametrize("since", ["still-missing", "restored", "created-again"])
+def test_a_deleted_namespace_names_the_deletion_of_an_object_that_it_lacked(shop: Recording, since: str) -> None:
+    old_value, revision = shop.values[shop.to_key(SETTINGS)], shop.delete(SETTINGS)
+    shop.wait()
+    if since == "restored":
+        shop.put(SETTINGS, old_value)
+    elif since == "created-again":
+        shop.create(SETTINGS)
+    shop.delete("configmaps/lab/settings")
+    shop.wait()
+    shop.mark(NAMESPACE)
+    expected_notes = (format_earlier_note(revision),) if since == "still-missing" else ()
+    assert shop.suggest(EVERYTHING)[0].notes == expected_notes
+
+
+def test_an_uninstall_names_the_earlier_deletion_of_an_object_of_its_release(shop: Recording) -> None:
+    shop.write(RECORD, "helm", metadata={"labels": {"status": "pending-install"}})
+    shop.write("secrets/shop/db", "helm", metadata=IN_RELEASE)
+    shop.write(RECORD, "helm", metadata={"labels": {"status": "deployed"}})
+    shop.wait()
+    revision = shop.delete("secrets/shop/db")
+    shop.wait()
+    shop.delete(SETTINGS)
+    shop.wait()
+    shop.write(RECORD, "helm", metadata={"labels": {"status": "uninstalling"}})
+    shop.delete(RECORD)
+    assert shop.suggest(SHOP)[0].notes == (format_earlier_note(revision),)
+
+
+def test_an_incident_keeps_its_command_if_only_a_later_one_was_undone(shop: Recording) -> None:
+    good_value, revision = shop.values[shop.to_key(WEB)], shop.write(WEB, spec="wrong")
+    shop.write(WEB, CONTROLLERS, status="rolling out")
+    wrong_value = shop.values[shop.to_key(WEB)]
+    shop.wait()
+    shop.delete(WEB)
+    shop.put(WEB, wrong_value)
+    assert shop.list_commands(SHOP) == [f"--undo {revision}"]
+    shop.wait()
+    shop.put(WEB, good_value)
+    assert shop.list_commands(SHOP) == []
+
+
+def test_a_plan_does_not_name_what_was_deleted_in_other_namespaces_at_the_same_time(shop: Recording) -> None:
+    first = shop.delete(ROLE)
+    for path in (SETTINGS, "configmaps/lab/settings", "clusterroles/other", WEB):
+        shop.delete(path)
+    log, selection = shop.read_log(SHOP), build_key_selection(resources=["deployments"])
+    (suggestion,) = [suggestion for suggestion in shop.suggest(SHOP) if suggestion.words]
+    assert "configmaps/lab/settings" in suggestion.notes[0]
+    related = collect_related_keys([suggestion.incident], log, first - 1, shop.registry)
+    assert related.list_omitted(selection) == [shop.to_key(path) for path in ("clusterroles/other", ROLE, SETTINGS)]

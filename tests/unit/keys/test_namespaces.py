@@ -19,6 +19,7 @@ NAMESPACE, SETTINGS = b"/registry/namespaces/shop", b"/registry/configmaps/shop/
 SET, POD = b"/registry/replicasets/shop/web", b"/registry/pods/shop/web-0"
 PV, PVC = b"/registry/persistentvolumes/pv", b"/registry/persistentvolumeclaims/shop/data"
 TERMINATING = protobuf_object("shop", "n1", deleted=1_797_775_200)
+NEW_CLAIM = json_claim("data", "u2", "other")
 SHOP = {
     NAMESPACE: protobuf_object("shop", "n1"),
     SET: protobuf_object("web", "r1"),
@@ -71,12 +72,36 @@ def test_pods_are_restored_after_an_interrupted_run_has_written_their_controller
             {"disk_deleted"},
         ),
         (protobuf_volume("pv", "shop/data", "u1"), {PV: protobuf_volume("pv", "lab/data", "u2")}, set()),
-        (protobuf_volume("pv", "shop/data", "u1"), {PVC: json_claim("data", "u2", "other")}, {"replaced"}),
+        (protobuf_volume("pv", "shop/data", "u1"), {PVC: NEW_CLAIM}, {"replaced_without_disk"}),
+        (protobuf_volume("pv", "shop/data", "u1", "Retain"), {PVC: NEW_CLAIM}, {"replaced"}),
+        (
+            protobuf_volume("pv", "shop/data", "u1"),
+            {PVC: NEW_CLAIM, PV: protobuf_volume("pv", "shop/data", "u1", phase="Released")},
+            {"replaced_without_disk"},
+        ),
+        (
+            protobuf_volume("pv", "shop/data", "u1"),
+            {PVC: NEW_CLAIM, PV: protobuf_volume("pv", "shop/data", "u1", "Retain", "Released")},
+            {"replaced"},
+        ),
         (protobuf_volume("pv", "shop/data", "u0", "Retain", "Released"), {}, set()),
         (protobuf_volume("pv", "shop2/data", "u1"), {}, set()),
         (b"k8s:enc:aescbc:v1:key1:xx", {}, {"unreadable"}),
     ],
-    ids=["retained", "deleted", "saved", "being-deleted", "taken", "new-claim", "earlier-claim", "other", "encrypted"],
+    ids=[
+        "retained",
+        "deleted",
+        "saved",
+        "being-deleted",
+        "taken",
+        "new-claim",
+        "new-claim-retained",
+        "new-claim-being-deleted",
+        "new-claim-saved",
+        "earlier-claim",
+        "other",
+        "encrypted",
+    ],
 )
 def test_only_missing_volumes_of_restored_claims_are_written(
     old_volume: bytes, now: dict[bytes, bytes], expected: set[str]
