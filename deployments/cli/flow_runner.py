@@ -16,6 +16,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from deployments.cli.library_output import show_prefect_log
 from deployments.cli.output import print_error, print_message, print_report, show_progress
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
 from tasks.config.load import load_cluster
@@ -144,9 +145,10 @@ def use_prefect_api(api: PrefectApi, *, verbose: bool) -> None:
     # If the server is lost, people don't wait for minutes until Prefect gives up recording the run's end.
     os.environ.setdefault("PREFECT_CLIENT_MAX_RETRIES", "2")
     os.environ.setdefault("DO_NOT_TRACK", "1")
-    if not verbose:
-        os.environ.setdefault("PREFECT_LOGGING_HANDLERS_CONSOLE_LEVEL", "CRITICAL")
-        os.environ.setdefault("PREFECT_LOGGING_INTERNAL_LEVEL", "CRITICAL")
+    if verbose:
+        show_prefect_log()
+    else:
+        os.environ.setdefault("PREFECT_LOGGING_INTERNAL_LEVEL", "CRITICAL")  # that logger has its own handler
 
 
 def _interrupt_on_signals() -> None:

@@ -16,6 +16,7 @@ import click
 
 from deployments.cli.command_builder import CommandWithExamples, build_flow_command, build_flow_commands
 from deployments.cli.groups import LazyCommand, SectionedGroup
+from deployments.cli.library_output import silence_libraries
 from flows.declarations.backups import DisasterRestore, SnapshotBackup
 from flows.declarations.clusters import BootstrapCluster, EnableMonitoring
 from tasks.config.ownership import refuse_foreign_prefect_settings
@@ -150,6 +151,7 @@ def run_cli() -> None:
     send, and would try for over a minute to reach a lost server: it gets :data:`PREFECT_FLUSH_SECONDS` seconds.
     """
     _exit_unless_linux()
+    silence_libraries()
     refuse_foreign_prefect_settings()
     try:
         main(prog_name="etcd-flows")

@@ -130,7 +130,7 @@ def configure_prefect_client() -> str:
         InputError: No API is configured, and none was ever served here.
     """
     os.environ.setdefault("DO_NOT_TRACK", "1")
-    os.environ.setdefault("PREFECT_LOGGING_HANDLERS_CONSOLE_LEVEL", "CRITICAL")
+    os.environ.setdefault("PREFECT_LOGGING_INTERNAL_LEVEL", "CRITICAL")  # that logger has its own handler
     apply_prefect_settings(local_server_settings())
     from prefect.settings import PREFECT_API_URL
 

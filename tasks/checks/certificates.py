@@ -15,7 +15,7 @@ from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
 from tasks.kubernetes.certificates import KUBELET_CONFIG
 from tasks.monitoring.prometheus import scrape_tls_dir_name
-from tasks.pki.client import read_configured_cert_expiry
+from tasks.pki.client import is_configured_cert_needed, read_client_cert_expiry
 from tasks.pki.renewal import host_cert_expiries, missing_sans_by_cert
 from tasks.run import task
 
@@ -35,10 +35,14 @@ def client_certificate_findings(cluster: Cluster) -> Iterator[Finding]:
     if cluster.client_certificate is None or cluster.client_certificate.cert is None:
         return
     subject = f"the client certificate {cluster.client_certificate.cert}"
-    expiry = read_configured_cert_expiry(cluster)
+    expiry = read_client_cert_expiry(cluster.client_certificate)
     if expiry is None:
         remedy = "check that file and its permissions, or correct client_certificate in the cluster file"
         yield Finding("warning", "certificates", f"{subject} can't be read", None, remedy)
+        return
+    if not is_configured_cert_needed(cluster):
+        text = f"{subject} {_describe_expiry(expiry)}; from then on, that of a member is read over SSH"
+        yield Finding("ok", "certificates", text, None)
         return
     level = _rate_expiry(expiry)
     remedy = "" if level == "ok" else _advise_on_client_certificate(cluster)

@@ -31,7 +31,7 @@ from tasks.etcd.not_installed import check_etcd_installed
 from tasks.etcd.ranking import RankedMember, rank_cluster, rank_members_to_read
 from tasks.messages import Command, Message
 from tasks.parallel import in_thread, run_on_hosts
-from tasks.pki.client import get_operator_client_files
+from tasks.pki.client import check_client_cert_not_expired, get_operator_client_files
 from tasks.ssh.link_speed import is_worth_compressing
 from tasks.ssh.shell import ScriptGuard, Shell
 from tasks.ssh.tunnel import open_ssh_tunnel
@@ -52,7 +52,7 @@ def connect_member(
         guard: Of the host's lock, for requests that change something.
 
     Raises:
-        PkiError: A file of the client certificate can't be read.
+        PkiError: The client certificate has expired, or one of its files can't be read.
     """
     if isinstance(address, Host):
         return EtcdctlConnection(Shell(address, guard), timeout)
@@ -70,6 +70,7 @@ def connect_endpoint(
     from tasks.etcd.client import connect_etcd
 
     certificate = endpoint.certificate
+    check_client_cert_not_expired(certificate, endpoint.name)
     ca, cert, key = (certificate.ca, certificate.cert, certificate.key) if certificate else (None, None, None)
     return connect_etcd(
         endpoint.client_url,
@@ -89,9 +90,12 @@ def list_member_endpoints(cluster: Cluster) -> tuple[MemberEndpoint, ...]:
 
     Raises:
         InputError: The password can't be read.
+        PkiError: The client certificate has expired, and there are no hosts to reach instead.
     """
     check_password_readable(cluster)
     if cluster.endpoints:
+        for endpoint in cluster.endpoints:
+            check_client_cert_not_expired(endpoint.certificate)
         return cluster.endpoints
     certificate = get_operator_client_files(cluster) if cluster.etcd.client_scheme == "https" else None
     return tuple(

@@ -12,8 +12,6 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from cryptography import x509
-
 from tasks.config.cluster import Cluster, MemberEndpoint
 from tasks.errors import CommandFailed, EtcdFlowsError, PkiError
 from tasks.etcd.health import (
@@ -21,7 +19,9 @@ from tasks.etcd.health import (
     scrape_member_metrics,
 )
 from tasks.etcd.members import MemberStatus
+from tasks.pki.certificates import parse_pem_certificates
 from tasks.pki.client import create_tls_context
+from tasks.pki.serial_numbers import parse_der_certificate
 
 if TYPE_CHECKING:
     import httpx
@@ -100,9 +100,9 @@ def read_endpoint_cert_expiries(endpoint: MemberEndpoint) -> dict[str, datetime]
             socket.create_connection((parts.hostname, parts.port), _TIMEOUT_SECONDS) as raw,
             context.wrap_socket(raw, server_hostname=endpoint.certificate.server_name or parts.hostname) as wrapped,
         ):
-            certificates = {"server": x509.load_der_x509_certificate(wrapped.getpeercert(binary_form=True) or b"")}
+            certificates = {"server": parse_der_certificate(wrapped.getpeercert(binary_form=True) or b"")}
         if endpoint.certificate.cert:
-            certificates["client"] = x509.load_pem_x509_certificate(endpoint.certificate.cert.read_bytes())
+            certificates["client"] = parse_pem_certificates(endpoint.certificate.cert.read_bytes())[0]
     except (OSError, ValueError) as error:
         raise PkiError(
             f"its certificate can't be read: {error}", host=endpoint.name, remedy=_CERTIFICATE_REMEDY

@@ -11,8 +11,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
-from cryptography import x509
-
 from tasks.config.cluster import Cluster, Host
 from tasks.hosts.fact_lines import FactLines
 from tasks.hosts.facts import HostFacts
@@ -20,6 +18,7 @@ from tasks.kubernetes.api_server import find_api_servers
 from tasks.messages import Message
 from tasks.output.progress import emit
 from tasks.parallel import ParallelResults, run_on_hosts
+from tasks.pki.certificates import parse_pem_certificates
 from tasks.run import task
 from tasks.ssh.errors import is_transient_host_error
 from tasks.ssh.scripts import load_script, shell_assignments
@@ -78,7 +77,7 @@ def _read_node_certificates(host: Host) -> NodeCertificates:
     with translate_parse_errors(host.name, "the certificates of Kubernetes"):
         lines = FactLines(output.stdout)
         expiries = {
-            name: x509.load_pem_x509_certificate(lines.decode_bytes(pem)).not_valid_after_utc
+            name: parse_pem_certificates(lines.decode_bytes(pem))[0].not_valid_after_utc
             for name, pem in lines.rows("certificate", 2)
         }
         programs = sorted({program for (program,) in lines.rows("outdated", 1)})

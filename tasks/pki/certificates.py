@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import ipaddress
+import re
+import ssl
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Literal
@@ -11,7 +16,7 @@ from typing import Literal
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
     Encoding,
@@ -24,9 +29,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from tasks.config.cluster import Cluster, Host
 from tasks.config.etcd import ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME, PkiSettings, build_common_name
 from tasks.hosts.kinds import get_host_kind
+from tasks.pki.serial_numbers import certificate_signed_bytes, certificate_to_der, parse_der_certificate
 
 KeyType = Literal["ec-p256", "rsa-2048", "rsa-3072", "rsa-4096"]
 EXTENDED_KEY_USAGES = {"server": ExtendedKeyUsageOID.SERVER_AUTH, "client": ExtendedKeyUsageOID.CLIENT_AUTH}
+_PEM_CERTIFICATE = re.compile(rb"-----BEGIN (?:X509 )?CERTIFICATE-----([^-]*)(-----END )?")
 
 
 def parse_pem_certificates(pem: bytes) -> tuple[x509.Certificate, ...]:
@@ -35,20 +42,21 @@ def parse_pem_certificates(pem: bytes) -> tuple[x509.Certificate, ...]:
     Raises:
         ValueError: It contains no certificate, or one that can't be read.
     """
-    try:
-        return tuple(x509.load_pem_x509_certificates(pem))
-    except (ValueError, UnsupportedAlgorithm) as error:
-        raise ValueError("it contains no readable PEM certificate") from error
+    blocks = _PEM_CERTIFICATE.findall(pem)
+    with suppress(ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        if blocks and all(end for _, end in blocks):
+            return tuple(parse_der_certificate(base64.b64decode(text)) for text, _ in blocks)
+    raise ValueError("it contains no readable PEM certificate")
 
 
 def certificate_to_pem(certificate: x509.Certificate) -> bytes:
     """The certificate as PEM."""
-    return certificate.public_bytes(Encoding.PEM)
+    return ssl.DER_cert_to_PEM_cert(certificate_to_der(certificate)).encode()
 
 
 def certificate_fingerprint(certificate: x509.Certificate) -> str:
     """SHA-256 of the DER bytes in hexadecimal, the same as ``openssl x509 -fingerprint -sha256`` without colons."""
-    return certificate.fingerprint(hashes.SHA256()).hex()
+    return hashlib.sha256(certificate_to_der(certificate)).hexdigest()
 
 
 def describe_certificate(certificate: x509.Certificate) -> str:
@@ -108,11 +116,28 @@ def is_issued_by(certificate: x509.Certificate, authorities: Iterable[x509.Certi
     """Whether one of the authorities signed it; issuer name and signature are both checked."""
     for authority in authorities:
         try:
-            certificate.verify_directly_issued_by(authority)
+            _verify_issuer(certificate, authority)
         except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
             continue
         return True
     return False
+
+
+def _verify_issuer(certificate: x509.Certificate, authority: x509.Certificate) -> None:
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except InvalidSignature:  # names and algorithms match, but the serial number may have a prefix
+        signed = (certificate.signature, certificate_signed_bytes(certificate))
+        key, scheme = authority.public_key(), certificate.signature_algorithm_parameters
+        digest = certificate.signature_hash_algorithm
+        if isinstance(key, rsa.RSAPublicKey) and isinstance(scheme, padding.AsymmetricPadding) and digest:
+            key.verify(*signed, scheme, digest)
+        elif isinstance(key, ec.EllipticCurvePublicKey) and isinstance(scheme, ec.ECDSA):
+            key.verify(*signed, scheme)
+        elif isinstance(key, ed25519.Ed25519PublicKey):
+            key.verify(*signed)
+        else:
+            raise
 
 
 def has_public_key(certificate: x509.Certificate, public_key_pem: bytes) -> bool:

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from tasks.config.cluster import Cluster
 from tasks.config.etcd import PkiSettings
 from tasks.config.hosts import ClientCertificate
-from tasks.errors import EtcdFlowsError, Refused
+from tasks.errors import EtcdFlowsError, PkiError, Refused
 from tasks.local import state_dir
 from tasks.messages import Message
 from tasks.output.progress import emit
@@ -21,11 +21,13 @@ from tasks.pki.authority import CertificateAuthority, load_ca
 from tasks.pki.certificates import (
     CertificateSpec,
     describe_certificate,
+    format_utc_minute,
     is_expiring_soon,
     is_issued_by,
     operator_cert_spec,
     parse_pem_certificates,
 )
+from tasks.pki.member_key_pair import replace_with_member_key_pair
 
 CLIENT_CERT_RENEW_BEFORE = timedelta(days=30)
 
@@ -129,10 +131,13 @@ def get_operator_client_files(cluster: Cluster) -> ClientCertificate:
     """Return the paths of the operator's client certificate; issue or renew it if needed and the CA's key is there.
 
     Otherwise the existing files are returned: members can still be reached over SSH. If the cluster file has a client
-    certificate, that is returned.
+    certificate, that is returned; once it has expired, that of a member of another tool, if SSH leads to one.
     """
-    if cluster.client_certificate:
-        return cluster.client_certificate
+    if configured := cluster.client_certificate:
+        expiry = read_client_cert_expiry(configured)
+        if expiry and expiry <= datetime.now(UTC) and _can_use_member_key_pair(cluster):
+            return replace_with_member_key_pair(cluster, configured)
+        return configured
     try:
         authority = load_ca(cluster.pki)
         if authority is not None and authority.can_issue:
@@ -143,12 +148,42 @@ def get_operator_client_files(cluster: Cluster) -> ClientCertificate:
     return ClientCertificate(ca=files.ca, cert=files.cert, key=files.key)
 
 
-def read_configured_cert_expiry(cluster: Cluster) -> datetime | None:
-    """Read when the cluster file's ``client_certificate`` expires; None if there is none, or if it can't be read."""
-    if cluster.client_certificate is None or cluster.client_certificate.cert is None:
+def check_client_cert_not_expired(files: ClientCertificate | None, host: str | None = None) -> None:
+    """Check a client certificate before it is used: a member would only close the connection, as if it were down.
+
+    Raises:
+        PkiError: It has expired.
+    """
+    expiry = read_client_cert_expiry(files)
+    if files and expiry and expiry <= datetime.now(UTC):
+        raise PkiError(
+            f"the client certificate {files.cert} expired on {format_utc_minute(expiry)}",
+            host=host,
+            state="no request was sent with it",
+            remedy="replace it and its key with current ones from a member's host; if those have expired, too, renew "
+            "them there first",
+        )
+
+
+def is_configured_cert_needed(cluster: Cluster) -> bool:
+    """Whether anything fails once the cluster file's ``client_certificate`` has expired.
+
+    Even if flows can do without it, your Prometheus may have a copy, for metrics over TLS.
+    """
+    is_exported = cluster.monitoring is not None and any(host.metrics_scheme == "https" for host in cluster.hosts)
+    return is_exported or not _can_use_member_key_pair(cluster)
+
+
+def _can_use_member_key_pair(cluster: Cluster) -> bool:
+    return cluster.is_externally_managed and bool(cluster.hosts)
+
+
+def read_client_cert_expiry(files: ClientCertificate | None) -> datetime | None:
+    """Read when a client certificate expires; None if there is none, or if it can't be read."""
+    if files is None or files.cert is None:
         return None
     try:
-        chain = parse_pem_certificates(cluster.client_certificate.cert.read_bytes())
+        chain = parse_pem_certificates(files.cert.read_bytes())
     except (OSError, ValueError):
         return None
     return min(certificate.not_valid_after_utc for certificate in chain)

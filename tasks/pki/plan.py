@@ -44,6 +44,7 @@ from tasks.pki.renewal import (
     read_host_certificates,
     render_pki_write_marker,
 )
+from tasks.pki.serial_numbers import parse_der_certificate
 from tasks.plans.model import NO_AUTHORITY_CHANGE, AuthorityChange, PlainAction, RunContext, Step
 from tasks.ssh.scripts import remove_files_script
 from tasks.ssh.shell import FileWrite, Shell
@@ -492,7 +493,7 @@ class VerifyServedCertificates(PlainAction):
             tls.check_hostname = False  # the certificate is compared below
             try:
                 with open_socket_via_host(host, address, port, 20) as tunnel, tls.wrap_socket(tunnel) as connection:
-                    served = x509.load_der_x509_certificate(connection.getpeercert(binary_form=True) or b"")
+                    served = parse_der_certificate(connection.getpeercert(binary_form=True) or b"")
             except OSError as error:
                 raise self._verification_error(host, f"a TLS handshake with port {port} failed: {error}") from error
             if certificate_fingerprint(served) != certificate_fingerprint(on_disk):

@@ -45,7 +45,7 @@ from tasks.pki.certificates import (
     parse_pem_certificates,
     required_sans,
 )
-from tasks.pki.client import read_configured_cert_expiry
+from tasks.pki.client import is_configured_cert_needed, read_client_cert_expiry
 
 #: Every flow renews certificates that expire within this time; renew-certificates renews them much earlier.
 URGENT_RENEWAL_WINDOW = timedelta(days=7)
@@ -427,8 +427,8 @@ def host_cert_expiries(host: Host, facts: HostFacts) -> dict[str, datetime | Non
 
 
 def member_cert_expiries(cluster: Cluster, facts: HostFacts) -> dict[str, datetime | None]:
-    """Like :func:`host_cert_expiries`, with the cluster file's ``client_certificate`` as ``client``."""
+    """Like :func:`host_cert_expiries`, with the cluster file's ``client_certificate`` as ``client``, if needed."""
     expiries = host_cert_expiries(cluster.host(facts.host), facts)
-    if client_expiry := read_configured_cert_expiry(cluster):
+    if is_configured_cert_needed(cluster) and (client_expiry := read_client_cert_expiry(cluster.client_certificate)):
         expiries["client"] = client_expiry
     return expiries

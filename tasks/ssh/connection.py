@@ -7,7 +7,6 @@ read. Jump hosts are Fabric gateways, verified like any other host.
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import os
 import shlex
@@ -30,9 +29,6 @@ from tasks.ssh.errors import SshTarget, classify_ssh_error
 # Python loads this codec with the first host name. If two threads do that at the same time, one may fail with "unknown
 # encoding: idna" (seen once, with 3.11.2; aws/aws-cli#4073).
 "".encode("idna")
-
-# Without a handler Python prints paramiko's tracebacks to stderr; the errors raised here are clearer.
-logging.getLogger("paramiko").addHandler(logging.NullHandler())
 
 SSH_KEEPALIVE_SECONDS = 15  # seconds; also keeps NAT entries alive
 #: Unacknowledged data for this long means that the connection is dead (tcp(7), TCP_USER_TIMEOUT).

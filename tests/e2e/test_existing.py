@@ -25,6 +25,7 @@ from tests.support.cli.cluster_cli import CLI, KILLED_CLI, CliResult, join_advic
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.etcd.members import raw_client
 from tests.support.existing_clusters import etcdadm, kubeadm, other_units
+from tests.support.existing_clusters.adoption import create_etcdadm_cluster
 from tests.support.existing_clusters.external_cluster import (
     LOSE_DATA,
     ExternalCluster,
@@ -485,3 +486,32 @@ def test_a_second_cluster_on_the_same_hosts_is_restored_and_repaired_without_tou
     assert (events.value("kept"), main.value("kept")) == (["before"] * 3, ["main"] * 3)
     assert [host.exec("systemctl show -p MainPID etcd") for host in hosts] == main_pids
     assert [cluster.product.run("check-cluster").json["diagnosis"] for cluster in (main, events)] == ["healthy"] * 2
+@pytest.mark.extended  # a cluster of its own
+def test_commands_keep_working_when_the_copy_of_the_client_certificate_has_expired(
+    lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
+) -> None:
+    """With etcdadm's CA, and a ``cryptography`` that refuses its serial number."""
+    (host,), product = lab.boot_fresh_hosts(1), make_product()
+    ca = create_etcdadm_cluster([host], etcd_binaries(VERSION))
+    init_cluster_file(product, [host])
+    copy = load_cluster(str(product.file)).cluster.client_certificate
+    assert copy is not None
+    for path, pem in zip((copy.cert, copy.key), ca.leaf("etcdctl-etcd-client", host.name, "", days=29), strict=True):
+        assert path is not None
+        path.write_bytes(pem)
+    product.environ["PYTHONWARNINGS"] = "error:Parsed a serial number"
+    host.exec(f"{etcdadm.WRAPPER} put kept value")
+
+    results = [
+        product.run("snapshot-backup", "--verbose", as_json=False),
+        product.run("history", "--prefix", "kept", as_json=False),
+        product.run("etcdctl", "--", "get", "kept", as_json=False),
+        product.run("check-cluster"),
+    ]
+    assert [result.code for result in results[:3]] == [0, 0, 0], [result.output for result in results]
+    assert results[2].stdout == "kept\nvalue\n"
+    assert {finding["level"] for finding in results[3].json["findings"] if finding["check"] == "certificates"} == {"ok"}
+    key_line = host.exec(f"sed -n 2p {etcdadm.PKI}/server.key").strip()
+    assert not any(key_line in result.output for result in results)
+    files = [path for path in product.directory.rglob("*") if path.is_file()]
+    assert [path for path in files if key_line.encode() in path.read_bytes()] == []

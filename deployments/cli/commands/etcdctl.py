@@ -12,7 +12,7 @@ from deployments.cli.command_builder import (
     CommandWithExamples,
     cluster_argument,
 )
-from tasks.pki.client import get_operator_client_files
+from tasks.pki.client import check_client_cert_not_expired, get_operator_client_files
 from tasks.releases.etcd_tools import ensure_local_etcd_binaries
 
 
@@ -27,13 +27,15 @@ from tasks.releases.etcd_tools import ensure_local_etcd_binaries
 def run_etcdctl(cluster_name: str, words: Sequence[str]) -> int:
     """Run etcdctl on this machine, logged in to the cluster."""
     cluster = load_cluster_with_secrets(cluster_name)
+    # etcdctl refuses a setting that is both in the environment and on the command line.
+    options = {word.partition("=")[0] for word in words}
     login = {"endpoints": ",".join(member.client_url for member in cluster.members)}
     if login["endpoints"].startswith("https"):
         files = get_operator_client_files(cluster)
+        if "--cert" not in options:
+            check_client_cert_not_expired(files)
         paths = {"cacert": files.ca, "cert": files.cert, "key": files.key}
         login |= {name: str(path) for name, path in paths.items() if path}
-    # etcdctl refuses a setting that is both in the environment and on the command line.
-    options = {word.partition("=")[0] for word in words}
     if cluster.client_login and "--user" not in options:
         login |= {"user": cluster.client_login.user, "password": cluster.client_login.read_password().reveal()}
     environ = {name: value for name, value in os.environ.items() if not name.startswith("ETCDCTL_")}

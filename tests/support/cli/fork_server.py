@@ -17,7 +17,6 @@ import importlib
 import importlib.abc
 import importlib.util
 import json
-import logging
 import os
 import pkgutil
 import runpy
@@ -253,9 +252,6 @@ def _run_request(launch: dict[str, Any], out: int, err: int) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     sys.path[0] = launch["cwd"]
     sys.argv = argv[2:]
-    if "--verbose" not in argv:  # logging is already set up, so the command line's own setting would come too late
-        for handler in logging.getLogger().handlers:
-            handler.setLevel(logging.CRITICAL)
     _refresh_settings()
     sys.modules.pop(_SETTINGS, None)
     sys.meta_path.insert(0, _SettingsReloader(sys.modules["prefect"].settings))

@@ -20,15 +20,17 @@ def _name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(attribute, text)])
 
 
-def _builder(name: str, issuer: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
+def _builder(
+    name: str, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, now: datetime.datetime = _NOW
+) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
         .subject_name(_name(name))
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(_NOW - datetime.timedelta(hours=1))
-        .not_valid_after(_NOW + datetime.timedelta(days=1))
+        .not_valid_before(now - datetime.timedelta(hours=1))
+        .not_valid_after(now + datetime.timedelta(days=1))
     )
 
 
@@ -73,3 +75,13 @@ def write_certificates(folder: Path, *clients: str) -> Path:
         )
         _save(folder, name, cert, key)
     return folder
+
+
+def write_expired_client_certificate(folder: Path, name: str) -> datetime.datetime:
+    """Write a certificate of the CA in ``folder`` that expired yesterday, and its key; return when it expired."""
+    ca_key = serialization.load_pem_private_key((folder / "ca.key").read_bytes(), None)
+    assert isinstance(ca_key, ec.EllipticCurvePrivateKey)
+    key = ec.generate_private_key(ec.SECP256R1())
+    cert = _builder(name, _name("etcd"), key, _NOW - datetime.timedelta(days=2)).sign(ca_key, hashes.SHA256())
+    _save(folder, name, cert, key)
+    return cert.not_valid_after_utc

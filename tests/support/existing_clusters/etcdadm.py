@@ -7,12 +7,13 @@ last release. Its binaries are upstream's.
 from __future__ import annotations
 
 import ipaddress
+import ssl
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
@@ -106,33 +107,42 @@ GOMAXPROCS=2
 
 
 class EtcdadmAuthority:
-    """etcdadm's CA: RSA 2048, CN=etcd, ten years; its key is copied to every host."""
+    """etcdadm's CA: RSA 2048, CN=etcd, ten years, the serial number 0; its key is copied to every host."""
 
     def __init__(self) -> None:
         self._key = rsa.generate_private_key(65537, 2048)
         self._begin = datetime.now(UTC) - timedelta(days=30)
         self._name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "etcd")])
-        builder = self._builder(self._name, self._key, 3650)
+        builder = self._builder(self._name, self._key, 3650, serial=1)
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        self.cert = self._sign(builder.add_extension(_usage(sign=True), critical=True))
+        self.cert = self._sign_with_serial_zero(builder.add_extension(_usage(sign=True), critical=True))
         self.key = _pem(self._key)
 
-    def _builder(self, subject: x509.Name, key: rsa.RSAPrivateKey, days: int) -> x509.CertificateBuilder:
+    def _builder(self, subject: x509.Name, key: rsa.RSAPrivateKey, days: int, serial: int) -> x509.CertificateBuilder:
         builder = x509.CertificateBuilder().subject_name(subject).issuer_name(self._name)
-        builder = builder.public_key(key.public_key()).serial_number(x509.random_serial_number())
+        builder = builder.public_key(key.public_key()).serial_number(serial)
         return builder.not_valid_before(self._begin).not_valid_after(self._begin + timedelta(days=days))
 
     def _sign(self, builder: x509.CertificateBuilder) -> bytes:
         return builder.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM)
 
-    def leaf(self, name: str, member: str, address: str) -> tuple[bytes, bytes]:
-        """Issue a certificate, and return it with its key."""
+    def _sign_with_serial_zero(self, builder: x509.CertificateBuilder) -> bytes:
+        """The builder refuses that number, so its 1 is replaced, and the result is signed again."""
+        draft = builder.sign(self._key, hashes.SHA256())
+        content = draft.tbs_certificate_bytes.replace(b"\x02\x01\x01", b"\x02\x01\x00", 1)
+        signature = self._key.sign(content, padding.PKCS1v15(), hashes.SHA256())
+        der = draft.public_bytes(Encoding.DER).replace(draft.tbs_certificate_bytes, content)
+        return ssl.DER_cert_to_PEM_cert(der.replace(draft.signature, signature)).encode()
+
+    def leaf(self, name: str, member: str, address: str, days: int = 365) -> tuple[bytes, bytes]:
+        """Issue a certificate, and return it with its key. Its ``days`` began 30 days ago."""
         suffix = {"etcdctl-etcd-client": "-etcdctl", "apiserver-etcd-client": "-kube-apiserver-etcd-client"}
         attributes = [x509.NameAttribute(NameOID.COMMON_NAME, member + suffix.get(name, ""))]
         if name in suffix:
             attributes.append(x509.NameAttribute(NameOID.ORGANIZATION_NAME, "system:masters"))
         key = rsa.generate_private_key(65537, 2048)
-        builder = self._builder(x509.Name(attributes), key, 365).add_extension(_usage(sign=False), critical=True)
+        builder = self._builder(x509.Name(attributes), key, days, x509.random_serial_number())
+        builder = builder.add_extension(_usage(sign=False), critical=True)
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if name not in suffix:
             usages.insert(0, ExtendedKeyUsageOID.SERVER_AUTH)

@@ -86,8 +86,10 @@ def main() -> None:
     scripts.build_script_stdin = stops.wrap_payload(scripts.build_script_stdin)
 
     from deployments.cli import main as cli
+    from deployments.cli.library_output import silence_libraries
 
     with subscribe_to_progress(stops.listen):
+        silence_libraries()
         cli.main(prog_name="etcd-flows")
 
 

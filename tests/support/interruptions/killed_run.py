@@ -38,7 +38,9 @@ def main() -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
     from deployments.cli import main as cli
+    from deployments.cli.library_output import silence_libraries
 
+    silence_libraries()
     with subscribe_to_progress(kill):
         cli.main(prog_name="etcd-flows")
 

@@ -30,7 +30,9 @@ def main() -> None:
             time.sleep(0.01)
 
     from deployments.cli import main as cli
+    from deployments.cli.library_output import silence_libraries
 
+    silence_libraries()
     with subscribe_to_progress(pause):
         cli.main(prog_name="etcd-flows")
 

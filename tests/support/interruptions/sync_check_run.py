@@ -55,8 +55,10 @@ def main() -> None:
     lab_directory, report = Path(sys.argv.pop(1)), Path(sys.argv.pop(1))
 
     from deployments.cli import main as cli
+    from deployments.cli.library_output import silence_libraries
 
     with subscribe_to_progress(partial(_check_step, lab_directory, report)):
+        silence_libraries()
         cli.main(prog_name="etcd-flows")
 
 
