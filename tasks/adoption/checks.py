@@ -8,7 +8,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster, Host, is_loopback_address
+from tasks.config.cluster import Cluster, Host, is_ip_address, is_loopback_address
 from tasks.config.etcd import MANAGED_SETTINGS
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
@@ -244,7 +244,9 @@ def _list_lost_metrics_urls(host: Host, settings: Mapping[str, str]) -> list[str
 
 def _describe_metrics_settings(host: Host, text: str) -> str:
     url = urlsplit(text)
-    address = host.address if url.hostname in _ALL_ADDRESSES else url.hostname
+    address = url.hostname
+    if address in _ALL_ADDRESSES:
+        address = host.address if is_ip_address(host.address) else "IP_ADDRESS"
     settings = f"for this host, set `metrics_address: {format_yaml_value(address)}`"
     if url.port != host.metrics_port:
         settings += f" and `metrics_port: {url.port}`"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import ipaddress
 import shlex
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
+from urllib.parse import urlsplit
 
 from tasks.advice.evidence import Evidence
 from tasks.advice.kubeadm import is_control_plane
@@ -22,6 +23,7 @@ from tasks.advice.steps import (
 )
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
+from tasks.config.cluster import Host
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import find_unassignable_address
@@ -79,10 +81,20 @@ def _advise_on_errors(state: ClusterState, errors: Mapping[str, EtcdFlowsError])
         steps += remedy_steps(Message(f"for {join_names(names)}: ", remedy) if len(problems) > 1 else remedy, names)
     advice = advice.with_steps(*steps)
     if state.quorum:  # a remedy may restart a member, which the others have to make up for
-        advice = advice.with_steps(*bring_back_steps(state))
+        advice = advice.with_steps(*bring_back_steps(state), *_list_steps_before_manifest_change(state, errors))
     if error_with_steps := _select_error_with_steps(state, errors):
         return advice.with_steps(*error_with_steps.steps).with_alternatives(*error_with_steps.alternatives)
     return advice
+
+
+def _list_steps_before_manifest_change(state: ClusterState, names: Collection[str]) -> tuple[NextStep, ...]:
+    """The kubelet stops a member whose manifests change, so the other members have to serve first."""
+    absent_names = tuple(name for name in state.facts if name not in {*state.serving_members, *names})
+    is_needed = any(state.cluster.host(name).is_kubeadm_node for name in names if name in state.serving_members)
+    if not absent_names or not is_needed:
+        return ()
+    text = f"First get etcd on {join_names(absent_names)} to serve, or a change of manifests may stop the cluster"
+    return (NextStep("bring-back", text, members=absent_names),)
 
 
 def _select_error_with_steps(state: ClusterState, errors: Mapping[str, EtcdFlowsError]) -> EtcdFlowsError | None:
@@ -144,13 +156,26 @@ def advise_on_missing_addresses(evidence: Evidence) -> Advice | None:
     for name, address in address_by_name.items():
         host = evidence.cluster.host(name)
         text = f"Give {name} the address {address} again; if it has a new one for good, put that into the cluster file"
-        if address not in find_missing_addresses(host, evidence.probes[name].addresses or ()):
+        if _has_moved(evidence, host, address):  # only its tool can issue certificates for the new address
+            fencing = f"Make sure that no other machine, such as the original of a clone, runs {name} at {address}"
             text = f"Give {name} the address {address} again, also in the cluster file"
-            if evidence.state.quorum and not evidence.needs_choice_of_data:  # only its tool can issue certificates
-                advice = advice.with_alternatives(NextStep("fix", text, members=(name,)))
-                return advice.with_steps(*list_rejoin_steps(evidence.state, name))
+            advice = advice.with_alternatives(NextStep("fix", text, members=(name,)))
+            return advice.with_steps(
+                NextStep("stop", fencing, members=(name,)), *list_rejoin_steps(evidence.state, name)
+            )
+        if address not in find_missing_addresses(host, evidence.probes[name].addresses or ()):
+            text = f"Give {name} the address {address} again, or correct it in the settings of {host.existing}"
         returns.append(NextStep("fix", text, members=(name,)))
     return advice.with_steps(*returns, *start_steps(evidence))
+
+
+def _has_moved(evidence: Evidence, host: Host, lost_address: str) -> bool:
+    """Whether another tool's member has to join the serving cluster again, at the address in the cluster file."""
+    quorum = evidence.state.quorum
+    if not host.existing or quorum is None or evidence.needs_choice_of_data or lost_address == host.peer_address:
+        return False
+    entry = quorum.membership_of(host)
+    return entry is None or lost_address in (urlsplit(url).hostname for url in entry.peer_urls)
 
 
 def _advise_on_wrong_ports(evidence: Evidence) -> Advice | None:

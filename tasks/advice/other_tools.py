@@ -21,7 +21,7 @@ from tasks.advice.steps import (
     start_steps,
 )
 from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Host
+from tasks.config.cluster import Host, is_ip_address
 from tasks.install.static_pod_checks import other_manifest_errors
 from tasks.install.unmanaged import refused_setup_errors
 from tasks.next_steps import NextStep, run_step
@@ -51,22 +51,32 @@ def describe_certificate_renewal(state: ClusterState, host: Host) -> str:
     tool = identify_tool(state)
     if tool == "kubespray":
         return f"Run {_KUBESPRAY_PLAYBOOK} again, which issues new certificates for all members"
-    if not tool:
+    if not tool or not _has_one_ip_address(host):
         return "Renew the certificates in the way in which they were issued, and restart etcd"
     # etcdadm has no command for it, but issues those that are missing (its issue 56). Plain `init` removes the data.
-    issue = ["etcdadm", "init", "phase", "certificates", "--name", host.name, "--bind-address", host.address]
-    if extra_sans := _list_extra_sans(state, host):
-        issue += ["--server-cert-extra-sans", ",".join(extra_sans)]
-    set_aside = 'mv server.* peer.* *-etcd-client.* "$(mktemp -d previous.XXXXXX)"'
-    restart = f"systemctl restart --no-block {host.existing}"
-    return f"On {host.name}, run `cd {_ETCDADM_PKI} && {set_aside} && {shlex.join(issue)} && {restart}`"
+    commands = (
+        f"command -v etcdadm && cd {_ETCDADM_PKI}",
+        'mv server.* peer.* *-etcd-client.* "$(mktemp -d previous.XXXXXX)"',
+        shlex.join(["etcdadm", "init", "phase", "certificates", *_list_etcdadm_options(state, host, host)]),
+        f"systemctl restart --no-block {host.existing}",
+    )
+    return f"On {host.name}, run `{' && '.join(commands)}`"
 
 
-def _list_extra_sans(state: ClusterState, host: Host) -> list[str]:
-    """The other names at which clients reach a member, such as that of a load balancer."""
-    chain = read_host_certificates(host, state.facts[host.name], "server") if host.name in state.facts else ()
-    sans = certificate_sans(chain[0]) if chain else ()
-    return [to_printable_text(san) for san in sans if san not in (host.name, host.address, "127.0.0.1")]
+def _has_one_ip_address(host: Host) -> bool:
+    """Other members have not been set up by etcdadm alone."""
+    return is_ip_address(host.address) and host.peer_address == host.address
+
+
+def _list_etcdadm_options(state: ClusterState, host: Host, example: Host) -> list[str]:
+    """Those for a member's certificates, with the further names that an example has, such as a load balancer's."""
+    chain = read_host_certificates(example, state.facts[example.name], "server") if example.name in state.facts else ()
+    own_sans = (example.name, example.address, "127.0.0.1")
+    extra_sans = [
+        to_printable_text(san) for san in (certificate_sans(chain[0]) if chain else ()) if san not in own_sans
+    ]
+    options = ["--name", host.name, "--bind-address", host.address]
+    return [*options, "--server-cert-extra-sans", ",".join(extra_sans)] if extra_sans else options
 
 
 def list_rejoin_steps(state: ClusterState, name: str) -> tuple[NextStep, ...]:
@@ -83,10 +93,11 @@ def _describe_member_join(state: ClusterState, name: str) -> str:
     other_host, tool = state.cluster.host(state.serving_members[0]), identify_tool(state)
     if tool == "kubespray":
         return f"Run {_KUBESPRAY_PLAYBOOK} for all hosts of etcd, with the current address of {name} in its inventory"
-    if not tool:
+    host = state.cluster.host(name)
+    if not tool or not _has_one_ip_address(host):
         return f"Set up etcd on {name} as on {other_host.name}, without data, and check again"
     version = state.statuses[other_host.name].version
-    options = ["--name", name, "--bind-address", state.cluster.host(name).address, "--version", version]
+    options = [*_list_etcdadm_options(state, host, other_host), "--version", version]
     join = shlex.join(["etcdadm", "join", other_host.client_url, *options])
     reset = "run `etcdadm reset --skip-remove-member`; then " if state.facts[name].service.known else ""
     return f"On {name}, {reset}copy ca.crt and ca.key from {_ETCDADM_PKI} on {other_host.name}, and run `{join}`"

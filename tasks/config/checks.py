@@ -313,8 +313,10 @@ def _report_monitoring_problems(context: ConfigCheckContext) -> None:
         _report_monitoring_section_problems(context, monitoring)
     for index, host in context.hosts:
         key: KeyPath = ("hosts", index, "metrics_address")
-        if monitoring is not None or context.file.hosts[index].metrics_address:
+        if monitoring is not None:
             _report_metrics_address_problems(context, key, host)
+        elif context.file.hosts[index].metrics_address != host.metrics_address:
+            context.add_problem(key, "has no effect, since it can't be all addresses", "10.0.0.11", "warning")
 
 
 def _report_metrics_address_problems(context: ConfigCheckContext, key: KeyPath, host: Host) -> None:

@@ -341,7 +341,7 @@ class Cluster:
             "use that tool; for a broken host or expiring certificates, its steps are printed by ",
             Command("check-cluster", cluster=self).in_backticks,
         )
-        if not self.hosts[0].is_kubeadm_node:
+        if not self.hosts[0].is_kubeadm_node and not self.hosts[0].paths.prefix:  # a second cluster is never ours
             adoption = Command("adopt-cluster", "--plan", cluster=self)
             remedy += Message(
                 ". To take full control of a healthy cluster, remove `existing` from its file, and run: ", adoption

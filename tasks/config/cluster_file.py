@@ -207,7 +207,7 @@ class ClusterResolver:
             ssh=_resolve_ssh(self.file.ssh, host.ssh, host.address),
             paths=self._resolve_paths(host),
             login=self.file.client_login,
-            metrics_address=_resolve_metrics_address(host, listen) if monitoring else host.metrics_address,
+            metrics_address=_resolve_metrics_address(host, listen) if monitoring else _get_named_metrics_address(host),
             metrics_scheme=monitoring.metrics.scheme if monitoring else "http",
         )
 
@@ -307,6 +307,11 @@ def _resolve_jump_host(jump: JumpSection | None, user: str) -> JumpHost | None:
         return None
     user = jump.user or user
     return JumpHost(**{**dict(jump), "user": user, "jump": _resolve_jump_host(jump.jump, user)})
+
+
+def _get_named_metrics_address(host: HostSection) -> str | None:
+    is_usable = host.metrics_address and not ipaddress.ip_address(host.metrics_address).is_unspecified
+    return host.metrics_address if is_usable else None
 
 
 def _resolve_metrics_address(host: HostSection, listen: str) -> str | None:

@@ -142,7 +142,7 @@ def is_setup_error(reason: str) -> bool:
     Args:
         reason: Result of :func:`explain_service_failure`.
     """
-    return bool(_REFUSED_SETUP.search(reason) or _UNASSIGNABLE_ADDRESS.search(reason))
+    return bool(_REFUSED_SETUP.search(reason))
 
 
 def is_log_error(reason: str) -> bool:

@@ -58,7 +58,7 @@ def list_webhook_remedies(configurations: Iterable[Any]) -> list[str]:
         command = shlex.join(["kubectl", "--kubeconfig", "/etc/kubernetes/admin.conf", "patch", *options, "--", target])
         remedies.append(
             f"{target} refuses new nodes while its pods don't run; to let them pass until then, run on a new host, "
-            f"once its API server works: `{command}`"
+            f"once its API server works: `{command}`. When they run, repeat it with Fail instead of Ignore"
         )
     return remedies
 

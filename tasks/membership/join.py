@@ -23,6 +23,7 @@ from tasks.errors import Refused, raise_if_errors
 from tasks.etcd.members import MemberListEntry, cluster_with_running_settings
 from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
+from tasks.hosts.service_logs import find_unassignable_address
 from tasks.install import host_steps
 from tasks.install.binaries import plan_install_etcd
 from tasks.install.unmanaged import effective_etcd_settings, refused_setup_errors
@@ -179,6 +180,10 @@ def _require_quorum_and_usable_host(state: ClusterState, host: Host) -> Quorum:
         raise diagnose_cluster(replace(state, blocking_errors={host.name: error})).to_error()
     if state.quorum is None or state.unmounted.get(host.name) or refused_setup_errors(host, state.facts[host.name]):
         raise diagnose_cluster(state).to_error()
+    if host.existing and find_unassignable_address(state.facts[host.name].service.failure):
+        advice = diagnose_cluster(state)  # it looks whether the host still lacks that address
+        if advice.diagnosis == "address-missing":
+            raise advice.to_error()
     return state.quorum
 
 

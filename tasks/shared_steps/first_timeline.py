@@ -11,12 +11,14 @@ from typing import NamedTuple
 
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.config.cluster import Host
+from tasks.errors import raise_if_errors
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.install import unmanaged
 from tasks.install.binaries import plan_switch_to_version_of
 from tasks.install.data_dirs import CreateEmptyDataDir, RecordTimeline, WriteStateFile, build_state_file
 from tasks.install.removal import StopMember
+from tasks.install.static_pod_checks import other_manifest_errors
 from tasks.plans.model import Phase, Step
 from tasks.plans.phases import host_phase
 from tasks.timelines import rules
@@ -62,6 +64,9 @@ def plan_data_dir_assignment(state: ClusterState, identity: ClusterIdentity) -> 
 
     Args:
         identity: For the cluster, if it has to be created or adopted.
+
+    Raises:
+        Refused: A pod that runs on previous data could not be stopped.
     """
     if not state.current_timeline_number:
         return DataDirAssignment(_plan_empty_cluster(state, identity), state.observed)
@@ -72,8 +77,10 @@ def plan_data_dir_assignment(state: ClusterState, identity: ClusterIdentity) -> 
     stops, writes = list[Step](), list[Step]()
     for rule_step in rule_steps:
         if rule_step.what == "stop":
+            name = rule_step.host.name
+            raise_if_errors(list(other_manifest_errors(state.cluster.host(name), state.facts[name])))
             summary = "stop etcd, which runs on previous data"
-            stops.append(Step(rule_step.host.name, "stop", summary, StopMember(), destructive=True))
+            stops.append(Step(name, "stop", summary, StopMember(), destructive=True))
         elif rule_step.what in ("write the state file", "switch", "lift the hold"):
             writes += _plan_missed_version_switch(state, rule_step)
             writes.append(_plan_state_file_write(state, rule_step))

@@ -486,6 +486,8 @@ def test_a_second_cluster_on_the_same_hosts_is_restored_and_repaired_without_tou
     assert (events.value("kept"), main.value("kept")) == (["before"] * 3, ["main"] * 3)
     assert [host.exec("systemctl show -p MainPID etcd") for host in hosts] == main_pids
     assert [cluster.product.run("check-cluster").json["diagnosis"] for cluster in (main, events)] == ["healthy"] * 2
+
+
 @pytest.mark.extended  # a cluster of its own
 def test_commands_keep_working_when_the_copy_of_the_client_certificate_has_expired(
     lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]

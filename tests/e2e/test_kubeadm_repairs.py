@@ -257,8 +257,8 @@ def test_a_node_with_a_new_address_joins_again(nodes: ExternalCluster) -> None:
     report = wait_for_diagnosis(nodes, "address-missing")
     assert f"lacks its address {third.address}" in report["headline"]
     assert_refused(nodes, "lacks its address", "replace-member", third.name)
-    removal, join = report["steps"]
+    _, removal, join = report["steps"]
     run_advised(nodes, removal["command"])
-    assert check(nodes, "address-missing")["steps"] == [join]
+    assert check(nodes, "address-missing")["steps"][-1] == join
     follow_join_step(nodes, join, third)
     wait_for_diagnosis(nodes, "healthy")

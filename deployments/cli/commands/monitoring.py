@@ -55,7 +55,7 @@ from tasks.output.blocks import Block, CommandLine, Text, Verbatim
 from tasks.output.report import RenderOnly, Report
 from tasks.pki.authority import load_ca
 from tasks.pki.certificates import format_utc_minute, parse_pem_certificates
-from tasks.pki.client import ensure_client_certificate, prometheus_cert_spec
+from tasks.pki.client import check_client_cert_not_expired, ensure_client_certificate, prometheus_cert_spec
 
 #: Manifest of the Secret with the client certificate. No other manifest contains a private key.
 _SECRET_FILE = "etcd-{}.secret.yaml"  # noqa: S105 - a file's name
@@ -166,6 +166,7 @@ def _render_files(
 def _load_client_files(cluster: Cluster) -> dict[str, str]:
     """Client certificate, key and CA for metrics over TLS, by file name; empty without TLS or without the CA's key."""
     if scrape_tls_dir_name(cluster) and (configured := cluster.client_certificate):
+        check_client_cert_not_expired(configured)
         paths = {"ca.crt": configured.ca, "client.crt": configured.cert, "client.key": configured.key}
         try:
             return {name: path.read_text() for name, path in paths.items() if path}

@@ -551,12 +551,20 @@ def test_the_member_of_a_reinstalled_host_is_removed_before_its_tool_joins_it(ce
     assert join in joining.text
 
 
-@pytest.mark.parametrize(("conditions", "flows"), [("runs, runs, exits", {"etcdctl"}), ("runs, off, exits", set())])
-def test_a_member_of_another_tool_joins_again_at_a_new_address_if_the_others_serve(
-    conditions: str, flows: set[str]
+@pytest.mark.parametrize(
+    ("conditions", "has_moved", "is_removed"),
+    [("runs, runs, exits", True, True), ("runs, off, exits", True, False), ("runs, runs, exits", False, False)],
+    ids=["a new address", "without a quorum", "another listener"],
+)
+def test_a_member_of_another_tool_joins_again_only_if_it_has_moved_and_the_others_serve(
+    conditions: str, has_moved: bool, is_removed: bool
 ) -> None:
-    failure = "discovery failed: listen tcp 192.0.2.99:2380: bind: cannot assign requested address"
-    evidence = observe_other_tool(conditions, "etcd.service", THIRD.name, failure=failure)
-    advice = diagnose(replace(evidence, probes={THIRD.name: MemberProbe(addresses=frozenset({THIRD.address}))}))
-    assert "etcd-03 lacks its address 192.0.2.99" in advice.headline
-    assert advice.flows - {"bootstrap-cluster"} == flows
+    old_address, new_address = (THIRD.address, "192.0.2.99") if has_moved else ("192.0.2.99", THIRD.address)
+    failure = f"discovery failed: listen tcp {old_address}:2380: bind: cannot assign requested address"
+    state = observe_other_tool(conditions, "etcd.service", THIRD.name, failure=failure).state
+    addresses: Any = dict.fromkeys(("address", "peer_address", "listen_address", "peer_listen_address"), new_address)
+    cluster = replace(state.cluster, hosts=(*state.cluster.hosts[:2], replace(state.cluster.hosts[2], **addresses)))
+    probes = {THIRD.name: MemberProbe(addresses=frozenset({new_address}))}
+    advice = diagnose(Evidence(replace(state, cluster=cluster), probes=probes))
+    assert f"etcd-03 lacks its address {old_address}" in advice.headline
+    assert ("etcdctl" in advice.flows) == is_removed
