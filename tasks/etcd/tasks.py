@@ -27,6 +27,9 @@ from tasks.hosts.kinds import describe_log_location, get_host_kind
 from tasks.run import task
 from tasks.ssh.errors import is_transient_host_error
 
+#: CRC-32C of the name of etcd's bucket, `key`.
+_HASH_OF_NO_KEYS = 1084519789
+
 
 @contextmanager
 def _connect_with_outage_tracking(
@@ -85,7 +88,11 @@ def get_member_hash(member: MemberAddress, revision: int, seconds: float) -> Has
     """Read the hash of a member's data at a revision, with a timeout in seconds; None if it lacks that revision."""
     with _connect_with_outage_tracking(member) as connection:
         try:
-            return connection.hash_kv(revision, seconds)
+            member_hash = connection.hash_kv(revision, seconds)
+            # After `etcdctl compact 0`, a member answers for 0 with the hash that it has kept of that compaction.
+            if not revision and member_hash.hash == _HASH_OF_NO_KEYS:
+                return connection.hash_kv(member_hash.revision, seconds)
+            return member_hash
         except (HistoryCompacted, FutureRevision):
             return None
 

@@ -100,6 +100,19 @@ def test_a_full_hash_reads_the_disk_even_if_nothing_was_written_since_the_compac
     assert find_diverged_members(hashes, 3) == ("m2",)
 
 
+def test_members_are_compared_after_a_compaction_at_revision_zero(make_members: MakeMembers) -> None:
+    members = start_cluster(make_members)
+    for member in members:
+        with member.client() as client:
+            client.compact(0, 30)
+    compact(members)
+    with members[0].client() as client:
+        client.put(b"later", b"x")
+    hashes = get_full_hashes(list_endpoints(members))
+    assert hashes
+    assert [member_hash.compact_revision for member_hash in hashes.values()] == [3, 3, 3]
+
+
 def test_a_member_that_has_no_revision_in_common_with_the_others_is_found(make_members: MakeMembers) -> None:
     """It lacks a key, so deleting that key gives it no revision. It then refuses to compact the newest one."""
     members = start_cluster(make_members)
