@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -108,18 +109,51 @@ def verify_endpoints(cluster: Cluster) -> VerifiedEndpoints:
 
 
 def _find_members(endpoints: Sequence[MemberEndpoint]) -> VerifiedEndpoints:
-    url_by_member_id = dict[str, str]()
+    """A member's own URL is preferred to a given one for another address, which may be that of a load balancer."""
+    with connect_endpoint(endpoints[0]) as client:
+        members = client.list_members()
+    given_urls, balancer_urls = dict[str, str](), list[str]()
     for endpoint in endpoints:
-        with connect_endpoint(endpoint) as client:
-            url_by_member_id.setdefault(client.status().member_id, endpoint.client_url)
-            members = client.list_members()
-    unreachable_members = []
-    for member in members:
-        if url := url_by_member_id.get(member.member_id) or _find_responding_url(member, endpoints[0]):
-            url_by_member_id[member.member_id] = url
+        member_id, *other_ids = {_ask_for_member_id(endpoint) for _ in range(2 * len(members))}
+        if other_ids:
+            balancer_urls.append(endpoint.client_url)
+        else:
+            given_urls.setdefault(member_id, endpoint.client_url)
+    urls, unreachable_members = list[str](), list[MemberListEntry]()
+    for member in sorted(members, key=lambda member: member.member_id not in given_urls):
+        url = given_urls.get(member.member_id)
+        if not (url and _is_meant_for_member(url, member, endpoints[0])):
+            url = _find_responding_url(member, endpoints[0]) or url
+        if url:
+            urls.append(url)
         else:
             unreachable_members.append(member)
-    return VerifiedEndpoints(list(url_by_member_id.values()), unreachable_members)
+    if not urls:
+        raise InputError(
+            f"{', '.join(balancer_urls)} leads to different members, as a load balancer does, and no member responds "
+            "at its own address",
+            remedy="set ETCDCTL_ENDPOINTS to an address for each member, or run this on a machine that reaches them",
+        )
+    return VerifiedEndpoints(urls, unreachable_members)
+
+
+def _ask_for_member_id(endpoint: MemberEndpoint) -> str:
+    with connect_endpoint(endpoint) as client:
+        return client.status().member_id
+
+
+def _is_meant_for_member(url: str, member: MemberListEntry, endpoint: MemberEndpoint) -> bool:
+    """Whether a URL is one of the member's, perhaps by another name, or a port that was forwarded on purpose."""
+    if endpoint.certificate and endpoint.certificate.server_name:
+        return True
+    return not _resolve(url).isdisjoint(address for own_url in member.client_urls for address in _resolve(own_url))
+
+
+def _resolve(url: str) -> set[object]:
+    with suppress(OSError, ValueError):
+        parts = urlsplit(url)
+        return {address for *_, address in socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)}
+    return set()
 
 
 def _find_responding_url(member: MemberListEntry, known_endpoint: MemberEndpoint) -> str | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+import textwrap
 from collections import UserDict
 from collections.abc import Iterator
 from pathlib import Path
@@ -74,12 +75,30 @@ class SectionedGroup(click.Group):
         self._sections[title] = list(entries_by_name)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the commands, section by section."""
-        width = max(map(len, self._entries))
-        for title, names in self._sections.items():
-            rows = [(name.ljust(width), self._entries[name].get_short_help_str(_SUMMARY_LIMIT)) for name in names]
-            with formatter.section(title):
-                formatter.write_dl(rows)
+        """Write the commands of the first section with their summaries, and only the names of all others."""
+        (title, names), *other_sections = self._sections.items()
+        with formatter.section(title):
+            formatter.write_dl([(name, self._entries[name].get_short_help_str(_SUMMARY_LIMIT)) for name in names])
+        if not other_sections:
+            return
+        with formatter.section("More commands (each has its own --help)"):
+            width = max(len(title) for title, _ in other_sections) + 2
+            for title, section_names in other_sections:
+                text = ", ".join(name for name in section_names if name not in names)
+                indent = " " * formatter.current_indent
+                lines = textwrap.wrap(
+                    text,
+                    formatter.width,
+                    initial_indent=f"{indent}{title:{width}}",
+                    subsequent_indent=indent + " " * width,
+                    break_on_hyphens=False,
+                )
+                formatter.write("".join(f"{line}\n" for line in lines))
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands before the options."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the names of commands, and the group's own options."""

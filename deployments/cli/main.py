@@ -22,6 +22,8 @@ from flows.declarations.clusters import BootstrapCluster, EnableMonitoring
 from tasks.config.ownership import refuse_foreign_prefect_settings
 
 _EPILOG = (
+    "CLUSTER is the path of a cluster file, or the name of one in this directory, ./deployments/clusters or "
+    "$ETCD_FLOWS_CLUSTERS.\n\n"
     "Exit codes: 0 done; 1 the work failed; 2 invalid input, nothing was changed; "
     "3 refused by a safety check, nothing was changed unless the error says so."
 )
@@ -36,8 +38,7 @@ _EPILOG = (
 def main() -> None:
     """Build, monitor, back up and restore etcd clusters on plain Linux hosts.
 
-    CLUSTER is the path of a cluster file, or the name of one in this directory, ./deployments/clusters or
-    $ETCD_FLOWS_CLUSTERS.
+    Cluster down? `etcd-flows check-cluster CLUSTER` says why, and what to do.
     """
 
 
@@ -123,7 +124,7 @@ main.add_section(
 )
 main.add_section("Back up", *build_flow_commands("Back up"), snapshots)
 main.add_section("Restore", *build_flow_commands("Restore"), LazyCommand("history"), LazyCommand("salvage"), restores)
-main.add_section("Schedules, UI and API", LazyCommand("serve"), LazyCommand("deploy"), LazyCommand("trigger"))
+main.add_section("UI and API", LazyCommand("serve"), LazyCommand("deploy"), LazyCommand("trigger"))
 main.add_section("Other", LazyCommand("demo"), LazyCommand("schema"), completion, version)
 
 

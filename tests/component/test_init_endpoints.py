@@ -110,6 +110,16 @@ def test_behind_a_grpc_proxy_backups_can_be_restored(cluster: KubeadmEtcd, opera
     assert "was restored successfully" in operator.run("restore-drill", "prod-a")
 
 
+def test_behind_a_load_balancer_the_file_has_the_members_and_not_the_balancer(
+    cluster: KubeadmEtcd, operator: Operator
+) -> None:
+    port = free_port()
+    operator.environ["ETCDCTL_ENDPOINTS"] = f"https://127.0.0.1:{port}"
+    with run_etcd_relay("127.0.0.1", port, "gateway", "start", f"--endpoints={','.join(cluster.endpoints)}"):
+        operator.run("init", "prod-a", "--backups", "backups")
+    assert sorted(yaml.safe_load((operator.home / "prod-a.yaml").read_text())["endpoints"]) == sorted(cluster.endpoints)
+
+
 def test_behind_a_forwarded_port_the_certificate_is_verified_for_the_given_name(
     cluster: KubeadmEtcd, operator: Operator
 ) -> None:

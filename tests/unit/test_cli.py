@@ -125,11 +125,14 @@ def test_commands_fit_the_functions_that_they_run() -> None:
         inspect.signature(command.callback).bind(**options)
 
 
-def test_the_overview_has_the_four_main_flows_first_and_then_every_command_with_its_summary() -> None:
-    rows = re.findall(r"^  ([a-z][a-z-]+)  +(\S.*)", invoke(["--help"]).stdout, re.MULTILINE)
-    main_flows = [name for name, _ in rows[:4]]
-    assert main_flows == ["bootstrap-cluster", "enable-monitoring", "snapshot-backup", "disaster-restore"]
-    assert sorted(rows[4:]) == sorted((name, command.get_short_help_str(80)) for name, command in main.commands.items())
+def test_the_overview_fits_on_a_screen_and_has_the_four_main_flows_first_and_each_command_once() -> None:
+    text = run_cli("--help", COLUMNS="80").stdout
+    assert len(text.splitlines()) <= 40
+    introduction, _, commands = text.partition("The four main flows:")
+    assert "Cluster down?" in introduction
+    names = [word for word in re.findall(r"(?:(?<=  )|(?<=, ))[a-z-]+(?=,|\n|  )", commands) if word in main.commands]
+    assert names[:4] == ["bootstrap-cluster", "enable-monitoring", "snapshot-backup", "disaster-restore"]
+    assert sorted(names) == sorted(main.commands)
 
 
 @pytest.mark.parametrize(
@@ -182,11 +185,6 @@ def test_a_command_that_cannot_be_imported_is_no_traceback(tmp_path: Path, monke
     result = invoke(["locks", "prod-a", "--json"])
     assert result.exit_code == 1
     assert "ModuleNotFoundError" in json.loads(result.stdout)["errors"][0]["message"]
-
-
-def test_the_overview_has_one_line_for_each_command() -> None:
-    lines = run_cli("--help", COLUMNS="80").stdout.splitlines()
-    assert [line for line in lines if line.startswith(" " * 20)] == []
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ from tasks.etcd.connect import connect_to_members
 from tasks.install.identity import choose_second_cluster_prefix
 from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
 from tasks.local.state_dir import may_create_files_in, write_file_atomically
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.messages import NO_CLUSTER, Command
 from tasks.output.blocks import Block, CommandLine, Headline, Text
 from tasks.output.report import Report
 from tasks.snapshots.catalog.sidecars import current_user_at_host
@@ -163,7 +163,9 @@ def _init_from_hosts(
     _ensure_backup_directory(backups)
     client_port = _choose_client_port(cluster.hosts[0], os.environ)
     cluster_hosts = [replace(host, client_port=client_port) for host in cluster.hosts]
-    running = {host: _discover_or_warn(cluster_host) for host, cluster_host in zip(logins, cluster_hosts, strict=True)}
+    running = {
+        host: _discover(cluster_host, host, file) for host, cluster_host in zip(logins, cluster_hosts, strict=True)
+    }
     existing = {host: etcd for host, etcd in running.items() if etcd}
     if kubernetes_keys and not _is_kubeadm(existing):
         raise InputError("these hosts are not control-plane nodes of kubeadm", remedy="omit --kubernetes-keys")
@@ -172,7 +174,7 @@ def _init_from_hosts(
         return InitReport(file=file, is_existing_cluster=False, state_dir=cluster.pki.state_dir)
     if lacking := [host for host in logins if host not in existing]:
         message = f"etcd was found on {', '.join(existing)}, but not on {', '.join(lacking)}"
-        raise InputError(message, remedy="start it there, or correct the login")
+        raise InputError(message, remedy="start it there, or name only the hosts of its members")
     pems = fetch_existing_client_cert(cluster_hosts[0])
     age_key_file = Path(f"{name}-age.key")
     recipient = _ensure_age_key(age_key_file) if _ask_to_store_kubernetes_keys(existing, kubernetes_keys) else ""
@@ -329,15 +331,20 @@ def _ensure_age_key(file: Path) -> str:
 _CERTIFICATE_FILES = {"ca": "ca.crt", "cert": "client.crt", "key": "client.key"}
 
 
-def _discover_or_warn(host: Host) -> DiscoveredEtcd | None:
-    """The etcd that another tool has set up on a host; None, with a warning, if the login fails."""
+def _discover(host: Host, destination: str, file: Path) -> DiscoveredEtcd | None:
+    """The etcd that another tool has set up on a host. Without a login, the file could be for the wrong cluster."""
     try:
         return discover_etcd(host)
     except HostError as error:
-        print_message(Message(f"{host.name}: could not find out whether etcd runs there: ", error.message), stderr=True)
-        if error.remedy:
-            print_message(Message("  what to do: ", error.remedy), stderr=True)
-        return None
+        error.state = f"{file} was not written, since it is unknown whether etcd runs there"
+        test = shlex.join(
+            ["ssh", "-o", "BatchMode=yes", destination, "true" if host.ssh.user == "root" else "sudo -n true"]
+        )
+        error.remedy = (
+            f"change your SSH configuration or the host until `{test}` works, then run this again; for a password, "
+            "write the file yourself"
+        )
+        raise
 
 
 def render_cluster_file(

@@ -11,12 +11,12 @@ from deployments.cli.commands.init import render_cluster_file
 from deployments.cli.ssh_config import SshConfigEntry
 from tasks.config.load import load_cluster
 from tests.support.cli.outputs import invoke
-from tests.support.ssh.sshd import Sshd
+from tests.support.ssh.sshd import USER, Sshd
 
 pytestmark = pytest.mark.component
 
 
-def test_init_writes_a_cluster_file_only_after_the_host_key_is_confirmed(
+def test_init_writes_a_cluster_file_only_after_the_host_key_is_confirmed_and_the_login_works(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -40,12 +40,18 @@ def test_init_writes_a_cluster_file_only_after_the_host_key_is_confirmed(
     assert not known_hosts.exists()
     assert not (tmp_path / "prod-a.yaml").exists()
 
-    result = init(f"{tmp_path}/backups\ny\ny\n")
+    refused_login = init(f"{tmp_path}/backups\ny\ny\n")
+    assert refused_login.exit_code == 1
+    assert "unknown whether etcd runs there" in refused_login.output
+    assert not (tmp_path / "prod-a.yaml").exists()
+
+    config.write_text(config.read_text().replace("User ops", f"User {USER}\n  IdentityFile {sshd.directory}/login"))
+    result = init(f"{tmp_path}/backups\n")
     assert "etcd-flows bootstrap-cluster prod-a.yaml --plan" in result.output, result.output
     assert known_hosts.read_text().split()[:3] == [sshd.known_hosts_name, *sshd.public_key().split()]
     cluster = load_cluster("prod-a").cluster
     (host,) = cluster.hosts
-    assert (host.name, host.address, host.ssh.user, host.ssh.port) == ("node-1", sshd.address, "ops", sshd.port)
+    assert (host.name, host.address, host.ssh.user, host.ssh.port) == ("node-1", sshd.address, USER, sshd.port)
     assert cluster.snapshots.schedule
     assert [store.directory for store in cluster.snapshots.stores] == [tmp_path / "backups"]
     assert "exists already" in init("\n").output
