@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
@@ -25,7 +25,7 @@ from tasks.config.current_cluster import use_cluster
 from tasks.config.secrets import set_secret_block_reader
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.artifacts import publish_blocks
-from tasks.output.progress import report_slow_steps
+from tasks.output.progress import emit, report_slow_steps
 from tasks.output.report import FlowFailed, Report
 from tasks.parallel import start_in_daemon_thread
 from tasks.run import Run, current_run
@@ -67,10 +67,20 @@ class DirectFlow(Generic[OptionsT, ReportT]):
 
         Raises:
             FlowFailed: The flow has run to its end, and the report on the error shows a failure.
-            EtcdFlowsError: The flow was refused, or could not continue; the error says what to do.
+            EtcdFlowsError: The flow was refused, could not continue, or was interrupted with a hook for that; the error
+                says what to do.
         """
-        with Run():
-            return self.run(cluster, options)
+        with Run() as run:
+            try:
+                return self.run(cluster, options)
+            except KeyboardInterrupt:
+                if self.on_interrupted is None or not run.changed:
+                    raise
+        with Run() as run, closing(run):
+            emit("warning", "interrupted; looking at what that has left (Ctrl-C ends this, too)")
+            loaded_cluster = load_flow_cluster(cluster, options)
+            with use_cluster(loaded_cluster):
+                raise self.on_interrupted(loaded_cluster, "was interrupted")
 
     def check_input(self, cluster: Cluster, options: OptionsT) -> None:
         """Find typos before a run is created in Prefect, which would show them as failed runs. No host is contacted.

@@ -16,11 +16,25 @@ from tasks.plans.model import Phase, Plan, Stage
 
 
 def render_plan(plan: Plan, place: str = "host") -> Iterator[Block]:
-    """Yield the plan as people read it: notes, stages, numbered phases, and steps with their reasons and changes.
+    """Yield the plan for a terminal, which shows the end of a long output: its steps, then its notes and its cost.
 
     Args:
         place: What the steps are applied to: ``host`` or ``store``.
     """
+    if plan.empty:
+        yield from render_plan_opening(plan, place)
+        return
+    if not plan.summary:
+        yield _render_step_count(plan, place)
+    yield from render_plan_steps(plan, place)
+    if plan.notes or plan.summary:
+        yield Text("")
+    yield Notes(plan.notes, label="note")
+    yield from render_plan_cost(plan)
+
+
+def render_plan_page(plan: Plan, place: str = "host") -> Iterator[Block]:
+    """Yield the plan for a page, which shows its top first. For ``place``, see :func:`render_plan`."""
     yield from render_plan_opening(plan, place)
     yield from render_plan_steps(plan, place)
 
@@ -121,7 +135,7 @@ def announce_plan(plan: Plan) -> None:
 
 def publish_plan(plan: Plan, place: str = "host") -> None:
     """Publish the plan and its diagram as an artifact of the run."""
-    blocks = list(render_plan(plan, place))
+    blocks = list(render_plan_page(plan, place))
     if not plan.empty:
         blocks.append(Verbatim(format_mermaid(plan), "mermaid"))
     publish_blocks(f"{plan.flow}-plan", plan.cluster, blocks, f"Plan of {plan.flow}")

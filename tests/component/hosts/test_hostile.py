@@ -46,7 +46,7 @@ from tasks.output.progress import subscribe_to_progress
 from tasks.output.report import FlowFailed
 from tasks.pki.authority import load_ca
 from tasks.plans.model import HostAction, Outcome, Plan, RunContext
-from tasks.plans.render import render_plan
+from tasks.plans.render import render_plan_page
 from tasks.preflight.probe import ProbeQuery, run_host_probe
 from tasks.snapshots.capture.data_dir_copy import list_remote_data_dir
 from tasks.ssh.errors import classify_ssh_error
@@ -358,12 +358,12 @@ def test_no_flow_executes_or_prints_hostile_text(
     def record_plan(plan: Plan, place: str) -> Iterator[Block]:
         """A report has only the texts of a plan; its actions are needed to apply it."""
         published_plans.append(plan)
-        return render_plan(plan, place)
+        return render_plan_page(plan, place)
 
     # Other values are refused before a flow sees them.
     monkeypatch.setitem(globals(), "TEXTS", ())
     monkeypatch.setitem(globals(), "OTHERS", ())
-    monkeypatch.setattr("tasks.plans.render.render_plan", record_plan)
+    monkeypatch.setattr("tasks.plans.render.render_plan_page", record_plan)
     monkeypatch.setattr("tasks.parallel.classify_ssh_error", record_foreign_error)
     file = members.root / "changed.yaml"
     file.write_text(members.file.read_text().replace("\netcd:\n", "\netcd:\n  heartbeat_ms: 200\n"))

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shutil
+import signal
+import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +26,7 @@ from tasks.output.report import FlowFailed
 from tasks.restore.hooks import pending_hook_names
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
-from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
+from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster
 from tests.support.interruptions.failing_step import failing_step
 
 pytestmark = [pytest.mark.component, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -210,5 +213,31 @@ def test_members_that_were_held_before_this_run_stay_held_until_a_restore_succee
     assert error.command == Command("check-cluster", cluster=backed_up.members.cluster)
     assert backed_up.member_states() == ["held"] * 3
     assert backed_up.hooks() == (["stop", "stop"], ("start-app",))
+    backed_up.restore()
+    backed_up.assert_serves("restored")
+
+
+def test_ctrl_c_after_the_stop_says_that_the_cluster_is_down_and_what_to_run(backed_up: RestorableCluster) -> None:
+    members, lines = backed_up.members, list[str]()
+    argv = [
+        *CLI,
+        "disaster-restore",
+        str(members.file),
+        "--snapshot",
+        backed_up.snapshot,
+        "--again",
+        "--confirm",
+        "demo",
+    ]
+    with subprocess.Popen(argv, env=members.environment(), stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr
+        for line in process.stderr:
+            lines.append(line)
+            if "stop all members" in line:
+                process.send_signal(signal.SIGINT)
+    assert process.returncode == 1
+    assert "the restore was interrupted; THE CLUSTER IS DOWN" in lines[-3], lines
+    assert re.match("  what to do: run: etcd-flows (disaster-restore|bootstrap-cluster) ", lines[-1])
+    assert "lost the cluster's lock" not in "".join(lines)
     backed_up.restore()
     backed_up.assert_serves("restored")

@@ -33,11 +33,11 @@ def test_the_notification_is_that_in_its_file() -> None:
     assert_is_screen(f"{message}\n", "approval-notification.txt")
 
 
-def test_the_plan_starts_with_the_lines_of_the_notification() -> None:
+def test_the_plan_ends_with_the_lines_of_the_notification() -> None:
     plan = plan_rollback()
     message_lines = format_approval_message(plan, datetime.now(UTC), "").split("\n  | ")
     plan_lines = [line.strip() for line in format_plain(render_plan(plan)).splitlines() if line]
-    assert plan_lines[:5] == message_lines[:5]  # the headline, and four lines
+    assert plan_lines[-6:-1] == message_lines[:5]  # the headline, and four lines; the last one points to a note
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ from tasks.hosts.kinds import get_host_kind
 files = sorted(Path("tasks").rglob("*.sh"))
 for file in files:
     file.write_text("another version")
-paths = SimpleNamespace(data_dir="/data", state_file="/state", install_dir="/bin")
+paths = SimpleNamespace(data_dir="/data", state_file="/state", install_dir="/bin", prefix="")
 member = {"name": "h", "peer_url": "https://h:2380", "client_port": 2379}
 kind = get_host_kind(SimpleNamespace(paths=paths, service="systemd", existing="etcd.service", **member))
 query = gather.FactQuery("h", frozenset(), frozenset(), "/data", "/etcd", "etcd", kind)

@@ -8,7 +8,7 @@ from tasks.output.plain import format_plain
 from tasks.plans.executor import stop_with_state
 from tasks.plans.model import Plan, Stage, Step, make_plan
 from tasks.plans.phases import ClusterPhase, HostPhase
-from tasks.plans.render import render_plan
+from tasks.plans.render import render_plan, render_plan_page
 
 
 def make_example_plan() -> Plan:
@@ -30,8 +30,6 @@ def test_text_shows_stages_phases_and_recoveries_and_groups_hosts_with_equal_ste
     plan = make_example_plan()
     assert format_plain(render_plan(plan)).splitlines() == [
         f"disaster-restore prod-a: 6 steps on 2 hosts (plan {plan.digest[:12]})",
-        "note: first",
-        "note: second",
         "1. prepare",
         "  etcd-01: write env file",
         "     + ETCD_NAME=x",
@@ -44,11 +42,14 @@ def test_text_shows_stages_phases_and_recoveries_and_groups_hosts_with_equal_ste
         "3. start",
         "  etcd-01: start etcd",
         "  if this fails: the run stops; the cluster is down  (phases 2 to 3)",
+        "",
+        "note: first",
+        "note: second",
     ]
 
 
 def test_markdown_has_notes_and_steps_as_lists_and_changes_as_code() -> None:
-    markdown = format_markdown(render_plan(make_example_plan()))
+    markdown = format_markdown(render_plan_page(make_example_plan()))
     assert "* note: first\n* note: second\n" in markdown
     assert "**2. stop  [2 hosts in parallel]**\n\n* etcd-01, etcd-02: stop etcd\n" in markdown
     assert "```\n     + ETCD_NAME=x\n```\n\n* etcd-01: issue server  (it is missing)\n" in markdown
