@@ -37,6 +37,7 @@ OTHERS = """
 --no-new-privs --kubeconfig --request-timeout --ignore-preflight-errors --ignore-not-found --wait
 --permanent --listen-client-urls --advertise-client-urls --print-join-command --certificate-key --upload-certs --force
 --node-name
+--skip-remove-member
 """
 #: Words that are built like the name of a command, and are none.
 NO_COMMANDS = {
