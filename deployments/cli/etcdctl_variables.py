@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from tasks.config.cluster import Cluster, MemberEndpoint
+from tasks.config.cluster import Cluster, MemberEndpoint, is_loopback_address
 from tasks.config.hosts import ETCDCTL_USER_REFERENCE
 from tasks.config.secrets import SecretRef
 from tasks.config.values import InvalidConfigValue, validate_endpoint_url
@@ -144,7 +144,7 @@ def _ask_for_member_id(endpoint: MemberEndpoint) -> str:
 
 def _is_meant_for_member(url: str, member: MemberListEntry, endpoint: MemberEndpoint) -> bool:
     """Whether a URL is one of the member's, perhaps by another name, or a port that was forwarded on purpose."""
-    if endpoint.certificate and endpoint.certificate.server_name:
+    if endpoint.certificate and endpoint.certificate.server_name and is_loopback_address(urlsplit(url).hostname or ""):
         return True
     return not _resolve(url).isdisjoint(address for own_url in member.client_urls for address in _resolve(own_url))
 

@@ -139,6 +139,6 @@ def endpoint_expiry_findings(
     remedy = "renew it with the tool that manages the cluster (kubeadm: `kubeadm certs renew all`), and check again"
     if state and kind != "ca":
         remedy = f"{describe_certificate_renewal(state, state.cluster.host(member))}; then check again"
-        if state.quorum and len(state.quorum.healthy) < len(state.quorum.voters):
+        if state.quorum and member in state.quorum.healthy and len(state.quorum.healthy) < len(state.quorum.voters):
             remedy = "repair the other members first, since a renewal restarts this one; then check again"
     yield Finding(level, "certificates", text, member, remedy)

@@ -83,7 +83,7 @@ def find_differences(
             change
             for change in changes
             if change.role == "requested"
-            if not (change.is_deletion and newer_backup and newer_backup.read_key(change.key))
+            if not (change.is_deletion and newer_backup and _is_alive(change.key, newer_backup))
         ]
 
     unexplained_keys = {change.key for change in list_requested(changes) if not is_explained(change)}
@@ -105,6 +105,12 @@ def find_differences(
     incidents = [incident for incident in incidents if not unexplained_keys.isdisjoint(incident.keys)]
     incidents.sort(key=lambda incident: -(incident.first or math.inf))
     return Differences(incidents, changes)
+
+
+def _is_alive(key: bytes, state: Keyspace) -> bool:
+    """An object that only waits for its finalizers has been deleted."""
+    item = state.read_key(key)
+    return item is not None and not parse_kubernetes_metadata(item.value).terminating
 
 
 def _group_plain_changes(changes: Sequence[Change]) -> list[Incident]:

@@ -14,7 +14,7 @@ from tasks.advice.live import diagnose_cluster
 from tasks.cluster.faults import usable_timelines
 from tasks.cluster.hashes import different_data_error, find_diverged_members, has_equal_hashes, require_full_hashes
 from tasks.cluster.inspect import check_not_running_elsewhere
-from tasks.cluster.member_probe import source_address_findings
+from tasks.cluster.member_probe import probe_member, source_address_findings
 from tasks.cluster.member_status import get_member_statuses
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
@@ -180,10 +180,10 @@ def _require_quorum_and_usable_host(state: ClusterState, host: Host) -> Quorum:
         raise diagnose_cluster(replace(state, blocking_errors={host.name: error})).to_error()
     if state.quorum is None or state.unmounted.get(host.name) or refused_setup_errors(host, state.facts[host.name]):
         raise diagnose_cluster(state).to_error()
-    if host.existing and find_unassignable_address(state.facts[host.name].service.failure):
-        advice = diagnose_cluster(state)  # it looks whether the host still lacks that address
-        if advice.diagnosis == "address-missing":
-            raise advice.to_error()
+    facts = state.facts[host.name]
+    address = find_unassignable_address(facts.service.failure) if host.existing else ""
+    if address and address not in (probe_member(host, facts, is_silent=False).addresses or ()):
+        raise diagnose_cluster(state).to_error()
     return state.quorum
 
 

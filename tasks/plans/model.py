@@ -215,7 +215,7 @@ NO_AUTHORITY_CHANGE = AuthorityChange()
 
 
 class PlanSummary(NamedTuple):
-    """What a plan costs. It opens the plan, the run, the form that approves it, and the notification about that.
+    """What a plan costs. It ends the plan, and opens the run, the form that approves it, and its notification.
 
     Args:
         details: The same in etcd's terms; only the whole plan has them.

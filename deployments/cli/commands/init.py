@@ -44,7 +44,7 @@ from tasks.etcd.connect import connect_to_members
 from tasks.install.identity import choose_second_cluster_prefix
 from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
 from tasks.local.state_dir import may_create_files_in, write_file_atomically
-from tasks.messages import NO_CLUSTER, Command
+from tasks.messages import NO_CLUSTER, Command, join_messages
 from tasks.output.blocks import Block, CommandLine, Headline, Text
 from tasks.output.report import Report
 from tasks.snapshots.catalog.sidecars import current_user_at_host
@@ -337,13 +337,11 @@ def _discover(host: Host, destination: str, file: Path) -> DiscoveredEtcd | None
         return discover_etcd(host)
     except HostError as error:
         error.state = f"{file} was not written, since it is unknown whether etcd runs there"
-        test = shlex.join(
-            ["ssh", "-o", "BatchMode=yes", destination, "true" if host.ssh.user == "root" else "sudo -n true"]
-        )
-        error.remedy = (
-            f"change your SSH configuration or the host until `{test}` works, then run this again; for a password, "
-            "write the file yourself"
-        )
+        if isinstance(error, AccessDenied):  # its remedy is about a cluster file
+            command = "true" if host.ssh.user == "root" else "sudo -n true"
+            test = shlex.join(["ssh", "-o", "BatchMode=yes", destination, command])
+            error.remedy = f"change your SSH configuration or the host until `{test}` works, then run this again"
+        error.remedy = join_messages("; or ", filter(None, (error.remedy, "write the cluster file yourself")))
         raise
 
 

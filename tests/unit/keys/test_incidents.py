@@ -192,6 +192,20 @@ def test_the_differences_from_a_backup_are_grouped_like_changes(shop: Recording)
     ]
 
 
+@pytest.mark.parametrize("is_terminating", [False, True])
+def test_a_deletion_belongs_to_the_last_backup_before_it_has_begun(shop: Recording, is_terminating: bool) -> None:
+    older_backup = shop.take_backup()
+    if is_terminating:
+        shop.mark(SETTINGS)
+    newer_backup = shop.take_backup()
+    shop.delete(SETTINGS)
+    incident_counts = [
+        len(find_differences(older_backup, shop.take_backup(), SHOP, newer_backup=newer_backup).incidents),
+        len(find_differences(newer_backup, shop.take_backup(), SHOP).incidents),
+    ]
+    assert incident_counts == ([1, 0] if is_terminating else [0, 1])
+
+
 def compare(recording: Recording, backup: Keyspace, selection: KeySelection) -> list[SuggestedUndo]:
     return suggest_restores(find_differences(backup, recording.take_backup(), selection), "B", selection)
 
