@@ -81,10 +81,16 @@ def ensure_client_certificate(
     leaf = leaf or operator_cert_spec(settings)
     directory, files = settings.state_dir, client_cert_paths(settings, leaf.name)
     state_dir.ensure_state_dir(directory)
-    with state_dir.lock_directory(directory):
+
+    def is_needed() -> bool:
         cert = state_dir.read_local_file(files.cert, private=False)
         key = state_dir.read_local_file(files.key, private=True)
-        if needs_new_client_cert(files, cert, key, authority, now):
+        return needs_new_client_cert(files, cert, key, authority, now)
+
+    if not is_needed():  # as for nearly each connection, which a frozen process with the lock must not block
+        return files
+    with state_dir.lock_directory(directory):
+        if is_needed():
             issued = authority.issue(leaf, now)
             state_dir.write_file_atomically(files.key, issued.key_pem, 0o600)
             state_dir.write_file_atomically(files.cert, issued.cert_pem, 0o600)

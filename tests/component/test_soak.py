@@ -47,6 +47,15 @@ def choose_faults(rng: random.Random, deadline: float) -> Iterator[SoakFault]:
         yield from filter(fits, rng.sample(SELECTED_FAULTS, len(SELECTED_FAULTS)))
 
 
+def spare_first_handover(site: SoakSite, fault: SoakFault) -> None:
+    """Wait for the first hourly handover if the fault would stop the recorders then. It may hit the later ones."""
+    seconds_left = site.next_handover_time() - time.time()
+    is_hit = fault.recording != "continues" and seconds_left < 60 * fault.minutes + judge.HEALING_SECONDS
+    if MINUTES >= 120 and is_hit and not judge.count_handovers(site):
+        note("waiting for the hourly handover")
+        time.sleep(max(0.0, seconds_left) + 120)
+
+
 def compare_moments(site: SoakSite, episodes: list[Episode], rng: random.Random) -> Iterator[str]:
     """Compare random moments of the last episode, which are all of a short one; and an older one from one store."""
     episode = episodes[-1]
@@ -79,6 +88,7 @@ def test_each_fault_heals_or_is_told_and_the_backups_stay_exact(etcd_release_dir
         collect("at the start", judge.wait_for_recorders(site))
         usages = [measure_usage(site)]
         for fault in choose_faults(rng, deadline):
+            spare_first_handover(site, fault)
             cluster, began = rng.choice(sorted(MEMBER_COUNTS)), time.time()
             note(f"{fault.name} ({cluster})")
             with fault.cause(site, cluster):

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -95,6 +96,13 @@ class SoakSite:
             if run["parameters"]["cluster"] == cluster and run["state_type"] == "RUNNING"
             if Path(f"/proc/{get_run_pid(run)}").exists()
         ]
+
+    def next_handover_time(self) -> float:
+        """Return the Unix time at which the schedule starts the next recorder."""
+        runs = self.prefect.runs("continuous-backup", started=False)
+        return min(
+            datetime.fromisoformat(run["expected_start_time"]).timestamp() for run in runs if run["auto_scheduled"]
+        )
 
     def last_stored_time(self, cluster: str) -> float:
         """Return the Unix time at which the local store last got changes of a cluster; 0 if it has none."""

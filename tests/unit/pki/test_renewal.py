@@ -16,6 +16,7 @@ from tasks.config.etcd import build_common_name
 from tasks.config.hosts import ClientCertificate
 from tasks.errors import MultipleErrors, PkiError, Refused
 from tasks.hosts.facts import FileFact
+from tasks.local.state_dir import lock_directory
 from tasks.pki.authority import CertificateAuthority, create_ca, parse_ca
 from tasks.pki.certificates import (
     HOST_CERT_NAMES,
@@ -532,6 +533,15 @@ def test_the_operator_certificate_is_reissued_only_if_expiring_or_mismatched(tmp
     files.cert.unlink()
     with pytest.raises(PkiError, match="not in the state directory"):
         ensure_client_certificate(settings_, replace(authority, key=None), NOW)
+
+
+@pytest.mark.timeout(30)
+def test_a_valid_operator_certificate_is_used_while_another_process_has_the_lock(tmp_path: Path) -> None:
+    pki = make_pki(tmp_path / "s")
+    authority = create_ca(pki, "prod-a", NOW)
+    files = ensure_client_certificate(pki, authority, NOW)
+    with lock_directory(pki.state_dir):
+        assert ensure_client_certificate(pki, authority, NOW) == files
 
 
 def test_only_certificates_that_the_hosts_ca_signed_are_removable(ready_hosts: InMemoryHosts) -> None:
