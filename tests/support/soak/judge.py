@@ -27,7 +27,7 @@ from tests.support.soak.writer import Moment
 HEALING_SECONDS = 300
 #: Added to the time of a message: a run has to start and end, on a machine that runs everything else, too.
 MESSAGE_SLACK_SECONDS = 90
-#: Changes of so many seconds before a fault may be only in the recorder's memory.
+#: Changes made up to this many seconds before a fault may not have been stored yet.
 _UNSTORED_SECONDS = 30
 #: No fault of the soak loses data.
 _SUBJECTS_ABOUT_DATA = {
