@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from typing import Self, overload
 
 from tasks.host_names import format_host_names
-from tasks.messages import NO_COMMAND, Message, join_messages
+from tasks.messages import NO_COMMAND, Message, Wording, join_messages
 from tasks.next_steps import NextStep, format_steps
 
 #: What moves the cursor, changes colors or reorders text on a terminal; line breaks and tabs are allowed.
@@ -31,7 +31,7 @@ def replace_control_chars(text: str) -> str:
 def to_single_line(text: str) -> str: ...
 @overload
 def to_single_line(text: Message) -> Message: ...
-def to_single_line(text: str | Message) -> str | Message:
+def to_single_line(text: Wording) -> Wording:
     """As :func:`replace_control_chars`, and show line breaks as bars, so that no text can pass for a line of ours."""
     trimmed_text = text.lstrip("\n").rstrip("\n")
     if isinstance(trimmed_text, Message):
@@ -73,11 +73,11 @@ class EtcdFlowsError(Exception):
 
     def __init__(
         self,
-        title: str | Message,
+        title: Wording,
         *,
         host: str | None = None,
-        state: str | Message | None = None,
-        remedy: str | Message | None = None,
+        state: Wording | None = None,
+        remedy: Wording | None = None,
     ) -> None:
         self.title = replace_control_chars(str(title)) if self.has_multiline_message else to_single_line(title)
         super().__init__(str(self.title))
@@ -86,7 +86,7 @@ class EtcdFlowsError(Exception):
         self.remedy = to_single_line(remedy) if remedy else remedy
 
     @property
-    def message(self) -> str | Message:
+    def message(self) -> Wording:
         """What failed and why, in one line: the title, and then each different cause."""
         if not self.causes:
             return self.title
@@ -94,7 +94,7 @@ class EtcdFlowsError(Exception):
         return Message(self.title, ": ", reasons) if self.title else reasons
 
     @property
-    def summary(self) -> str | Message:
+    def summary(self) -> Wording:
         """The message, with the host's name in front if the error is about one host."""
         return f"{self.host}: " + self.message if self.host else self.message
 
@@ -123,7 +123,7 @@ class EtcdFlowsError(Exception):
         *,
         host: str | None = None,
         state: str | None = None,
-        remedy: str | Message | None = None,
+        remedy: Wording | None = None,
     ) -> Self:
         """Pass an error on as one of this class, without a title of its own; see :meth:`caused_by`."""
         return cls("", host=host, state=state, remedy=remedy).caused_by(cause)
@@ -134,7 +134,7 @@ class EtcdFlowsError(Exception):
         self.remedy = to_single_line(format_steps(steps, alternatives)) or None
         return self
 
-    def or_else(self, alternative: str | Message) -> EtcdFlowsError:
+    def or_else(self, alternative: Wording) -> EtcdFlowsError:
         """Return this error. For a host that may be permanently lost, add ``alternative`` to the remedy."""
         return self
 
@@ -170,7 +170,7 @@ class HostError(EtcdFlowsError):
 class TransientHostError(HostError):
     """A failure that may be temporary (network, timeout, lost connection): worth a retry."""
 
-    def or_else(self, alternative: str | Message) -> EtcdFlowsError:
+    def or_else(self, alternative: Wording) -> EtcdFlowsError:
         """Return a copy whose remedy also says what to do if the host is permanently lost."""
         if_lost = Message("if the host is permanently lost, ", alternative)
         remedy = Message(self.remedy, "; ", if_lost) if self.remedy else if_lost
@@ -264,7 +264,7 @@ class ChangesUnreadable(SnapshotDamaged):
         other: How to use the changes nevertheless, for the remedy.
     """
 
-    def __init__(self, title: str | Message, before: str, other: str | Message, **details: str) -> None:
+    def __init__(self, title: Wording, before: str, other: Wording, **details: str) -> None:
         remedy = Message(other, f"; or use the last state before these changes: {before}")
         super().__init__(title, remedy=remedy, **details)
         self.before, self.other = before, other
@@ -328,7 +328,7 @@ def raise_if_errors(
 
 def merge_identical_errors(errors: Iterable[Refused]) -> list[Refused]:
     """Merge the errors that have the same message and remedy into one that names all their hosts."""
-    host_names_by_text = dict[tuple[str | Message, str | Message | None], list[str]]()
+    host_names_by_text = dict[tuple[Wording, Wording | None], list[str]]()
     for error in errors:
         host_names_by_text.setdefault((error.message, error.remedy), []).append(error.host or "")
     return [

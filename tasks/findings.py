@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tasks.errors import to_single_line
-from tasks.messages import Message
+from tasks.messages import Wording
 
 FindingLevel = Literal["ok", "skipped", "waived", "warning", "error"]
 
@@ -21,11 +21,11 @@ class Finding:
     that the operator accepted), or `skipped` (what a check has left out; this does not change the verdict)."""
     check: str
     """Short stable name, to accept or filter findings: `clock`, `certificates`."""
-    text: str | Message
+    text: Wording
     """What was found, with numbers."""
     host: str | None = None
     """Null for the whole cluster, or for this machine."""
-    remedy: str | Message = ""
+    remedy: Wording = ""
     """What to do; empty if nothing."""
 
     def __post_init__(self) -> None:
@@ -33,7 +33,7 @@ class Finding:
             object.__setattr__(self, name, to_single_line(getattr(self, name)))
 
     @property
-    def summary(self) -> str | Message:
+    def summary(self) -> Wording:
         """The text, with the host's name in front if the finding is about one host."""
         return f"{self.host}: " + self.text if self.host else self.text
 

@@ -4,6 +4,8 @@ Text without a command is a ``str``. Text with one is a :class:`Message`::
 
     Message(f"delete {host.name} from the file, then run: ", Command("bootstrap-cluster", cluster=cluster))
 
+Whatever is shown can be either, and is annotated as :data:`Wording`.
+
 ``str(message)`` is what a terminal, a file and JSON get: command lines that are complete and quoted, so that they can
 be pasted. Prefect's UI shows deployments and parameters instead; see :mod:`flows.runtime.prefect.advice`.
 
@@ -16,7 +18,7 @@ import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from pydantic_core.core_schema import CoreSchema, SerializationInfo
@@ -52,7 +54,7 @@ class Message:
         parts: In order, with their own spaces and punctuation.
     """
 
-    def __init__(self, *parts: str | Message) -> None:
+    def __init__(self, *parts: Wording) -> None:
         self._parts = tuple(_flatten_parts(parts))
 
     @property
@@ -128,10 +130,10 @@ class Message:
     def __bool__(self) -> bool:
         return bool(self.parts)
 
-    def __contains__(self, text: str | Message) -> bool:
+    def __contains__(self, text: Wording) -> bool:
         return str(text) in str(self)
 
-    def __add__(self, other: str | Message) -> Message:
+    def __add__(self, other: Wording) -> Message:
         return Message(self, other)
 
     def __radd__(self, other: str) -> Message:
@@ -144,6 +146,10 @@ class Message:
 
     def __hash__(self) -> int:
         return hash(str(self))
+
+
+#: The type of everything that is shown to the operator: plain text, or a message with commands and options.
+Wording: TypeAlias = str | Message
 
 
 class Command(Message):
@@ -217,7 +223,7 @@ class Options(Message):
         return shlex.join(self.words)
 
 
-def join_messages(separator: str, messages: Iterable[str | Message]) -> Message:
+def join_messages(separator: str, messages: Iterable[Wording]) -> Message:
     """Join texts and messages, as ``separator.join`` joins texts."""
     parts = [part for message in messages for part in (separator, message)]
     return Message(*parts[1:])
@@ -228,7 +234,7 @@ def list_options(*flags: str) -> Message:
     return join_messages(", ", map(Options, flags))
 
 
-def _flatten_parts(messages: Iterable[str | Message]) -> list[str | Command | Options]:
+def _flatten_parts(messages: Iterable[Wording]) -> list[str | Command | Options]:
     """Return the parts of all messages, with adjacent texts joined, and without empty ones."""
     parts: list[str | Command | Options] = []
     for message in messages:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from tasks.messages import NO_COMMAND, Command, Message, join_messages
+from tasks.messages import NO_COMMAND, Command, Message, Wording, join_messages
 
 #: In the order in which they have to be done.
 NextStepKind = Literal[
@@ -34,7 +34,7 @@ class NextStep:
     kind: NextStepKind
     """`run` needs only its command. With `choose`, a person has to pick one of the alternatives; with `review`, find
     a cause that is unknown. All other kinds are manual work that the text describes."""
-    text: str | Message
+    text: Wording
     """What to do, without the command."""
     command: Command = NO_COMMAND
     """Command of etcd-flows; empty if there is none."""
@@ -42,7 +42,7 @@ class NextStep:
     """Names of the members on whose hosts the manual work is done."""
 
 
-def run_step(text: str | Message, command: Command) -> NextStep:
+def run_step(text: Wording, command: Command) -> NextStep:
     """Return a step that needs nothing but its command."""
     return NextStep("run", text, command)
 

@@ -26,7 +26,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from tasks.config.current_cluster import get_retry_settings
 from tasks.errors import EtcdFlowsError
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.blocks import Block, map_texts
 from tasks.output.overview_line import LinePart, LineSubject
 from tasks.output.progress import emit, warn_about_retry
@@ -233,7 +233,7 @@ class Run:
     def publish_line(self, part: LinePart) -> None:
         """Replace a part of a cluster's line on the overview page. Returns immediately."""
 
-    def format_message(self, message: str | Message) -> str:
+    def format_message(self, message: Wording) -> str:
         """Return a message as text for what this run publishes; in Prefect's UI, commands may be deployments."""
         return str(message)
 

@@ -21,7 +21,7 @@ from deployments.cli.output import print_error, print_message, print_report, sho
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
 from tasks.config.load import load_cluster
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.report import FlowFailed, Report
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ def _interrupt(_number: int, _frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def _print_stderr(text: str | Message) -> None:
+def _print_stderr(text: Wording) -> None:
     """Print on stderr. A closed terminal, or a log on a full disk, must not interrupt a run."""
     with suppress(OSError):
         print_message(text, stderr=True)

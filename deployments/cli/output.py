@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, TextIO
 import click
 
 from tasks.errors import EtcdFlowsError
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.blocks import Block, Headline, Notes, Text, Tone
 from tasks.output.errors import ErrorReport, render_error
 from tasks.output.plain import format_plain
@@ -55,7 +55,7 @@ def print_blocks(blocks: Iterable[Block], *, stderr: bool = False) -> None:
         click.echo(text, err=stderr)
 
 
-def print_message(text: str | Message, tone: Tone = "neutral", *, stderr: bool = False) -> None:
+def print_message(text: Wording, tone: Tone = "neutral", *, stderr: bool = False) -> None:
     """Print a sentence that is not part of a report."""
     print_blocks([Text(text, tone)], stderr=stderr)
 

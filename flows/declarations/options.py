@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, dataclass_transform
 
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.overrides import Override
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class FlowOption:
         type: Type of its value: str, bool, int, float, ``tuple[str, ...]`` or a Literal of words.
     """
 
-    help: str | Message
+    help: Wording
     default: Any = ...
     flags: tuple[str, ...] | None = None
     metavar: str | None = None
@@ -110,7 +110,7 @@ class FlowOption:
         return (f"--{self.name.replace('_', '-')}",) if self.flags is None else self.flags
 
 
-def option(help: str | Message, default: Any = ..., **attributes: Any) -> Any:
+def option(help: Wording, default: Any = ..., **attributes: Any) -> Any:
     """Declare an option; ``attributes`` are further fields of :class:`FlowOption`."""
     return FlowOption(help, default, **attributes)
 
@@ -124,7 +124,7 @@ SNAPSHOT_SELECTOR_HELP = (
 )
 
 
-def plan_only_option(help: str | Message = "Show the plan and change nothing.") -> Any:
+def plan_only_option(help: Wording = "Show the plan and change nothing.") -> Any:
     """Declare the option that only shows the plan."""
     return option(help, False, flags=("--plan",))
 

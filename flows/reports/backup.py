@@ -12,7 +12,7 @@ from tasks.backup.phases import Backup
 from tasks.backup.run import PublishedBackup
 from tasks.backup.snapshot_removal import describe_removed, list_retention_warnings
 from tasks.copies.retention_rules import KEPT_FOR_ITS_REASON
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Block, Headline, Notes, Table, Text, Tone
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size
@@ -37,7 +37,7 @@ class BackupPlanModel(PlanModel):
 
     method: CaptureMethod
     """`stream`: over gRPC, unless the link turns out to be slow. `host`: saved on the host, and copied over SSH."""
-    why: str | Message
+    why: Wording
     """Why that method is used."""
     sources: list[SourceMemberModel]
     """Best first."""
@@ -74,8 +74,8 @@ class PlannedBackupReport(Report):
 class UploadFailure(ReportPart):
     """Why a store did not get the snapshot."""
 
-    message: str | Message
-    remedy: str | Message | None
+    message: Wording
+    remedy: Wording | None
 
 
 class BackupReport(Report):
@@ -91,9 +91,9 @@ class BackupReport(Report):
     stores: dict[str, SkipValidation[Manifest]]
     """Manifests by the store's name."""
     failed: dict[str, UploadFailure]
-    failed_afterwards: list[str | Message]
+    failed_afterwards: list[Wording]
     """What failed after the snapshot was stored."""
-    warnings: list[str | Message]
+    warnings: list[Wording]
     """That many keys were deleted since the previous backup, which snapshots a confirmation has given up, which
     members serve on their own, where retention has stopped, that snapshots are dated in the future, or, on a machine
     without the age key, since when nobody has opened a backup."""
@@ -102,7 +102,7 @@ class BackupReport(Report):
     held_seconds: Seconds
     """Time to read from the member; it can't free pages meanwhile."""
     seconds: Seconds
-    metrics_error: str | Message
+    metrics_error: Wording
     """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
     completed: RenderOnly[CompletedBackup]
 
@@ -189,10 +189,8 @@ class BackupReport(Report):
         return Table.of(headings, rows, narrow_columns=headings[:-1])
 
 
-def _list_warnings(backup: Backup) -> list[str | Message]:
-    warnings: list[str | Message] = [
-        f"given up, but still stored: {copy.description}" for copy in backup.comparison.given_up
-    ]
+def _list_warnings(backup: Backup) -> list[Wording]:
+    warnings: list[Wording] = [f"given up, but still stored: {copy.description}" for copy in backup.comparison.given_up]
     if backup.split_warning and not backup.is_of_minority:
         warnings.append(backup.split_warning)
     warnings += [Message(reminder.text, "; ", reminder.remedy) for reminder in backup.comparison.reminders]

@@ -14,7 +14,7 @@ from tasks.cluster.member_status import require_healthy_members
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.findings import Finding, worst_finding_level
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.messages import NO_CLUSTER, Command, Wording
 from tasks.monitoring.targets import update_prometheus_targets
 from tasks.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
 from tasks.output.findings import format_remedies
@@ -33,7 +33,7 @@ class BootstrapReport(PlannedReport):
     members: list[MemberModel] = Field(default_factory=list)
     """Empty with --plan."""
     preflight: list[Finding] = Field(default_factory=list)
-    hooks_failed: dict[str, str | Message] = Field(default_factory=dict)
+    hooks_failed: dict[str, Wording] = Field(default_factory=dict)
     """Why hooks failed that an earlier restore has left to run, by name."""
     previous_data: list[str] = Field(default_factory=list)
     """Ids of the snapshots with the data from before an interrupted restore, which this run has finished."""

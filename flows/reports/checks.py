@@ -11,7 +11,7 @@ from tasks.advice.model import Advice
 from tasks.checks.promises import describe_reservation
 from tasks.errors import to_single_line
 from tasks.findings import Finding, FindingLevel, worst_finding_level
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.next_steps import NextStep
 from tasks.output.blocks import Block, Headline, LabelledLines, Notes, Text
 from tasks.output.findings import findings_table, format_remedies
@@ -91,17 +91,17 @@ class PreflightReport(FindingsReport):
 class CheckReport(FindingsReport):
     """Output of check-cluster."""
 
-    headline: str | Message
+    headline: Wording
     """State of the cluster in one sentence."""
     promises: tuple[Promise, ...]
     """The cluster is healthy if none is broken or unknown."""
-    details: tuple[str | Message, ...]
+    details: tuple[Wording, ...]
     """What logs, hosts and stores show about it, one line each."""
     steps: tuple[NextStep, ...]
     """What to do, in this order."""
     alternatives: tuple[NextStep, ...]
     """What a person may do instead; the text of each says when."""
-    command: str | Message
+    command: Wording
     """Command of the last step; empty if it has none. It can succeed only after the steps before it."""
     diagnosis: str
     """Stable name of the diagnosis; `healthy` if the members and their data need nothing."""

@@ -8,7 +8,7 @@ from datetime import datetime
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
-from tasks.messages import Message, Options
+from tasks.messages import Message, Options, Wording
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_size
@@ -24,7 +24,7 @@ class StepModel(ReportPart):
     """Name of the host or store; empty if the step concerns the whole cluster."""
     name: str
     summary: str
-    why: str | Message
+    why: Wording
     changes: list[str]
 
 
@@ -47,7 +47,7 @@ class PlanModel(ReportPart):
     """Plans with the same digest do the same."""
     empty: bool
     """Whether there is nothing to do."""
-    notes: list[str | Message]
+    notes: list[Wording]
     phases: list[PhaseModel]
     blocks: RenderOnly[tuple[Block, ...]]
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 
 from tasks.backup.continuous import RecordingStatus
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.blocks import Block
 from tasks.output.report import RenderOnly, Report
 
@@ -23,9 +23,9 @@ class ContinuousBackupReport(Report):
     segments: int
     snapshots: list[str]
     """Ids of new snapshots, needed because changes were missing or had accumulated."""
-    behind: dict[str, str | Message]
+    behind: dict[str, Wording]
     """For each incomplete store, the reason; missing changes are stored later."""
-    problem: str | Message
+    problem: Wording
     """Why changes could not be read at the end of the run; empty if they could."""
     status: RenderOnly[RecordingStatus]
 

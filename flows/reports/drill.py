@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from flows.reports.common import PhaseTiming, render_timings
 from tasks.backup.drill import DrillOutcome, build_drills_table
 from tasks.config.cluster import Cluster
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import NamedKeys, RenderOnly, Report, Seconds
 from tasks.output.units import format_duration, plural
@@ -28,7 +28,7 @@ class DrillReport(Report):
     passed: bool
     why_failed: str
     """Empty if it passed."""
-    remedy: str | Message
+    remedy: Wording
     revision: int | None
     hash: int | None
     key_count: NamedKeys[int | None]
@@ -41,9 +41,9 @@ class DrillReport(Report):
     """Whether the store has a record of the drill."""
     rto_seconds: float | None
     """Maximum from the cluster file (drill.rto)."""
-    metrics_error: str | Message
+    metrics_error: Wording
     """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
-    warnings: list[str | Message]
+    warnings: list[Wording]
     """About backups that can be restored, but lack most of the keys of an earlier one."""
     earlier_drills: RenderOnly[Sequence[DrillRecord]]
 
@@ -55,7 +55,7 @@ class DrillReport(Report):
         earlier_drills: Sequence[DrillRecord],
         *,
         recorded: bool,
-        metrics_error: str | Message,
+        metrics_error: Wording,
         lost_keys: Sequence[LostKeys] = (),
     ) -> DrillReport:
         """Describe a drill; ``earlier_drills`` are newest first."""

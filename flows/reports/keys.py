@@ -14,7 +14,7 @@ from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
 from tasks.keys.phases import WRITE_KEYS
 from tasks.keys.plan import SavedKeyPlan
 from tasks.keys.selection import registry_words
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
 from tasks.output.keys import KeyName, format_key
 from tasks.output.report import NamedKeys, RenderOnly, Report, ReportPart, Seconds
@@ -22,7 +22,7 @@ from tasks.output.units import format_duration, format_size, plural, replace_unp
 from tasks.plans.model import Outcome
 
 #: For each outcome, its name in the table, and an explanation.
-_OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, str | Message]] = {
+_OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, Wording]] = {
     "add": ("to be added", ""),
     "overwrite": ("to be overwritten", "have a different value now, which will be lost"),
     "delete": ("to be deleted", "did not exist then"),
@@ -106,10 +106,10 @@ class KeysReport(Report):
     chosen: list[str]
     """Options that select the keys."""
     counts: dict[KeyOutcome, OutcomeTotals]
-    warnings: list[str | Message]
+    warnings: list[Wording]
     omitted: list[str]
     """Keys that were changed at the same time as the selected ones, perhaps by the same command, and are left out."""
-    history_command: RenderOnly[str | Message]
+    history_command: RenderOnly[Wording]
     requested_by: RenderOnly[str]
     reason: RenderOnly[str]
 
@@ -153,7 +153,7 @@ class KeysComparedReport(KeysReport):
     applied: Literal[False] = False
     prefixes: list[PrefixWrites]
     compared_keys: NamedKeys[list[ComparedKey]]
-    apply_command: RenderOnly[str | Message]
+    apply_command: RenderOnly[Wording]
 
     @classmethod
     def from_comparison(cls, cluster: Cluster, comparison: KeyComparison, options: RestoreKeys) -> KeysComparedReport:

@@ -9,7 +9,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.copies.missing_data import build_key_comparison_command
 from tasks.maintenance.old_data_dirs import DataDirPruning, OldDataDir, describe_old_data_dir
 from tasks.membership.join import MemberJoin
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.monitoring.targets import PublishedMembers
 from tasks.output.blocks import Block, CommandLine, Headline, Notes, Text
 from tasks.output.report import RenderOnly, ReportPart
@@ -104,7 +104,7 @@ class RemovalReport(PlannedReport):
     """Output of remove-member."""
 
     member: str
-    next: str | Message
+    next: Wording
     """What to change in the cluster file afterwards."""
 
     def render(self) -> Iterator[Block]:
@@ -119,14 +119,14 @@ class DestroyReport(PlannedReport):
 
     safety_snapshot: str = ""
     """Id of the snapshot that was stored before the members were stopped; empty if none was."""
-    restore_command: str | Message = ""
+    restore_command: Wording = ""
     """If the data was deleted, the command that creates the cluster again from that snapshot."""
 
     @classmethod
     def from_outcome(cls, cluster: Cluster, plan: Plan, outcome: Outcome | None, *, delete_data: bool) -> DestroyReport:
         """Report a plan that was applied; ``outcome`` is that of the members' hosts, None if they needed nothing."""
         snapshot_id = outcome.safety_snapshot if outcome else ""
-        restore_command: str | Message = ""
+        restore_command: Wording = ""
         if snapshot_id and delete_data:  # "latest" is the newest regular backup, which is older
             restore_command = Command("bootstrap-cluster", "--from-snapshot", snapshot_id, cluster=cluster)
         return cls(

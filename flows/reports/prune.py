@@ -16,7 +16,7 @@ from tasks.backup.pruning import (
 from tasks.backup.snapshot_removal import RetentionReview
 from tasks.copies.retention_rules import RetentionDecision
 from tasks.errors import EtcdFlowsError
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Block, Headline, Table, Text
 from tasks.output.report import RenderOnly, ReportPart
 from tasks.output.units import format_size, plural
@@ -30,7 +30,7 @@ class RetentionDecisionModel(ReportPart):
     """ISO 8601, UTC."""
     verdict: Literal["keep", "remove", "later"]
     """`later`: object lock still protects it."""
-    reasons: list[str | Message]
+    reasons: list[Wording]
     locked_until: str | None
     bytes: int
 
@@ -85,7 +85,7 @@ class PruneReport(PlannedReport):
     """Output of prune-snapshots."""
 
     stores: list[PrunedStore]
-    failed: dict[str, str | Message]
+    failed: dict[str, Wording]
     """The error of each store that failed."""
     store_errors: RenderOnly[Mapping[str, EtcdFlowsError]]
 

@@ -15,7 +15,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.kubernetes.api_server import API_SERVER_LOG, find_api_servers, find_failing_api_servers
-from tasks.messages import NO_COMMAND, Command, Message
+from tasks.messages import NO_COMMAND, Command, Message, Wording
 from tasks.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
 from tasks.output.progress import emit
 from tasks.output.report import RenderOnly, ReportPart, Seconds
@@ -83,17 +83,17 @@ class RestoreReport(PlannedReport):
     """With kubeadm: from the start of the outage until all API servers were verified; null unless they were."""
     safety_snapshot: str = ""
     """Id of the snapshot that undoes the restore; empty if there is none."""
-    storage_error: str | Message = ""
+    storage_error: Wording = ""
     """Why the previous data could not be stored; it then is only on the hosts."""
     loss: LossModel | None = None
     """Also for a plan; null for a clone, and if nothing was restored."""
-    undo: str | Message = ""
+    undo: Wording = ""
     """The command that restores the previous data; empty if there is none."""
-    restore_leased_keys: str | Message = ""
+    restore_leased_keys: Wording = ""
     """The command that restores the keys which were dropped with their leases; empty if there is none."""
-    hooks_failed: dict[str, str | Message] = Field(default_factory=dict)
+    hooks_failed: dict[str, Wording] = Field(default_factory=dict)
     """Why hooks that start the clients have failed, by name."""
-    api_servers_failed: dict[str, str | Message] = Field(default_factory=dict)
+    api_servers_failed: dict[str, Wording] = Field(default_factory=dict)
     """With kubeadm: why API servers do not work with the restored data, by the name of their host."""
     api_endpoint: str = ""
     """Where nodes and clients reach Kubernetes, if a lost control plane was restored."""
@@ -101,7 +101,7 @@ class RestoreReport(PlannedReport):
     """Hosts that stopped responding, and lack the data."""
     cluster_argument: RenderOnly[str]
     left_out: RenderOnly[tuple[str, ...]] = ()  # hosts that were declared dead
-    apply_command: RenderOnly[str | Message] = ""
+    apply_command: RenderOnly[Wording] = ""
     data_description: RenderOnly[str] = ""
     has_api_servers: RenderOnly[bool] = False
     was_down: RenderOnly[bool] = False
@@ -224,7 +224,7 @@ def render_api_endpoint(endpoint: str) -> Iterator[Block]:
         )
 
 
-def render_failed_hooks(failed_hooks: Mapping[str, str | Message], cluster_argument: str) -> Iterator[Block]:
+def render_failed_hooks(failed_hooks: Mapping[str, Wording], cluster_argument: str) -> Iterator[Block]:
     """Yield why hooks that start the clients have failed, and how to run them again; nothing if none has failed."""
     if failed_hooks:
         yield Notes([Message(f"hook {name} FAILED ", reason) for name, reason in failed_hooks.items()], tone="error")
@@ -263,7 +263,7 @@ def build_repeat_command(cluster: Cluster, options: DisasterRestore) -> Command:
 def report_completed_restore(state: ClusterState, timeline: Timeline, repeat_command: Command) -> RestoreReport:
     """The report if the cluster already has the requested data."""
     reasons = find_failing_api_servers(state.cluster, state.facts, state.serving_members)
-    failures: dict[str, str | Message] = {
+    failures: dict[str, Wording] = {
         name: Message("the API server does not work: ", reason) for name, reason in reasons.items()
     }
     return RestoreReport(

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from tasks.backup.verification import CopyVerification, VerificationRun
 from tasks.findings import Finding
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.output.units import format_duration, format_size
@@ -28,9 +28,9 @@ class VerifiedCopy(ChosenCopy):
     """Whether its snapshot, its bundle and the changes after it are intact."""
     why_failed: str
     """What is damaged; empty if nothing was found."""
-    error: str | Message
+    error: Wording
     """Why it could not be read; empty if it could."""
-    remedy: str | Message
+    remedy: Wording
     contents: VerifiedContents | None
     """Null if it was not opened, but only compared with its signed checksum."""
     seconds: Seconds
@@ -66,7 +66,7 @@ class VerificationReport(Report):
     """Copies that no available key decrypts; they are only compared with their signed checksums."""
     damage: list[Finding]
     """What is known to be damaged, also from earlier runs, as `check-cluster` reports it."""
-    failed: dict[str, str | Message]
+    failed: dict[str, Wording]
     """The error of each store that could not be read."""
     seconds: Seconds
     verification: RenderOnly[VerificationRun]

@@ -39,7 +39,7 @@ from tasks.install.previous_setup import (
     has_previous_unit,
     read_previous_setup,
 )
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import report_phase
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import certificate_fingerprint
@@ -240,7 +240,7 @@ def _describe_setup(host: Host, facts: HostFacts) -> PreviousSetup:
         )
 
 
-def list_adoption_notes(adoption: Adoption) -> Iterator[str | Message]:
+def list_adoption_notes(adoption: Adoption) -> Iterator[Wording]:
     """Yield the notes of the plan: the downtime, the settings that change, and what the operator has to do."""
     cluster, running = adoption.cluster, adoption.state.running
     if running.quorum:

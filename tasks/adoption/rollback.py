@@ -29,7 +29,7 @@ from tasks.install.previous_setup import (
 )
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.install.unmanaged import member_conflict_errors
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.overrides import Override
 from tasks.pki.certificates import certificate_fingerprint, format_utc_minute
 from tasks.pki.plan import removable_pki_files
@@ -212,7 +212,7 @@ class _Incompatibility(NamedTuple):
     """A change since the adoption that would make a previous setup fail, and what to do about it."""
 
     reason: str
-    remedy: str | Message
+    remedy: Wording
 
 
 def _outdated_setup_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> list[Refused]:

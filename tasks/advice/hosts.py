@@ -29,7 +29,7 @@ from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import find_unassignable_address
 from tasks.install.host_steps import DataDirChanged
 from tasks.install.unmanaged import StartedByHand
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.preflight.network import find_missing_addresses, find_taken_ports
@@ -72,7 +72,7 @@ def _advise_on_errors(state: ClusterState, errors: Mapping[str, EtcdFlowsError])
         advice = Advice(Message(problems[0], "."), members=tuple(errors))
     else:
         advice = Advice(f"{join_names(errors)} can't be managed now.", members=tuple(errors), details=problems)
-    names_by_remedy = dict[str | Message, list[str]]()
+    names_by_remedy = dict[Wording, list[str]]()
     for name, error in errors.items():
         if error.remedy and not error.steps:
             names_by_remedy.setdefault(error.remedy, []).append(name)

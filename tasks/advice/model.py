@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import get_args
 
 from tasks.errors import Refused
-from tasks.messages import NO_COMMAND, Command, Message, join_messages
+from tasks.messages import NO_COMMAND, Command, Message, Wording, join_messages
 from tasks.next_steps import NextStep, NextStepKind, format_steps
 
 #: Name of the diagnosis of a cluster that needs nothing.
@@ -27,11 +27,11 @@ class Advice:
         diagnosis: Name of the row of :data:`tasks.advice.diagnoses.DIAGNOSES` that it comes from.
     """
 
-    headline: str | Message
+    headline: Wording
     steps: tuple[NextStep, ...] = ()
     members: tuple[str, ...] = ()
     alternatives: tuple[NextStep, ...] = ()
-    details: tuple[str | Message, ...] = ()
+    details: tuple[Wording, ...] = ()
     stake: str = ""
     diagnosis: str = ""
 
@@ -84,7 +84,7 @@ class Advice:
         added = [alternative for alternative in alternatives if alternative.command not in commands]
         return replace(self, alternatives=(*self.alternatives, *added))
 
-    def with_details(self, *lines: str | Message) -> Advice:
+    def with_details(self, *lines: Wording) -> Advice:
         """Return the advice with further lines of details."""
         return replace(self, details=tuple(dict.fromkeys((*self.details, *lines))))
 

@@ -20,7 +20,7 @@ from tasks.advice.steps import (
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
 from tasks.hosts.service_logs import is_publish_timeout
-from tasks.messages import NO_CLUSTER, Command, Message, Options
+from tasks.messages import NO_CLUSTER, Command, Message, Options, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -218,7 +218,7 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
     return require_store(advice, backup.unreadable, "it may have newer data") if backup.unreadable else advice
 
 
-def _add_restore(evidence: Evidence, advice: Advice, text: str | Message, *options: str) -> Advice:
+def _add_restore(evidence: Evidence, advice: Advice, text: Wording, *options: str) -> Advice:
     """Add the step that restores the newest data. It is refused while a store that may have that can't be read."""
     cluster = evidence.cluster
     advice = advice.with_steps(run_step(text, Command("disaster-restore", *options, "--plan", cluster=cluster)))

@@ -12,7 +12,7 @@ from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, join_remedies
 from tasks.install.static_pod_checks import other_manifest_errors
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_size
 from tasks.overrides import Override
@@ -29,15 +29,15 @@ def join_names(names: Iterable[str]) -> str:
     return ", ".join(names)
 
 
-def describe_reasons(reasons: Mapping[str, str | Message]) -> tuple[str | Message, ...]:
+def describe_reasons(reasons: Mapping[str, Wording]) -> tuple[Wording, ...]:
     """Return one line for each different reason, after the names of the members that it applies to."""
-    names_by_reason = dict[str | Message, list[str]]()
+    names_by_reason = dict[Wording, list[str]]()
     for name, reason in reasons.items():
         names_by_reason.setdefault(reason.rstrip("."), []).append(name)
     return tuple(Message(f"{join_names(names)}: ", reason) for reason, names in names_by_reason.items())
 
 
-def remedy_steps(remedy: str | Message | None, names: Iterable[str] = ()) -> tuple[NextStep, ...]:
+def remedy_steps(remedy: Wording | None, names: Iterable[str] = ()) -> tuple[NextStep, ...]:
     """Return the remedy of an error or a finding as a manual step for these members; none if there is no remedy."""
     return (NextStep("fix", remedy, members=tuple(names)),) if remedy else ()
 
@@ -91,7 +91,7 @@ def bring_back_steps(state: ClusterState) -> tuple[NextStep, ...]:
     return (NextStep("bring-back", text, members=state.unreachable_hosts),)
 
 
-def describe_newest_backup(backup: NewestBackup | None) -> tuple[str | Message, ...]:
+def describe_newest_backup(backup: NewestBackup | None) -> tuple[Wording, ...]:
     """Return the details about what a restore could start from; none if there is no backup."""
     if backup is None or not backup.name:
         return ()

@@ -36,7 +36,7 @@ from tasks.etcd.failover import MemberClients
 from tasks.etcd.watch import RevisionCompacted
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, ClusterLock
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Block, Headline, Notes, Text
@@ -110,8 +110,8 @@ class RecordingStatus:
     change_count: int = 0
     segment_count: int = 0
     snapshot_ids: list[str] = field(default_factory=list)
-    incomplete_stores: dict[str, str | Message] = field(default_factory=dict)
-    last_error: str | Message = ""
+    incomplete_stores: dict[str, Wording] = field(default_factory=dict)
+    last_error: Wording = ""
     is_superseded: bool = False
 
     @property
@@ -224,9 +224,9 @@ class ChangeRecorder:
         self._compacted_point: ResumePoint | None = None  # of the last attempt that has found its changes compacted
         self._published_at = -REPORT_INTERVAL_SECONDS  # artifact and metrics, by the monotonic clock
         self._reported_late_since = 0.0
-        self._metrics_update: Future[str | Message] | None = None
+        self._metrics_update: Future[Wording] | None = None
 
-    def add_snapshot(self, reason: str | Message) -> Manifest:
+    def add_snapshot(self, reason: Wording) -> Manifest:
         """Announce a snapshot, take it, and add it to the status."""
         emit("warning", Message(reason, ": taking a snapshot"))
         manifest = self._source.take_snapshot(self.cluster, str(reason))
@@ -239,7 +239,7 @@ class ChangeRecorder:
         Raises:
             InputError: Trying again would not help, for example without a key.
         """
-        gap: str | Message = ""
+        gap: Wording = ""
         while self._has_time_left():
             self._reload_cluster_file()
             try:
@@ -390,7 +390,7 @@ class ChangeRecorder:
             if self._metrics_update is None or self._metrics_update.done():  # it reads all stores, and one may hang
                 self._metrics_update = start_in_daemon_thread(partial(publish_metrics, self.cluster), "metrics")
 
-    def _start_from_new_snapshot(self, reason: str | Message, *, is_first: bool = False) -> None:
+    def _start_from_new_snapshot(self, reason: Wording, *, is_first: bool = False) -> None:
         """Take a snapshot to continue from, and store the changes made meanwhile.
 
         Args:
@@ -456,17 +456,17 @@ class ChangeRecorder:
             block_ended.set()
             thread.join()
 
-    def _record_failure(self, reason: str | Message) -> None:
+    def _record_failure(self, reason: Wording) -> None:
         self.status.last_error = reason
         emit("warning", Message(reason, "; trying again"))
         self._publish_if_late(reason, CHANGES_LATE_SECONDS)
 
-    def _publish_if_late(self, reason: str | Message, limit_seconds: float) -> None:
+    def _publish_if_late(self, reason: Wording, limit_seconds: float) -> None:
         """Publish the event if nothing was stored for so long. A short interruption, such as a restore, has none."""
         if time.time() - (self.status.stored_until or self._started_at) > limit_seconds:
             self._publish_late_event(reason)
 
-    def _publish_late_event(self, reason: str | Message) -> None:
+    def _publish_late_event(self, reason: Wording) -> None:
         """Publish ``changes.late``, once per interruption."""
         late_since = self.status.stored_until or self._started_at
         if self._reported_late_since == late_since:
@@ -492,7 +492,7 @@ def _modification_time(cluster: Cluster) -> float:
     return 0.0
 
 
-def _describe_with_remedy(error: EtcdFlowsError) -> str | Message:
+def _describe_with_remedy(error: EtcdFlowsError) -> Wording:
     return Message(error.message, " (what to do: ", error.remedy, ")") if error.remedy else error.message
 
 

@@ -29,7 +29,7 @@ from tasks.errors import (
     StoreError,
 )
 from tasks.etcd.client import EtcdClient
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
@@ -178,7 +178,7 @@ class Drill:
     def outcome(self, damage: StoreCorrupt | SnapshotDamaged | None = None) -> DrillOutcome:
         """The result of the drill; ``damage`` is the error that has ended it, if any."""
         problem = ""
-        remedy: str | Message = ""
+        remedy: Wording = ""
         if damage:
             problem = str(damage.message)
             remedy = "take a new backup now and run a drill with it; for a restore, "
@@ -313,7 +313,7 @@ def publish_drill_errors(cluster: Cluster) -> Iterator[None]:
 @task("publish-result")
 def publish_drill_result(
     cluster: Cluster, entry: CatalogEntry, outcome: DrillOutcome, earlier_drills: Sequence[DrillRecord]
-) -> str | Message:
+) -> Wording:
     """Publish a drill that has a result. Returns why its metrics could not be written; empty if they were."""
     now = datetime.now(UTC)
     metrics_error = publish_metrics(

@@ -25,7 +25,7 @@ from tasks.errors import EtcdFlowsError, SnapshotError, StoreError, raise_if_err
 from tasks.etcd.connect import MemberAddress, ReachableMembers
 from tasks.etcd.ranking import find_members_with_other_writes, select_largest_cluster
 from tasks.hosts.lock import ClusterLock
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit
 from tasks.output.units import format_age, format_size, plural
 from tasks.parallel import collect_results
@@ -120,9 +120,9 @@ class Backup:
         return 2 * member_count <= len(self.cluster.members) and not self.snapshot.manifest.is_confirmed
 
     @property
-    def later_failures(self) -> list[str | Message]:
+    def later_failures(self) -> list[Wording]:
         """What has failed although the snapshot is stored, one sentence each."""
-        failures: list[str | Message] = list(self.snapshot.lost_snapshot_warnings)
+        failures: list[Wording] = list(self.snapshot.lost_snapshot_warnings)
         if self.snapshot.kubernetes_keys_problem:
             failures.append(self.snapshot.kubernetes_keys_problem)
         if self.split_warning and self.is_of_minority:
@@ -154,7 +154,7 @@ class Backup:
         return bool(self.snapshot.failed or self.later_failures)
 
 
-def format_backup_notes(sources: ReachableMembers) -> list[str | Message]:
+def format_backup_notes(sources: ReachableMembers) -> list[Wording]:
     """The notes of a backup's plan: the expected size and revision, and the members that did not respond."""
     notes = [
         f"about {format_size(status.db_bytes)}, revision {status.revision} or later"

@@ -22,7 +22,7 @@ from tasks.backup.snapshot_removal import (
 from tasks.config.cluster import Cluster, Host
 from tasks.copies.retention_rules import RetentionDecision
 from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
-from tasks.messages import Command, Message, Options, join_messages
+from tasks.messages import Command, Message, Options, Wording, join_messages
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Table
 from tasks.output.progress import emit
@@ -183,9 +183,7 @@ def _publish_decisions(plan: Plan, store_reviews: Iterable[RetentionReview]) -> 
 RETENTION_HEADINGS = ("", "snapshot", "taken", "size", "why")
 
 
-def format_retention_rows(
-    review: RetentionReview, removed_ids: Collection[str] = ()
-) -> list[tuple[str | Message, ...]]:
+def format_retention_rows(review: RetentionReview, removed_ids: Collection[str] = ()) -> list[tuple[Wording, ...]]:
     """What happens to each snapshot of a store, newest first; at most :data:`MAX_TABLE_ROWS` rows."""
     return [
         (
@@ -199,7 +197,7 @@ def format_retention_rows(
     ]
 
 
-def _explain_decision(decision: RetentionDecision) -> str | Message:
+def _explain_decision(decision: RetentionDecision) -> Wording:
     candidate = decision.candidate
     if candidate.invalid_reason and decision.verdict == "keep" and not candidate.pinned:
         return Message(

@@ -18,7 +18,7 @@ from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
 from tasks.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.etcd.ranking import find_members_with_other_writes
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.messages import Command, Message, join_messages
+from tasks.messages import Command, Message, Wording, join_messages
 from tasks.monitoring.flow_metrics import run_result_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.events import publish_error, publish_event, publish_fault
@@ -66,7 +66,7 @@ class PublishedBackup(NamedTuple):
     """How long a backup took, in seconds, and why its metrics could not be written (empty if they were)."""
 
     seconds: float
-    metrics_error: str | Message
+    metrics_error: Wording
 
 
 class BackupPublisher:
@@ -100,7 +100,7 @@ class BackupPublisher:
 
 
 @task("publish-result")
-def _publish_result(backup: Backup, seconds: float) -> str | Message:
+def _publish_result(backup: Backup, seconds: float) -> Wording:
     cluster, manifest = backup.cluster, backup.snapshot.manifest
     metrics = run_result_metrics("backup", datetime.now(UTC), None if backup.has_failed else seconds)
     metrics_error = publish_metrics(cluster, metrics, stores=backup.stores)

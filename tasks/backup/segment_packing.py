@@ -15,7 +15,7 @@ from functools import partial
 from itertools import groupby
 
 from tasks.errors import EtcdFlowsError, SnapshotDamaged, SnapshotError, StoreError, StoreMissing
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.snapshots.catalog.model import Catalog
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.catalog.segments import ChangeSegment, encode_pack, read_signed_segment_bytes, short_signer_id
@@ -35,9 +35,9 @@ class PackingResult:
     """How many segments of a store were packed, and why others could not be read or packed."""
 
     packed: int = 0
-    problems: tuple[str | Message, ...] = ()
+    problems: tuple[Wording, ...] = ()
     damaged: bool = False  # whether changes after the newest snapshot can't be restored
-    refusals: tuple[str | Message, ...] = ()  # of the store to replace segments, as while it has locked them
+    refusals: tuple[Wording, ...] = ()  # of the store to replace segments, as while it has locked them
 
 
 def pack_and_verify_segments(

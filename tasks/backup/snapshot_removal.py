@@ -18,7 +18,7 @@ from tasks.copies.mass_removal import describe_mass_expiry, describe_mass_remova
 from tasks.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
 from tasks.copies.retention_rules import RetentionDecision, RetentionDecisions, decide_retention
 from tasks.errors import InputError, Refused
-from tasks.messages import Command, Message, join_messages
+from tasks.messages import Command, Message, Wording, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size, format_time, plural
 from tasks.overrides import Override
@@ -269,9 +269,7 @@ def find_expired_segments(catalog: Catalog, settings: ContinuousBackupSettings, 
 def _check_named_snapshots_removable(catalog: Catalog, decisions: RetentionDecisions, named: Collection[str]) -> None:
     for decision in decisions.with_verdict("keep"):
         if decision.id in named:
-            remedy: str | Message = (
-                "unpin it first" if decision.candidate.pinned else "take or verify a newer one first"
-            )
+            remedy: Wording = "unpin it first" if decision.candidate.pinned else "take or verify a newer one first"
             if decision.candidate.inventory_reason:
                 confirmation = Command("snapshot-backup", "--accept", Override.CURRENT_DATA)
                 remedy = Message("if the cluster's data is right, confirm that first: ", confirmation)
@@ -358,8 +356,8 @@ def _segment_removal_step(review: RetentionReview, segments: Sequence[ChangeSegm
     return Step(review.store, action.snapshot, summary, action, why="older than snapshots.continuous.keep")
 
 
-def _review_notes(review: RetentionReview) -> list[str | Message]:
-    notes: list[str | Message] = []
+def _review_notes(review: RetentionReview) -> list[Wording]:
+    notes: list[Wording] = []
     if lost := describe_lost_snapshots(review.catalog):
         is_certain = review.catalog.state != "unknown"
         notes.append(

@@ -13,7 +13,7 @@ from tasks.config.cluster import Cluster
 from tasks.copies.latest import find_snapshot
 from tasks.errors import EtcdFlowsError, LockHeld, StoreError, StoreMissing, join_remedies
 from tasks.findings import Finding
-from tasks.messages import Command, Message, join_messages
+from tasks.messages import Command, Message, Wording, join_messages
 from tasks.output.events import publish_error, publish_event, publish_fault
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size, plural
@@ -94,7 +94,7 @@ class CopyVerification:
         return f"{self.entry.id} in {self.entry.store}"
 
     @property
-    def summary(self) -> str | Message:
+    def summary(self) -> Wording:
         """The result in a few words."""
         if self.error:
             return Message("not verified: ", self.error.message)
@@ -266,7 +266,7 @@ def publish_verification_errors(cluster: Cluster, *, plan_only: bool) -> Iterato
 
 def publish_verification_event(cluster: Cluster, verification: VerificationRun) -> None:
     """Publish the event with the result of a run."""
-    failures: list[str | Message] = [
+    failures: list[Wording] = [
         Message(f"{copy.name}: ", copy.summary) for copy in verification.copies if copy.has_failed
     ]
     damage = failures or [finding.text for finding in verification.known_damage]

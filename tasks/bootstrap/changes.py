@@ -21,7 +21,7 @@ from tasks.install.binaries import (
     plan_switch_to_version_of,
     with_member_version,
 )
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.plans.model import Phase, Step
@@ -84,7 +84,7 @@ class BootstrapChanges:
         return started
 
     @property
-    def notes(self) -> Iterator[str | Message]:
+    def notes(self) -> Iterator[Wording]:
         """Notes for the plan: interruptions of clients, versions of etcd, and certificates."""
         state = self.state
         if state.quorum and self.healthy_members_to_restart:
@@ -152,7 +152,7 @@ def _plan_installs(state: ClusterState) -> Iterable[Step | Refused | None]:
         yield plan_install_etcd(with_member_version(cluster, host, facts), host, facts)
 
 
-def _version_notes(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[str | Message]:
+def _version_notes(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Iterator[Wording]:
     """Notes on members that keep another version; for a new cluster, on known bugs of its version."""
     version = cluster.release.version
     if not any(host_facts.data_dir.kind == "etcd" for host_facts in facts.values()):

@@ -12,7 +12,7 @@ from tasks.config.cluster import Cluster
 from tasks.errors import Refused
 from tasks.hosts.static_pods import KUBE_APISERVER_CERT_PATH
 from tasks.install import host_steps
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.output.progress import emit
 from tasks.pki.renewal import host_cert_path
 from tasks.pki.rotation_files import (
@@ -153,10 +153,10 @@ def plan_restarts_in_parallel(steps: dict[str, list[Step]]) -> Phase:
     return host_phase("restart-member", "restart the members", (step for name in steps for step in steps[name]))
 
 
-def trust_stage_notes(cluster: Cluster, rotation: CaRotation) -> list[str | Message]:
+def trust_stage_notes(cluster: Cluster, rotation: CaRotation) -> list[Wording]:
     """What the operator has to do between the stages ``trust`` and ``issue``."""
     state_dir = cluster.pki.state_dir
-    notes: list[str | Message] = [
+    notes: list[Wording] = [
         Message(
             f"afterwards give {state_dir / 'ca.crt'}, which has both CAs, to all clients, and restart those that read "
             "it only when they start, such as kube-apiserver; then run: ",
@@ -175,9 +175,9 @@ def trust_stage_notes(cluster: Cluster, rotation: CaRotation) -> list[str | Mess
     return notes
 
 
-def issue_stage_notes(cluster: Cluster) -> list[str | Message]:
+def issue_stage_notes(cluster: Cluster) -> list[Wording]:
     """What the operator has to do between the stages ``issue`` and ``retire``."""
-    notes: list[str | Message] = [
+    notes: list[Wording] = [
         "afterwards give all clients new certificates (those for kube-apiserver are on the members: "
         "apiserver-etcd-client.crt and .key)"
     ]
@@ -191,7 +191,7 @@ def issue_stage_notes(cluster: Cluster) -> list[str | Message]:
     return [*notes, *_state_dir_notes(cluster)]
 
 
-def retire_stage_notes(cluster: Cluster) -> list[str | Message]:
+def retire_stage_notes(cluster: Cluster) -> list[Wording]:
     """What the stage ``retire`` means for clients."""
     return [
         "clients with certificates from the old CA will be refused",

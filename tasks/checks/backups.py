@@ -16,7 +16,7 @@ from tasks.config.cluster import Cluster
 from tasks.copies.missing_data import MissingData, describe_missing_heads, list_pin_reminders
 from tasks.errors import EtcdFlowsError, join_reasons, join_remedies
 from tasks.findings import Finding
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.monitoring.flow_metrics import max_backup_age_seconds
 from tasks.output.units import format_time
 from tasks.run import task
@@ -123,7 +123,7 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
         backup: None if the cluster file has no store.
     """
     if backup is None:
-        remedy: str | Message = "add snapshots.stores to the cluster file"
+        remedy: Wording = "add snapshots.stores to the cluster file"
         return Finding("warning", "backups", "there is no backup: the cluster file has no store", None, remedy)
     backup_command, list_command = (
         Command("snapshot-backup", cluster=cluster),

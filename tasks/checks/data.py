@@ -28,7 +28,7 @@ from tasks.etcd.members import HashKV, cluster_with_running_settings, count_vote
 from tasks.findings import Finding
 from tasks.local.durable import remove_durably
 from tasks.local.state_dir import cluster_state_dir, write_file_atomically
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.run import task
 
 #: File in the state directory. While it exists, each check is a full one, so that none reports a false recovery.
@@ -179,7 +179,7 @@ def _describe_difference(inspection: HealthInspection, hashes: HashesByMember) -
         text = "the members have different data, without a majority"
         return Finding("error", "data", text, None, _format_no_majority_remedy(inspection))
     if cluster.hosts:
-        remedy: str | Message = cluster.member_change_command("replace-member", names[0])
+        remedy: Wording = cluster.member_change_command("replace-member", names[0])
     else:
         endpoint_option = f"--endpoints={cluster.member(names[0]).client_url}"
         command = Command("etcdctl", "--", "snapshot", "save", "odd.db", endpoint_option, cluster=cluster)

@@ -10,7 +10,7 @@ from tasks.config.cluster import Cluster
 from tasks.etcd.errors import auth_remedy_or
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.kinds import see_log_remedy
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 
 
 def see_log(cluster: Cluster, name: str) -> str:
@@ -20,26 +20,26 @@ def see_log(cluster: Cluster, name: str) -> str:
     return see_log_remedy(cluster.host(name))
 
 
-def allow_reads(cluster: Cluster, name: str, refusal: str) -> str | Message:
+def allow_reads(cluster: Cluster, name: str, refusal: str) -> Wording:
     """For a member that refuses reads with this message."""
     return auth_remedy_or(refusal, see_log(cluster, name))
 
 
-def upgrade_to(cluster: Cluster, version: str) -> str | Message:
+def upgrade_to(cluster: Cluster, version: str) -> Wording:
     """For a known bug that this version does not have."""
     if cluster.is_externally_managed:
         return f"upgrade to etcd {version} with the tool that manages the cluster"
     return Message(f'set `version: "{version}"` below `etcd` in the cluster file, then run ', finish_upgrade(cluster))
 
 
-def finish_upgrade(cluster: Cluster) -> str | Message:
+def finish_upgrade(cluster: Cluster) -> Wording:
     """For members that do not all run the expected version."""
     if cluster.is_externally_managed:
         return "finish the upgrade with the tool that manages the cluster"
     return Command("upgrade-cluster", cluster=cluster)
 
 
-def raise_quota(cluster: Cluster) -> str | Message:
+def raise_quota(cluster: Cluster) -> Wording:
     """For a database whose data fills its quota."""
     if cluster.is_externally_managed:
         browse = Command("snapshots browse", "latest", cluster=cluster)
@@ -60,7 +60,7 @@ def clear_nospace_alarm(cluster: Cluster) -> Message:
     )
 
 
-def repair_corrupt_data(cluster: Cluster) -> str | Message:
+def repair_corrupt_data(cluster: Cluster) -> Wording:
     """For a CORRUPT alarm."""
     warning = "do not clear the alarm while members have different data"
     if cluster.is_externally_managed:
@@ -68,7 +68,7 @@ def repair_corrupt_data(cluster: Cluster) -> str | Message:
     return f"{warning}: follow the steps at the top of this report"
 
 
-def add_to_cluster(cluster: Cluster, name: str) -> str | Message:
+def add_to_cluster(cluster: Cluster, name: str) -> Wording:
     """For a member of the cluster file that is not in the member list."""
     if cluster.endpoints:
         return "add it with the tool that manages the cluster, or delete it from `endpoints` in the cluster file"
@@ -84,14 +84,14 @@ def add_to_cluster_file(cluster: Cluster, entry: MemberListEntry) -> str:
     return "add it to the file, even if you want to remove it from the cluster: remove-member needs it there"
 
 
-def correct_peer_url(cluster: Cluster) -> str | Message:
+def correct_peer_url(cluster: Cluster) -> Wording:
     """For a host whose peer URL in the member list is not that of the cluster file."""
     if cluster.is_externally_managed:
         return "correct peer_address or peer_port of this host in the cluster file: a restore would use them"
     return Message(Command("bootstrap-cluster", cluster=cluster).in_backticks, " updates it")
 
 
-def promote_learner(cluster: Cluster, entry: MemberListEntry) -> str | Message:
+def promote_learner(cluster: Cluster, entry: MemberListEntry) -> Wording:
     """For a learner."""
     if cluster.endpoints:
         promote = Command("etcdctl", "--", "member", "promote", entry.member_id, cluster=cluster)

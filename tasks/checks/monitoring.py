@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tasks.checks.inspection import HealthInspection
 from tasks.findings import Finding
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.monitoring.files import monitoring_host
 from tasks.monitoring.tasks import read_scrape_targets
 from tasks.monitoring.verification import HEALTH_OK
@@ -22,9 +22,7 @@ def monitoring_findings(inspection: HealthInspection) -> list[Finding]:
     targets, errors = run_on_hosts([host], lambda _: read_scrape_targets.submit(cluster))
     remedy = Command("enable-monitoring", cluster=cluster)
     if errors:
-        text: str | Message = Message(
-            "alerts may not fire, since Prometheus does not respond: ", errors[host.name].message
-        )
+        text: Wording = Message("alerts may not fire, since Prometheus does not respond: ", errors[host.name].message)
         return [Finding("warning", "monitoring", text, host.name, remedy)]
     # A member that is down is reported by the check of the members.
     unscraped_names = [

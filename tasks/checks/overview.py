@@ -16,7 +16,7 @@ from tasks.checks.verdict import Verdict
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, to_single_line
 from tasks.findings import Finding
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.artifacts import format_artifact
 from tasks.output.blocks import Block, Notes
 from tasks.output.next_steps import render_steps
@@ -96,7 +96,7 @@ def _read_and_publish_snapshots(cluster: Cluster, now: datetime) -> tuple[Newest
         return NewestBackup(problems=(error,), stores_missing=True), ()
 
 
-def _describe_findings(findings: Iterable[Finding]) -> list[str | Message]:
+def _describe_findings(findings: Iterable[Finding]) -> list[Wording]:
     return [
         Message(finding.summary, "; what to do: ", finding.remedy) if finding.remedy else finding.summary
         for finding in findings
@@ -108,7 +108,7 @@ def _publish_part(
     subject: LineSubject,
     observed: datetime,
     state: str,
-    attention: Iterable[str | Message],
+    attention: Iterable[Wording],
     *,
     promises: Sequence[Promise] = (),
     cells: Mapping[str, str] | None = None,

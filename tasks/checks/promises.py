@@ -17,7 +17,7 @@ from tasks.checks.survival import (
 from tasks.cluster.restart import RESTART_CHECK
 from tasks.findings import Finding
 from tasks.host_names import format_host_names
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.promises import Promise, PromiseName, PromiseState
 from tasks.output.units import plural
 
@@ -75,7 +75,7 @@ def _select_problems(findings: Sequence[Finding]) -> list[Finding]:
     return [*_select(findings, "error"), *_select(findings, "warning")]
 
 
-def _describe_first(findings: Sequence[Finding]) -> str | Message:
+def _describe_first(findings: Sequence[Finding]) -> Wording:
     """The first finding, with all hosts that share it."""
     text = findings[0].text
     hosts = sorted({finding.host for finding in findings if finding.host and finding.text == text})

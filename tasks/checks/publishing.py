@@ -14,7 +14,7 @@ from tasks.config.cluster import Cluster
 from tasks.config.etcd import CERTIFICATE_WARNING_DAYS
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.findings import Finding
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.monitoring.flow_metrics import member_host_metrics, prometheus_cert_metrics
 from tasks.monitoring.publishing import publish_metrics
 from tasks.monitoring.tasks import read_prometheus_cert_expiry
@@ -81,7 +81,7 @@ def publish_health(verdict: Verdict) -> None:
     """Send ``cluster.healthy`` or ``cluster.unhealthy``, and update the overview page."""
     cluster, advice, promises = verdict.inspection.cluster, verdict.advice, verdict.promises
     errors = [finding for finding in verdict.findings if finding.level == "error"]
-    summary: str | Message = advice.text
+    summary: Wording = advice.text
     if advice.is_healthy and (reservation := describe_reservation(promises)):
         summary = Message(f"{reservation}: ", next(promise.evidence for promise in promises if not promise.holds))
     payload = {

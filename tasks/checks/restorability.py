@@ -13,7 +13,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
 from tasks.local.state_dir import cluster_state_dir, local_command_lock_path
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.pki.authority import load_ca
 from tasks.pki.plan import missing_ca_key_remedy, plan_certificates
 from tasks.releases.etcd_tools import locate_etcd_release
@@ -144,7 +144,7 @@ def _ca_findings(
         yield Finding("skipped", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=cluster))
     elif is_here:
         text = "whether the CA would survive this machine is unknown: only encrypted backups contain it"
-        remedy: str | Message = f"keep a copy of {directory} outside your data centre, or set snapshots.encryption"
+        remedy: Wording = f"keep a copy of {directory} outside your data centre, or set snapshots.encryption"
         yield Finding("skipped", RESTORE_CHECK, text, None, remedy)
     elif bundled_id:
         text = f"the CA's key is not in {directory}, and only in backups up to {bundled_id}, which will expire"

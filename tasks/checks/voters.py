@@ -12,7 +12,7 @@ from tasks.etcd.connect import connect_member
 from tasks.etcd.members import cluster_with_running_settings
 from tasks.etcd.raft_status import read_raft_member_ids
 from tasks.findings import Finding
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.units import plural
 from tasks.run import task
 
@@ -70,6 +70,6 @@ def voters_finding(first: Membership, last: Membership) -> Finding:
     return Finding("error", "voters", last.difference)
 
 
-def _not_compared_finding(reason: str | Message, member_name: str | None = None, remedy: str | Message = "") -> Finding:
+def _not_compared_finding(reason: Wording, member_name: str | None = None, remedy: Wording = "") -> Finding:
     text = Message("raft's voters were not compared with the member list: ", reason)
     return Finding("warning", "voters", text, member_name, remedy)

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, StoreUnavailable
 from tasks.hosts.facts import HostFacts
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit
 from tasks.pki.authority import (
     CertificateAuthority,
@@ -91,7 +91,7 @@ def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], sto
         emit("warning", Message("the CA may be outdated (", doubt, "): ", consequence))
 
 
-def _describe_later_backups(repository: SnapshotRepository, snapshot: CatalogEntry) -> str | Message:
+def _describe_later_backups(repository: SnapshotRepository, snapshot: CatalogEntry) -> Wording:
     """Why a backup after this one may have been taken with another CA; empty if there is no sign of that."""
     newest_backups = [catalog.newest_backup for catalog in repository.catalogs if catalog.newest_backup]
     if any(backup.taken_at > snapshot.taken_at for backup in newest_backups):

@@ -23,7 +23,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import installed_etcd_version
 from tasks.install.identity import timeline_to_sign
 from tasks.local.state_dir import make_private_dir
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
@@ -356,9 +356,7 @@ def _may_lack_entries(replay: Replay) -> bool:
     return not replay.is_complete or (replay.replaces_lost_database and replay.log.end != "intact")
 
 
-def _explain_unused_log(
-    log: MemberLog | None, replay_error: SnapshotError | None
-) -> tuple[DataDirProblem, str | Message]:
+def _explain_unused_log(log: MemberLog | None, replay_error: SnapshotError | None) -> tuple[DataDirProblem, Wording]:
     """Why none of a log could be replayed: the kind of the problem, and the words for a warning."""
     if log is None:
         return "no-log", "it has no write-ahead log"

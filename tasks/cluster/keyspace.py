@@ -20,7 +20,7 @@ from tasks.etcd.client import EtcdClient, prefix_range_end
 from tasks.etcd.errors import HistoryCompacted
 from tasks.etcd.failover import MemberClients
 from tasks.etcd.rpc import KeyPage, KeyValue
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.snapshots.catalog.find import describe_rebuilt_state
 from tasks.snapshots.catalog.model import CatalogEntry
@@ -59,7 +59,7 @@ class Keyspace:
     name: str  # a snapshot's id, or ``now``
     revision: int  # never 0
     read_page: PageReader = field(repr=False)
-    notes: tuple[str | Message, ...] = ()  # shown before it is restored
+    notes: tuple[Wording, ...] = ()  # shown before it is restored
     member: EtcdClient | None = field(default=None, repr=False)  # the temporary member that serves a snapshot
     leases: tuple[DatabaseLease, ...] = field(default=(), repr=False)  # of a snapshot, if they were asked for
 

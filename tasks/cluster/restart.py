@@ -15,7 +15,7 @@ from tasks.findings import Finding
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.next_start import NeededFile, NextStart, read_next_start
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit
 from tasks.parallel import run_on_hosts
 from tasks.pki.certificates import is_issued_by, parse_pem_certificates
@@ -95,7 +95,7 @@ def compare_with_next_start(host: Host, facts: HostFacts, next_start: NextStart 
     return [Finding("ok", RESTART_CHECK, "it would start again as it runs now", host.name)]
 
 
-def _advise(host: Host, remedy: str) -> str | Message:
+def _advise(host: Host, remedy: str) -> Wording:
     if not get_host_kind(host).permits_setup_changes:
         return remedy
     plan = Command("bootstrap-cluster", "--plan")

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from tasks.errors import InputError
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 
 KeyPath = tuple[str | int, ...]
 #: Text offsets of each key and its value.
@@ -50,7 +50,7 @@ class ClusterFileError(InputError):
 
     def __init__(self, problems: Sequence[ConfigProblem]) -> None:
         first = problems[0]
-        remedy: str | Message
+        remedy: Wording
         if len(problems) == 1 and first.line is None and not first.key:  # of the file as a whole: it can't be read
             message, remedy = f"{first.file}: {first.message}", first.hint or "correct the file"
         else:

@@ -33,7 +33,7 @@ from tasks.install.host_steps import control_plane_record_path
 from tasks.kubernetes.encryption import sample_stored_values
 from tasks.kubernetes.stored_keys import StoredKeys, find_stored_keys
 from tasks.kubernetes.webhooks import list_webhook_remedies, read_webhook_configurations
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.parallel import run_on_hosts
 from tasks.restore.model import RestoreRequest
 from tasks.restore.source import RestoreSource
@@ -67,11 +67,11 @@ class LostControlPlane:
         return planned_facts
 
     @property
-    def notes(self) -> tuple[str | Message, ...]:
+    def notes(self) -> tuple[Wording, ...]:
         """Notes for the plan: on the keys, on the endpoint, and on webhooks."""
         return self.keys.evidence, self._describe_endpoint(), *self._webhook_remedies
 
-    def _describe_endpoint(self) -> str | Message:
+    def _describe_endpoint(self) -> Wording:
         endpoint, old_endpoint = self.record.endpoint, self.record.previous_endpoint
         if endpoint == old_endpoint:
             return f"the API keeps its endpoint {endpoint}: make it lead to these hosts"
@@ -244,7 +244,7 @@ def new_node_errors(host: Host, facts: NodeFacts, stored: ControlPlaneFiles) -> 
     stored_ca_sha256 = hashlib.sha256(stored.files[stored.ca_path]).hexdigest()
     if facts.is_node and facts.ca_sha256 == stored_ca_sha256:
         restore = Command("disaster-restore", "--snapshot", "latest", "--plan")
-        remedy: str | Message = Message(
+        remedy: Wording = Message(
             "if it is a worker, use a new machine; if it has only lost etcd's data, run: ", restore
         )
         yield Refused("this host is still a node of this Kubernetes cluster", host=host.name, remedy=remedy)

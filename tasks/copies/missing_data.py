@@ -19,7 +19,7 @@ from tasks.copies.stored_copies import list_stored_copies
 from tasks.copies.survey import CopySurvey, may_have_been_restored_from, select_snapshots_to_compare
 from tasks.errors import EtcdFlowsError
 from tasks.findings import Finding
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.snapshots.catalog.model import Catalog
@@ -94,7 +94,7 @@ def _compare_with_newest_snapshots(survey: CopySurvey, serving: DataCopy, *, dee
             yield Finding("skipped", "backups", text, None, build_deep_check_command(survey.cluster))
         return
     for snapshot in snapshots:
-        reason: str | Message = "its revision is compacted"
+        reason: Wording = "its revision is compacted"
         try:
             result = survey.compare_with_snapshot(serving, survey.members.read_cluster_hash, snapshot)
         except EtcdFlowsError as error:

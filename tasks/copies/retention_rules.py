@@ -40,7 +40,7 @@ from itertools import islice, pairwise
 from typing import Literal
 
 from tasks.config.snapshots import RetentionSettings
-from tasks.messages import Message, Options
+from tasks.messages import Message, Options, Wording
 from tasks.output.units import format_duration, plural
 from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.format.manifest import IMPORTED_KINDS, SnapshotKind
@@ -85,7 +85,7 @@ class RetentionDecision:
 
     candidate: RetentionCandidate
     verdict: RetentionVerdict  # `later`: to be removed, but the store has locked it
-    reasons: tuple[str | Message, ...]
+    reasons: tuple[Wording, ...]
     until: datetime | None = None  # for the verdict `later`: when it can be removed
 
     @property

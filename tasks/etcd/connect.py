@@ -29,7 +29,7 @@ from tasks.etcd.failover import MemberClients
 from tasks.etcd.members import MemberStatus, find_loopback_address
 from tasks.etcd.not_installed import check_etcd_installed
 from tasks.etcd.ranking import RankedMember, rank_cluster, rank_members_to_read
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.pki.client import check_client_cert_not_expired, get_operator_client_files
 from tasks.ssh.link_speed import is_worth_compressing
@@ -131,7 +131,7 @@ class MemberResponse(NamedTuple):
 class ReachableMembers:
     """The members that respond, all in the same way: on their client ports, or over SSH."""
 
-    why: str | Message  # the reason for that way
+    why: Wording  # the reason for that way
     choices: tuple[RankedMember, ...]  # members to read from, best first
     statuses: tuple[MemberStatus, ...]
     addresses: Mapping[str, MemberAddress]  # for :func:`connect_member`, by name; each choice has one
@@ -208,7 +208,7 @@ def _query_address(address: MemberAddress) -> MemberResponse:
 
 
 def _query_members(
-    addresses: Sequence[MemberAddress], query: Callable[[MemberAddress], MemberResponse], why: str | Message
+    addresses: Sequence[MemberAddress], query: Callable[[MemberAddress], MemberResponse], why: Wording
 ) -> ReachableMembers:
     responses, errors = run_on_hosts(addresses, in_thread(query))
     statuses = tuple(response.status for response in responses.values())
@@ -222,7 +222,7 @@ def _rank_choices(members: ReachableMembers) -> tuple[int, int]:
     return rank_cluster([status for status in members.statuses if status.name in names])
 
 
-def _explain_ssh(direct: ReachableMembers) -> str | Message:
+def _explain_ssh(direct: ReachableMembers) -> Wording:
     if direct.choices and direct.choices[0].is_blamed:
         return f"a CORRUPT alarm names {direct.choices[0].name}, which could be read through its client port"
     if direct.choices:

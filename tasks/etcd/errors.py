@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from tasks.config.current_cluster import get_current_cluster
 from tasks.config.etcd import OPERATOR_COMMON_NAME, admin_common_names
 from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, HostError, RequestTooLarge
-from tasks.messages import Command, Message, join_messages
+from tasks.messages import Command, Message, Wording, join_messages
 from tasks.next_steps import NextStep
 
 #: Errors for requests above etcd's limit, and above that of its gRPC server, 512 KiB higher (grpcOverheadBytes). Our
@@ -74,7 +74,7 @@ def error_from_refusal(message: str, response: str, host: str | None) -> HostErr
     return None
 
 
-def _request_limit_remedy() -> str | Message:
+def _request_limit_remedy() -> Wording:
     cluster = get_current_cluster()
     if cluster and cluster.hosts:
         return Message("set a higher ETCD_MAX_REQUEST_BYTES in etcd.extra, then run: ", Command("bootstrap-cluster"))
@@ -151,7 +151,7 @@ def list_auth_steps(members: tuple[str, ...] = ()) -> list[NextStep]:
     return [NextStep("fix", text, members=members) for text in texts]
 
 
-def is_auth_error(message: str | Message) -> bool:
+def is_auth_error(message: Wording) -> bool:
     """Whether a message is from etcd's own authentication, which refused a client.
 
     Without a login, etcd takes the common name of a client's certificate as the user name (etcd docs,
@@ -160,7 +160,7 @@ def is_auth_error(message: str | Message) -> bool:
     return any(pattern.search(str(message)) for pattern in (_WRONG_PASSWORD, _NO_USER, _NO_PERMISSION, _OLD_TOKEN))
 
 
-def auth_remedy_or(message: str, otherwise: str | Message) -> str | Message:
+def auth_remedy_or(message: str, otherwise: Wording) -> Wording:
     """Return the remedy for a message of etcd's authentication, and ``otherwise`` for any other message."""
     if not is_auth_error(message):
         return otherwise

@@ -12,7 +12,7 @@ from tasks.config.values import format_size_setting
 from tasks.errors import Refused
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.units import format_size
 
 #: Share of the quota above which space should be freed; the alert EtcdQuotaNearlyUsed starts there.
@@ -36,7 +36,7 @@ def get_running_quota(facts: HostFacts) -> int:
     return int((facts.service.environ or {}).get("ETCD_QUOTA_BACKEND_BYTES", "0"))
 
 
-def format_quota_remedy(cluster: Cluster, quota_bytes: float) -> str | Message:
+def format_quota_remedy(cluster: Cluster, quota_bytes: float) -> Wording:
     """How to raise the quota of all members to this size, for remedies."""
     size = format_size_setting(quota_bytes)
     if cluster.is_externally_managed:

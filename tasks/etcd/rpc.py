@@ -34,7 +34,7 @@ from tasks.errors import (
     TransientHostError,
 )
 from tasks.etcd.errors import error_from_refusal
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.untrusted_input import defuse_foreign_text
 
 _PACKAGE = "etcd3.etcdrpc"
@@ -176,7 +176,7 @@ def error_from_grpc_status(
     cause = _remove_addresses(details, endpoint).lower()
     unavailable = code is grpc.StatusCode.UNAVAILABLE
     error_type: type[EtcdFlowsError] = HostError
-    remedy: str | Message
+    remedy: Wording
     check_command = Command("check-cluster")
     if unavailable and ("ssl" in cause or "tls" in cause or "certificate" in cause):
         error_type, remedy = PkiError, "check that CA, server and client certificate belong together"

@@ -27,7 +27,7 @@ from tasks.etcd.members import (
 from tasks.hosts.kinds import describe_log_location, get_host_kind
 from tasks.hosts.kinds.base import MAX_SERVICE_RESTARTS, DirectorySpec
 from tasks.hosts.service_logs import explain_service_failure
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit
 from tasks.plans.model import PlainAction, RunContext, fingerprint
 from tasks.ssh.scripts import load_script, shell_assignments, shell_function
@@ -326,7 +326,7 @@ def wait_until_ready(
 
 def _not_ready_error(host: Host, output: ScriptOutput, seconds: float) -> HealthCheckFailed:
     reason = not_ready_reason(output.stderr)
-    remedy: str | Message = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
+    remedy: Wording = f"{describe_log_location(host)} show more; fix the cause, then run the same command again"
     if output.code == _EXIT_CORRUPT_ALARM:
         message = "etcd runs, but the cluster refuses writes (alarm CORRUPT)"
         remedy = Message("to see whose data differs, run: ", Command("check-cluster"))

@@ -24,7 +24,7 @@ from tasks.hosts.systemd_units import SYSTEMD_UNIT, format_disable_command, is_s
 from tasks.install.identity import has_managed_etcd, member_identity_error
 from tasks.install.previous_setup import PreviousSetup, has_managed_config, read_previous_setup
 from tasks.install.static_pod_checks import static_pod_errors
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.timelines.host_timelines import get_timeline_in_use
 
@@ -235,7 +235,7 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
     kind = get_host_kind(host)
     if not kind.permits_setup_changes and not facts.service.known:
         message = f"there is no {host.existing}, which etcd.existing names"
-        remedy: str | Message = "correct that key; or set up this host again with the tool that manages etcd there"
+        remedy: Wording = "correct that key; or set up this host again with the tool that manages etcd there"
         if cluster.snapshots.kubernetes_keys:
             restore = Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster)
             remedy += Message(". If all nodes are lost, do not run kubeadm, but: ", restore)

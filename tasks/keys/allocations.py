@@ -24,7 +24,7 @@ from tasks.kubernetes.allocations import (
     parse_allocations,
 )
 from tasks.kubernetes.keys import parse_kubernetes_metadata
-from tasks.messages import Message, Options, join_messages
+from tasks.messages import Message, Options, Wording, join_messages
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -212,7 +212,7 @@ def describe_conflicts(conflicts: Collection[AllocationConflict]) -> str:
 def allocation_conflict_error(conflicts: Sequence[AllocationConflict]) -> Refused:
     """Why a plan must not be created or applied."""
     object_count = len({conflict.key for conflict in conflicts})
-    steps: list[str | Message] = []
+    steps: list[Wording] = []
     if any(conflict.other_holder for conflict in conflicts):
         steps.append("free these values, by changing or re-creating the objects that have them now")
     volume_keys = [conflict.value.volume_key for conflict in conflicts if conflict.is_missing_volume]

@@ -25,7 +25,7 @@ from tasks.keys.source import KeySource, open_keyspaces
 from tasks.kubernetes.cleanup import find_replacing_controller
 from tasks.kubernetes.keys import parse_kubernetes_key, parse_kubernetes_metadata
 from tasks.kubernetes.writers import is_clock_key, is_internal_key, parse_renewal_time
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
 _get_revision = attrgetter("revision")
@@ -71,7 +71,7 @@ def read_change_log(
     members: MemberClients,
     selection: KeySelection,
     since: RecoveryTarget,
-    warn: Callable[[str | Message], None],
+    warn: Callable[[Wording], None],
     until: int = sys.maxsize,
 ) -> ChangeLog:
     """Read and classify the changes of the selected keys.
@@ -160,7 +160,7 @@ class _PreviousVersions:
         history: KeyHistory,
         versions: Sequence[KeyVersion],
         registry: str,
-        warn: Callable[[str | Message], None],
+        warn: Callable[[Wording], None],
     ) -> None:
         self._stack, self._cluster, self._members = stack, cluster, members
         self._history, self._registry, self._warn = history, registry, warn

@@ -46,7 +46,7 @@ from tasks.kubernetes.keys import (
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 from tasks.overrides import Override
@@ -74,7 +74,7 @@ class KeyComparison:
     # The first keys that will be changed, then the first that differ but are left unchanged.
     listed_changes: tuple[ListedKeyChange, ...]
 
-    def with_warnings(self, warnings: Iterable[str | Message]) -> KeyComparison:
+    def with_warnings(self, warnings: Iterable[Wording]) -> KeyComparison:
         """The same comparison, shown with these warnings; the saved file keeps its own."""
         return replace(self, plan=replace(self.plan, warnings=tuple(warnings)))
 
@@ -216,10 +216,10 @@ def _check_anything_restored(tally: _OutcomeCounter, prerequisites: Prerequisite
 
 def _describe_unmatched_options(
     options: Iterable[tuple[str, str]], header: KeyPlanHeader, policy: KeyRestorePolicy
-) -> list[str | Message]:
+) -> list[Wording]:
     """Notes for the options that select no key; raises InputError for a key that can't be restored for that reason."""
     where = f"that was changed in revision {header.undo}" if header.undo else f"in {header.snapshot} or in the cluster"
-    notes: list[str | Message] = []
+    notes: list[Wording] = []
     for flag, value in options:
         text = Message(Options(flag, value), f" selects no key {where}")
         if flag == "--key" and not (header.undo or policy.delete_extra):
@@ -296,7 +296,7 @@ class KubernetesImpact:
         source = self._format_time_before_deletion(deleted) if deleted else header.snapshot
         return volume_deletion_errors(self.disks, get, selection.spans, source, () if header.undo else header.words)
 
-    def warnings(self) -> tuple[str | Message, ...]:
+    def warnings(self) -> tuple[Wording, ...]:
         """Warnings to show with the plan."""
         texts = [self._terminating_warning(), self._encryption_warning(), self._owners_warning()]
         if self.collected:
@@ -312,7 +312,7 @@ class KubernetesImpact:
             )
         return tuple(text for text in texts if text)
 
-    def _terminating_warning(self) -> str | Message:
+    def _terminating_warning(self) -> Wording:
         if not self._terminating:
             return ""
         example, times = next(iter(self._terminating)), self._terminating.values()
@@ -366,7 +366,7 @@ class KubernetesImpact:
                     ),
                 )
 
-    def _owners_warning(self) -> str | Message:
+    def _owners_warning(self) -> Wording:
         if all(parse_kubernetes_key(key, self.registry) for key in self._owned):
             return ""
         return Message(

@@ -20,7 +20,7 @@ from tasks.etcd.failover import MemberClients
 from tasks.etcd.rpc import KeyValue, parse_stored_key_value
 from tasks.keys.selection import KeySelection
 from tasks.kubernetes.keys import parse_kubernetes_metadata
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.units import plural
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change, iter_current_segments
 from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
@@ -104,7 +104,7 @@ def read_key_history(
     live: MemberClients,
     selection: KeySelection,
     since: RecoveryTarget,
-    warn: Callable[[str | Message], None],
+    warn: Callable[[Wording], None],
     is_needed: VersionFilter = lambda _revision, _item: True,
 ) -> KeyHistory:
     """All known versions of the selected keys.
@@ -184,7 +184,7 @@ def _add_stored_changes(
     keys: DecryptionKeys | None,
     selection: KeySelection,
     since: RecoveryTarget,
-    warn: Callable[[str | Message], None],
+    warn: Callable[[Wording], None],
     is_needed: VersionFilter = lambda _revision, _item: True,
 ) -> None:
     """Add the stored changes by etcd's cluster id, which every restore changes. A store may lack some changes."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from tasks.cluster.keyspace import Keyspace, prefix_key_range
 from tasks.keys.volumes import VolumeClaimRef, parse_volume_claim
 from tasks.kubernetes.keys import parse_kubernetes_metadata, resource_key_prefixes
-from tasks.messages import Message, Options
+from tasks.messages import Message, Options, Wording
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 
@@ -41,9 +41,9 @@ class NamespaceVolumes:
     replaced_without_disk: list[bytes] = field(default_factory=list)  # the same, but the old claims would be of no use
     unreadable: list[bytes] = field(default_factory=list)
 
-    def warnings(self) -> list[str | Message]:
+    def warnings(self) -> list[Wording]:
         """Warnings to show with the plan."""
-        warnings: list[str | Message] = []
+        warnings: list[Wording] = []
         if self.disk_deleted:
             warnings.append(
                 f"{_describe_loss(self.disk_deleted)}. Restore them from the backups of your storage, or delete their "

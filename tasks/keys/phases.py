@@ -31,7 +31,7 @@ from tasks.keys.terminating import still_terminating_error
 from tasks.keys.undo import ChangesToUndo, read_changes_to_undo
 from tasks.kubernetes.keys import parse_kubernetes_metadata
 from tasks.local.durable import fsync_directory
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.output.keys import format_key
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import plural
@@ -96,7 +96,7 @@ def compare_keys(
     except Refused as refusal:  # the remedy needs the old state, which the cluster may compact meanwhile
         refusal.state = preserve_refused_state(cluster, snapshot)
         raise
-    warnings: list[str | Message] = [*(undo.notes if undo else ()), *comparison.plan.warnings]
+    warnings: list[Wording] = [*(undo.notes if undo else ()), *comparison.plan.warnings]
     try:
         check_quota(cluster, live, comparison.plan)
     except Refused as refusal:

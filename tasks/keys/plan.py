@@ -30,7 +30,7 @@ from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, parse_kubernetes_me
 from tasks.kubernetes.writers import hash_desired_state
 from tasks.local.durable import rename_durably
 from tasks.local.state_dir import make_private_dir
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 
 ConflictPolicy = Literal["skip", "overwrite", "fail"]
 
@@ -157,7 +157,7 @@ class SavedKeyPlan:
     path: Path
     digest: str
     counts: Mapping[KeyOutcome, tuple[int, int]]  # keys and bytes of each outcome
-    warnings: tuple[str | Message, ...]
+    warnings: tuple[Wording, ...]
     revisions: tuple[int, int]  # the snapshot's, and the cluster's when it was compared
     # The wave in which each key is written; 0 if it is not listed. Kubernetes objects follow their owners, and volumes
     # their claims.
@@ -212,7 +212,7 @@ class KeyPlanWriter:
     def finish(
         self,
         counts: Mapping[KeyOutcome, tuple[int, int]],
-        warnings: tuple[str | Message, ...],
+        warnings: tuple[Wording, ...],
         revisions: tuple[int, int],
         directory: Path,
         waves: Mapping[bytes, int],

@@ -36,7 +36,7 @@ from tasks.kubernetes.keys import (
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.output.keys import format_key
 from tasks.output.units import plural
 
@@ -95,7 +95,7 @@ def left_out_error(key: bytes, left_out: LeftOutObject, registry: str) -> Refuse
     """The error for an object that was asked for, but can't be restored from this state."""
     if left_out.cause:
         history = Command("history", format_key(left_out.cause), *registry_words(registry))
-        remedy: str | Message = Message(
+        remedy: Wording = Message(
             "use a state from before that deletion: an earlier snapshot with ",
             Options("--from"),
             ", or the command that this prints: ",

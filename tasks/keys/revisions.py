@@ -13,7 +13,7 @@ from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.keys.compare import KeyComparison
 from tasks.keys.plan import KeyPlanHeader, SavedKeyPlan
 from tasks.keys.source import snapshot_expiry_notes
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.run import task
 from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
@@ -58,13 +58,13 @@ def preserve_revision(cluster: Cluster, comparison: KeyComparison) -> KeyCompari
     return comparison.with_warnings(warnings)
 
 
-def ambiguous_revision_notes(catalogs: Sequence[Catalog], header: KeyPlanHeader) -> tuple[str | Message, ...]:
+def ambiguous_revision_notes(catalogs: Sequence[Catalog], header: KeyPlanHeader) -> tuple[Wording, ...]:
     """Return a note if the plan's revision also exists in stored data from before a restore without etcd-flows."""
     try:
         entry = find_snapshot(catalogs, header.snapshot)
         if entry.manifest.etcd_cluster_id == header.cluster_id:
             return ()
-        alternative: str | Message = f"specify {entry.name}"
+        alternative: Wording = f"specify {entry.name}"
     except Refused as ambiguity:
         alternative = ambiguity.remedy or ""
     except EtcdFlowsError:

@@ -17,7 +17,7 @@ from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
 from tasks.keys.history import KeyHistory
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit, report_phase
 from tasks.output.units import format_size
 from tasks.run import task
@@ -137,7 +137,7 @@ MAX_COMPARED_BACKUPS = 6
 
 
 def find_older_backups(
-    cluster: Cluster, cluster_id: str, history: KeyHistory, since: float, warn: Callable[[str | Message], None]
+    cluster: Cluster, cluster_id: str, history: KeyHistory, since: float, warn: Callable[[Wording], None]
 ) -> list[CatalogEntry]:
     """Find stored states of the running cluster that are followed by unknown changes.
 
@@ -189,7 +189,7 @@ def select_backups_since(states: Iterable[CatalogEntry], since: float) -> list[C
     return [selected[round(number * step)] for number in range(MAX_COMPARED_BACKUPS)]
 
 
-def snapshot_expiry_notes(cluster: Cluster, entry: CatalogEntry) -> tuple[str | Message, ...]:
+def snapshot_expiry_notes(cluster: Cluster, entry: CatalogEntry) -> tuple[Wording, ...]:
     """Return notes for a plan whose snapshot or changes may be removed before the plan is applied."""
     if entry.segments:
         until = datetime.fromtimestamp(entry.as_of, UTC) + cluster.snapshots.continuous.keep

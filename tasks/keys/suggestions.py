@@ -30,7 +30,7 @@ from tasks.keys.undo_options import (
 )
 from tasks.kubernetes.keys import parse_kubernetes_key
 from tasks.kubernetes.writers import hash_desired_state, is_internal_key
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.keys import format_key
 from tasks.snapshots.catalog.model import CatalogEntry
 
@@ -229,7 +229,7 @@ def compare_with_backups(
     backups: Sequence[CatalogEntry],
     log: ChangeLog,
     selection: KeySelection,
-    warn: Callable[[str | Message], None],
+    warn: Callable[[Wording], None],
 ) -> list[ComparedBackup]:
     """Find the incidents whose changes are compacted, each with the last backup from before it.
 

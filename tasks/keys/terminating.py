@@ -23,7 +23,7 @@ from tasks.keys.source import ComparedKeyspaces
 from tasks.keys.volumes import format_retain_command
 from tasks.kubernetes.keys import KubernetesObjectName, parse_kubernetes_key, parse_kubernetes_metadata
 from tasks.kubernetes.objects import decode_kubernetes_object, get_field, get_items
-from tasks.messages import Command, Message, join_messages
+from tasks.messages import Command, Message, Wording, join_messages
 from tasks.output.keys import format_key
 from tasks.output.units import replace_unprintable
 
@@ -128,7 +128,7 @@ def still_terminating_error(
     name = format_key(key.rpartition(b"/")[2])
     what = f"the namespace {name}" if is_namespace_key(key, registry) else format_key(key)
     message = f"Kubernetes is still deleting {what}, and would delete the restored objects again"
-    steps: list[str | Message] = (
+    steps: list[Wording] = (
         [f"keep the disks of its volumes, now: `{format_retain_command(endangered)}`"] if endangered else []
     )
     if blockers:

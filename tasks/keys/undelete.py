@@ -23,7 +23,7 @@ from tasks.keys.selection import KeySelection, registry_words
 from tasks.keys.source import ComparedKeyspaces, KeySource, open_keyspaces
 from tasks.keys.terminating import still_terminating_error
 from tasks.kubernetes.keys import KubernetesMetadata, namespace_key, parse_kubernetes_metadata
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.output.keys import format_key
 from tasks.output.progress import emit
 from tasks.run import task
@@ -75,7 +75,7 @@ def open_state_before_deletion(
     with connect_to_members(cluster) as members:
         current = current_keyspace(members).read_key(namespace.key)
         exists = current is not None and not _is_terminating(current)
-        candidates: Iterable[tuple[KeySource, tuple[str | Message, ...]]] = [(source, ())]
+        candidates: Iterable[tuple[KeySource, tuple[Wording, ...]]] = [(source, ())]
         if not source.name:
             candidates = _iter_candidates(cluster, members, namespace, source, exists=exists)
         obstacle = None
@@ -135,7 +135,7 @@ def _is_before_deletion(old: KeyValue | None, current: KeyValue | None) -> bool:
 
 def _iter_candidates(
     cluster: Cluster, members: MemberClients, namespace: DeletedNamespace, source: KeySource, *, exists: bool
-) -> Iterator[tuple[KeySource, tuple[str | Message, ...]]]:
+) -> Iterator[tuple[KeySource, tuple[Wording, ...]]]:
     """Yield the revision before the newest known deletion, then the newest valid snapshots; each with its notes.
 
     Args:
@@ -190,7 +190,7 @@ def _deleted_twice_error(
 
 def _describe_origin(
     cluster: Cluster, namespace: DeletedNamespace, origin: Deletion, earlier: Iterable[Deletion]
-) -> Iterator[str | Message]:
+) -> Iterator[Wording]:
     """Yield notes on the deletion that is undone, if it is an owner's, or if the namespace was deleted before."""
     if origin.key != namespace.key:
         owner = format_key(origin.key)

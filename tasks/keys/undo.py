@@ -19,7 +19,7 @@ from tasks.keys.selection import KeySelection
 from tasks.keys.undo_options import format_revisions
 from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, parse_kubernetes_key, parse_kubernetes_metadata
 from tasks.kubernetes.writers import describe_write, is_internal_key
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
@@ -37,7 +37,7 @@ class ChangesToUndo:
     keys: frozenset[bytes] = field(repr=False)  # that were changed in these revisions
     changed_again: frozenset[bytes] = field(repr=False)  # those of them that were changed again since
     cluster_id: str = ""  # etcd's: other clusters, from before a restore, may have the same revisions
-    notes: tuple[str | Message, ...] = ()  # what is unknown about these changes
+    notes: tuple[Wording, ...] = ()  # what is unknown about these changes
     # The Kubernetes objects whose deletion has started in these revisions, and those of them that were deleted with
     # their dependents, which is the default.
     deleted: frozenset[bytes] = field(default=frozenset(), repr=False)
@@ -131,7 +131,7 @@ def read_changes_to_undo(cluster: Cluster, selection: KeySelection, text: str) -
         EtcdFlowsError: No member responds.
     """
     first, last = parse_undo_range(text)
-    notes = list[str | Message]()
+    notes = list[Wording]()
     with connect_to_members(cluster) as members:
         history = read_key_history(cluster, members, selection, first, notes.append)
         changes = find_changes_to_undo(history, first, last, selection.registry)

@@ -17,7 +17,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.static_pods import API_SERVER_POD, CONTROL_PLANE_PODS, StaticPod, find_static_pod
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit
 from tasks.parallel import run_on_hosts
 from tasks.plans.model import Phase, PlainAction, RunContext, Step
@@ -45,7 +45,7 @@ class ApiServerStatus:
     """
 
     state: Literal["working", "failing", "missing", "unknown"]
-    reason: str | Message = ""
+    reason: Wording = ""
 
 
 def find_api_servers(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, StaticPod]:
@@ -122,14 +122,14 @@ def find_missing_api_servers(cluster: Cluster, facts: Mapping[str, HostFacts]) -
     return {name: missing for name, status in statuses.items() if status.state == "failing"}
 
 
-def select_failures(statuses: Mapping[str, ApiServerStatus]) -> dict[str, str | Message]:
+def select_failures(statuses: Mapping[str, ApiServerStatus]) -> dict[str, Wording]:
     """Return why API servers do not work, by the name of their host."""
     return {name: status.reason for name, status in statuses.items() if status.state == "failing"}
 
 
 def find_failing_api_servers(
     cluster: Cluster, facts: Mapping[str, HostFacts], serving: Collection[str]
-) -> dict[str, str | Message]:
+) -> dict[str, Wording]:
     """Like :func:`probe_api_servers`, but return only why API servers do not work."""
     return select_failures(probe_api_servers(cluster, facts, serving))
 

@@ -14,7 +14,7 @@ from tasks.config.cluster import Cluster
 from tasks.errors import InputError, LockHeld, PkiError
 from tasks.local.durable import fsync_directory, rename_durably
 from tasks.local.no_links import inherit_owner, open_regular_file, pin_directory
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.progress import emit
 from tasks.polling import poll_for
 
@@ -23,7 +23,7 @@ from tasks.polling import poll_for
 state_dir_change_hooks: dict[Path, Callable[[], object]] = {}
 
 
-def unusable_pki_file_error(message: str, remedy: str | Message) -> PkiError:
+def unusable_pki_file_error(message: str, remedy: Wording) -> PkiError:
     """The error for a file or directory that can't be used; nothing was changed."""
     return PkiError(message, state="nothing was changed", remedy=remedy)
 

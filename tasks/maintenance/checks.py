@@ -13,13 +13,13 @@ from tasks.config.cluster import Cluster
 from tasks.errors import raise_if_errors
 from tasks.etcd.members import MemberStatus
 from tasks.hosts.facts import HostFacts
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.parallel import ErrorsByHost
 from tasks.plans.model import Plan
 from tasks.run import task
 
 
-def skipped_defragmentation_notes(state: ClusterState) -> list[str | Message]:
+def skipped_defragmentation_notes(state: ClusterState) -> list[Wording]:
     """For each unreachable host, a note that no member is defragmented because of it."""
     return [
         Message("no member is defragmented: ", error.message, "; ", error.remedy or "")

@@ -30,7 +30,7 @@ from tasks.maintenance.online import (
     plan_member_defragmentation,
     wait_until_serving,
 )
-from tasks.messages import Command, Message, Options, join_messages
+from tasks.messages import Command, Message, Options, Wording, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.overrides import Override
@@ -123,7 +123,7 @@ class SnapshotBeforeCompaction(PlainAction):
     """
 
     needed: bool
-    instead: str | Message
+    instead: Wording
 
     def store(self, context: RunContext, accept: Collection[str]) -> None:
         """Take the snapshot, and write it to all stores.
@@ -230,7 +230,7 @@ def still_full_error(cluster: Cluster, survey: DatabaseSurvey, status: MemberSta
     """The error for a member whose database is full even after the compaction and the defragmentation."""
     quota_bytes = status.quota_bytes or survey.quota_bytes
     of_quota = f" of {format_size(quota_bytes)}" if quota_bytes else ""
-    remedy: str | Message = _format_larger_quota_remedy(cluster, status.db_bytes)
+    remedy: Wording = _format_larger_quota_remedy(cluster, status.db_bytes)
     if cluster.is_externally_managed:
         largest = Command("maintain-cluster", "--largest", "--plan", cluster=cluster)
         remedy = Message("delete keys (", largest.in_backticks, " lists the largest prefixes), or ", remedy)
@@ -244,8 +244,8 @@ def still_full_error(cluster: Cluster, survey: DatabaseSurvey, status: MemberSta
     return HealthCheckFailed(message, host=status.name, state=NOSPACE_STATE, remedy=remedy)
 
 
-def _format_larger_quota_remedy(cluster: Cluster, full_bytes: int) -> str | Message:
-    remedy: str | Message = format_quota_remedy(cluster, 2 * full_bytes)
+def _format_larger_quota_remedy(cluster: Cluster, full_bytes: int) -> Wording:
+    remedy: Wording = format_quota_remedy(cluster, 2 * full_bytes)
     if cluster.is_externally_managed:  # otherwise, the remedy's command also clears the alarm
         remedy += Message(", then run: ", Command("maintain-cluster", cluster=cluster))
     return remedy

@@ -23,7 +23,7 @@ from tasks.errors import Refused
 from tasks.hosts.facts import HostFacts
 from tasks.install.data_dirs import RemoveOldDataDirs
 from tasks.install.identity import find_cluster_uuid
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.output.units import format_size
 from tasks.overrides import Override
 from tasks.parallel import run_on_hosts
@@ -253,9 +253,9 @@ def plan_old_data_removal(pruning: DataDirPruning) -> Phase:
     return host_phase("remove-data", "remove old data directories", steps, role="remove-old-data")
 
 
-def list_pruning_notes(pruning: DataDirPruning) -> list[str | Message]:
+def list_pruning_notes(pruning: DataDirPruning) -> list[Wording]:
     """Return the notes of the plan: which backup has the data in use, and how much old data is kept."""
-    notes = list[str | Message]()
+    notes = list[Wording]()
     if backup := pruning.verified_backup:
         notes.append(f"snapshot {backup.id} in {backup.store}, verified, has the data in use")
     kept_bytes = sum(old_dir.bytes for host_name in pruning.old_dirs for old_dir in pruning.dirs_to_keep(host_name))

@@ -14,7 +14,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install.binaries import exec_permission_errors
 from tasks.install.identity import latest_host_timeline
 from tasks.install.unmanaged import member_conflict_errors, unmanaged_etcd_errors
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.next_steps import run_step
 from tasks.output.units import plural
 from tasks.releases.etcd_versions import minor_version_of
@@ -64,7 +64,7 @@ def membership_change_errors(
     for name, member in other_entries.items():
         if host.peer_url in member.peer_urls and cluster.host(name) not in moved_peers:
             message = f"{name} still has the peer URL {host.peer_url} in the member list"
-            remedy: str | Message = Message(
+            remedy: Wording = Message(
                 f"update the address of {name} first: ", Command("bootstrap-cluster", cluster=cluster)
             )
             errors.append(Refused(message, host=host.name, remedy=remedy))
@@ -131,7 +131,7 @@ def quorum_loss_errors(cluster: Cluster, host: Host, quorum: Quorum) -> tuple[Et
     return (Refused(message, remedy=Message("repair the others first: ", Command("check-cluster", cluster=cluster))),)
 
 
-def foreign_host_reason(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]) -> str | Message:
+def foreign_host_reason(cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]) -> Wording:
     """Return why a host is left unchanged when its member is removed: its etcd is not that member. Empty if it is.
 
     The address may be mistyped, or may have been given to another machine since the member's host was lost.

@@ -20,7 +20,7 @@ from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import HostFacts
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.membership.checks import foreign_host_reason, membership_change_errors, quorum_loss_errors
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import report_phase
 from tasks.pki.plan import removable_pki_files
 from tasks.plans.executor import warn_and_continue
@@ -44,7 +44,7 @@ class MemberRemoval:
     state: ClusterState
     quorum: Quorum
     host: Host
-    foreign_reason: str | Message = ""
+    foreign_reason: Wording = ""
 
     @property
     def facts(self) -> HostFacts | None:
@@ -76,7 +76,7 @@ def inspect_for_removal(cluster: Cluster, host: Host) -> MemberRemoval:
 
 def split_off_foreign_host(
     cluster: Cluster, host: Host, facts: Mapping[str, HostFacts]
-) -> tuple[dict[str, HostFacts], str | Message]:
+) -> tuple[dict[str, HostFacts], Wording]:
     """Return the facts without those of the member's host if that belongs to something else, and the reason for that.
 
     Raises:
@@ -89,7 +89,7 @@ def split_off_foreign_host(
     return own_facts, foreign_reason
 
 
-def prepare_removal(state: ClusterState, host: Host, foreign_reason: str | Message = "") -> MemberRemoval:
+def prepare_removal(state: ClusterState, host: Host, foreign_reason: Wording = "") -> MemberRemoval:
     """Check that the host's member may be removed.
 
     Raises:
@@ -102,9 +102,9 @@ def prepare_removal(state: ClusterState, host: Host, foreign_reason: str | Messa
     return MemberRemoval(state, quorum, host, foreign_reason)
 
 
-def list_removal_notes(removal: MemberRemoval) -> list[str | Message]:
+def list_removal_notes(removal: MemberRemoval) -> list[Wording]:
     """Return the notes of the plan: how many failures are tolerated afterwards, and what stays on the host."""
-    host, facts, notes = removal.host, removal.facts, list[str | Message]()
+    host, facts, notes = removal.host, removal.facts, list[Wording]()
     if removal.entry:
         voters_before = len(removal.quorum.voters)
         voters_after = voters_before if removal.entry.learner else voters_before - 1

@@ -16,7 +16,7 @@ from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.hosts.facts import FileFact
 from tasks.install.actions import EnsureSystemUser
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.monitoring.actions import (
     ConfigureMonitoringProgram,
     InstallMonitoringProgram,
@@ -92,7 +92,7 @@ class MonitoringChanges:
     scrape_verification: Step | None
     grafana_verification: Step | None
     receiver_test: Step | None
-    notes: tuple[str | Message, ...]
+    notes: tuple[Wording, ...]
 
 
 @dataclass(frozen=True)
@@ -163,7 +163,7 @@ def diff_monitoring_host(
     )
 
 
-def _missing_alert_notes(setup: _Setup) -> Iterator[str | Message]:
+def _missing_alert_notes(setup: _Setup) -> Iterator[Wording]:
     """Notes about what alerts still need: receivers, and metrics from check-cluster."""
     if not setup.monitor.receivers:
         yield "the cluster file has no receivers: alerts are visible, but nobody is notified"

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from tasks.config.cluster import Cluster, MonitoringHost
 from tasks.errors import InputError
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.monitoring.programs import (
     ALERTMANAGER,
     NODE_EXPORTER,
@@ -73,7 +73,7 @@ def render_prometheus_files(cluster: Cluster) -> dict[str, str]:
         InputError: The cluster file has no monitoring section.
     """
     if cluster.monitoring is None:
-        remedy: str | Message = "add `monitoring: {}`, "
+        remedy: Wording = "add `monitoring: {}`, "
         if cluster.hosts:
             remedy += Message(
                 "run ",

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from tasks.cluster.facts import gather_certificate_facts
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.monitoring.flow_metrics import (
     MetricUpdate,
     configured_limit_metrics,
@@ -31,7 +31,7 @@ def publish_metrics(
     *updates: MetricUpdate,
     stores: Mapping[str, SnapshotStore] | None = None,
     read_stores: bool = True,
-) -> str | Message:
+) -> Wording:
     """Publish metrics for Prometheus, if the cluster file says where.
 
     Args:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from tasks.errors import replace_control_chars
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 
 #: How good the news is. A terminal shows it as a colour; the text must be clear without it.
 Tone = Literal["neutral", "ok", "warning", "error"]
@@ -23,7 +23,7 @@ MAX_UNWRAPPED_CELL = 10
 class Headline:
     """The result in one sentence, such as ``prod-a: snapshot 20261217T1432 stored``."""
 
-    text: str | Message
+    text: Wording
     tone: Tone = "neutral"
 
 
@@ -35,7 +35,7 @@ class Text:
         indent: Spaces in front of it; Markdown ignores them.
     """
 
-    text: str | Message
+    text: Wording
     tone: Tone = "neutral"
     indent: int = 0
 
@@ -50,8 +50,8 @@ class Notes:
         label: A word in front of each item, such as ``note`` or ``warning``.
     """
 
-    items: Sequence[str | Message]
-    title: str | Message = ""
+    items: Sequence[Wording]
+    title: Wording = ""
     label: str = ""
     tone: Tone = "neutral"
 
@@ -69,7 +69,7 @@ class LabelledLines:
         lines: The label and the text of each.
     """
 
-    lines: tuple[tuple[str, str | Message], ...]
+    lines: tuple[tuple[str, Wording], ...]
 
     @property
     def label_width(self) -> int:
@@ -89,7 +89,7 @@ class Table:
     """
 
     headings: tuple[str, ...]
-    rows: tuple[tuple[str | Message, ...], ...]
+    rows: tuple[tuple[Wording, ...], ...]
     title: str = ""
     narrow_columns: tuple[str, ...] = ()
     row_tones: tuple[Tone, ...] = ()
@@ -123,8 +123,8 @@ class CommandLine:
         indent: Spaces in front of it; Markdown ignores them.
     """
 
-    command: str | Message
-    purpose: str | Message = ""
+    command: Wording
+    purpose: Wording = ""
     indent: int = 0
 
 
@@ -151,7 +151,7 @@ def drop_empty(blocks: Iterable[Block]) -> list[Block]:
     return [map_texts(block, lambda text: replace_control_chars(str(text))) for block in blocks if not _is_empty(block)]
 
 
-def map_texts(block: Block, change: Callable[[str | Message], str]) -> Block:
+def map_texts(block: Block, change: Callable[[Wording], str]) -> Block:
     """Return a copy of a block in which a function has changed each text and each message."""
 
     def change_field(value: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tasks.errors import EtcdFlowsError, MultipleErrors
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Block, CommandLine, Headline, Text, Tone
 from tasks.output.next_steps import render_steps
 from tasks.output.report import FlowFailed, RenderOnly, Report, ReportPart
@@ -54,14 +54,14 @@ def _render_next_steps(error: EtcdFlowsError, indent: int) -> Iterator[Block]:
 class ErrorDetails(ReportPart):
     """One error."""
 
-    message: str | Message
+    message: Wording
     """What failed, and why."""
     host: str | None
-    state: str | Message | None
+    state: Wording | None
     """The current state of the cluster."""
-    remedy: str | Message | None
+    remedy: Wording | None
     """What to correct."""
-    command: str | Message
+    command: Wording
     """Continues the work once that is corrected; empty if it is the same command."""
 
     @classmethod

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.run import current_run
 
 #: Prefix of the names of our events and of their resources.
@@ -132,8 +132,8 @@ def publish_event(event: EventName, cluster: str, payload: Mapping[str, Any]) ->
 def publish_fault(
     event: EventName,
     cluster: str,
-    why: str | Message,
-    next_step: str | Message,
+    why: Wording,
+    next_step: Wording,
     *,
     cause: str,
     details: Mapping[str, Any] | None = None,

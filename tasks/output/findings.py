@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 
 from tasks.findings import Finding, FindingLevel
 from tasks.host_names import format_host_names
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Table, Tone
 
 #: The tone of each level, the most severe level first.
@@ -28,7 +28,7 @@ def findings_table(findings: Iterable[Finding], place: str = "host", all_hosts: 
         all_hosts: Names of all hosts that were checked; if there are several, a finding on each says "all hosts".
     """
     findings = sorted(findings, key=lambda finding: list(_TONES).index(finding.level))
-    hosts_by_result = defaultdict[tuple[FindingLevel, str, str | Message], list[str]](list)
+    hosts_by_result = defaultdict[tuple[FindingLevel, str, Wording], list[str]](list)
     for finding in findings:
         hosts_by_result[finding.level, finding.check, finding.text].append(finding.host or "")
     rows = []
@@ -39,13 +39,13 @@ def findings_table(findings: Iterable[Finding], place: str = "host", all_hosts: 
     return Table.of(("", "check", place, "result"), rows, row_tones=tones)
 
 
-def format_remedies(cluster_name: str, findings: Iterable[Finding]) -> list[str | Message]:
+def format_remedies(cluster_name: str, findings: Iterable[Finding]) -> list[Wording]:
     """Return one indented line for each different remedy: ``  etcd-01..03: clock: start chrony``.
 
     Args:
         cluster_name: Stands in for the host of a finding that has none.
     """
-    hosts_by_remedy = defaultdict[tuple[str, str | Message], list[str]](list)
+    hosts_by_remedy = defaultdict[tuple[str, Wording], list[str]](list)
     for finding in findings:
         if finding.level != "ok" and finding.remedy:
             hosts_by_remedy[finding.check, finding.remedy].append(finding.host or cluster_name)

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import BinaryIO, Literal
 
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Block
 from tasks.output.plain import format_plain
 from tasks.output.units import format_duration, format_size
@@ -52,7 +52,7 @@ class ProgressEvent:
     """Something that happens in a run."""
 
     kind: ProgressKind
-    text: str | Message
+    text: Wording
     host: str | None = None
     step: str | None = None
     seconds: float | None = None  # duration of the step or the phase that has ended
@@ -69,7 +69,7 @@ _lock = threading.Lock()
 
 def emit(
     kind: ProgressKind,
-    text: str | Message,
+    text: Wording,
     *,
     host: str | None = None,
     step: str | None = None,
@@ -102,7 +102,7 @@ def report_phase(name: str) -> Iterator[None]:
     emit("phase-done", name, seconds=time.monotonic() - started)
 
 
-def warn_about_retry(activity: str, cause: str | Message, next_attempt: int, max_attempts: int, delay: float) -> None:
+def warn_about_retry(activity: str, cause: Wording, next_attempt: int, max_attempts: int, delay: float) -> None:
     """Publish the warning that work will be attempted again, after ``delay`` seconds."""
     attempt = f"attempt {next_attempt} of at most {max_attempts}"
     emit("warning", Message(f"{activity}: retrying in {format_duration(delay)} ({attempt}): ", cause))

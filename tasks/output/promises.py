@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from tasks.messages import Message
+from tasks.messages import Wording
 
 #: In the order of their urgency.
 PromiseName = Literal["serves", "survives a failure", "has its data", "is backed up", "can be restored"]
@@ -32,7 +32,7 @@ class Promise:
     state: PromiseState
     """`kept`, `broken`, `unknown`, or `not made`: one or two members never promise to survive a failure, and neither
     does a cluster file with only `endpoints`."""
-    evidence: str | Message
+    evidence: Wording
     """What shows it; for one that is broken or unknown, the first cause."""
 
     @property
@@ -41,7 +41,7 @@ class Promise:
         return self.state in ("kept", "not made")
 
 
-def combine_promises(judgements: Sequence[Promise], reason: str | Message = "not checked") -> tuple[Promise, ...]:
+def combine_promises(judgements: Sequence[Promise], reason: Wording = "not checked") -> tuple[Promise, ...]:
     """Return all five promises, each as it was judged worst; of equal judgements, the first.
 
     Args:

@@ -27,7 +27,7 @@ from tasks.errors import PkiError
 from tasks.local import state_dir
 from tasks.local.durable import rename_durably
 from tasks.local.state_dir import unusable_pki_file_error
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.pki.certificates import (
     CERT_BACKDATE,
     EXTENDED_KEY_USAGES,
@@ -307,7 +307,7 @@ def _build_rotate_ca_command() -> Command:
 
 
 def _check_key_matches(
-    authority: CertificateAuthority, key: PrivateKey, key_path: Path, cert_path: Path, remedy: str | Message
+    authority: CertificateAuthority, key: PrivateKey, key_path: Path, cert_path: Path, remedy: Wording
 ) -> None:
     if key.public_key() != authority.cert.public_key():
         raise unusable_pki_file_error(f"{key_path} is not the key of {cert_path}", remedy)

@@ -14,7 +14,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import HealthCheckFailed, PkiError, Refused, raise_if_errors
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.hosts.kinds import describe_log_location
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.units import format_age, plural
 from tasks.pki.authority import CertificateAuthority, IssuedCertificate, load_ca
 from tasks.pki.certificates import (
@@ -58,7 +58,7 @@ class PkiPlan:
 
     authority: AuthorityChange  # what happens to the CA before the steps
     steps: tuple[Step, ...]  # at most one for each host
-    notes: tuple[str | Message, ...] = ()
+    notes: tuple[Wording, ...] = ()
 
 
 #: Smallest value of ``renew_at``: the checks are as strict as for renewals, but nothing is renewed early.
@@ -158,7 +158,7 @@ def _drop_missing_external_certs(
 
 def _skipped_certificate_notes(
     cluster: Cluster, facts: Mapping[str, HostFacts], skipped_certs: Mapping[str, Sequence[str]]
-) -> list[str | Message]:
+) -> list[Wording]:
     """Notes about certificates that were left out, and how to get them issued."""
     host_names = [host_name for host_name, names in skipped_certs.items() if names]
     if not host_names:
@@ -173,7 +173,7 @@ def _skipped_certificate_notes(
     ]
 
 
-def missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> str | Message:
+def missing_ca_key_remedy(cluster: Cluster, facts: Mapping[str, HostFacts]) -> Wording:
     """Say where the CA's key may be, and what to do if it is lost."""
     directory = cluster.pki.state_dir
     holders = [host for host in cluster.hosts if facts[host.name].file(host_key_path(host, "ca")).kind == "file"]

@@ -25,7 +25,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import Refused
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.hosts.kinds import get_host_kind
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import (
     CERT_BACKDATE,
@@ -70,7 +70,7 @@ class CertificateDecision:
         return not self.reason
 
 
-def _conflict_error(host: str | None, path: str, what: str, remedy: str | Message) -> Refused:
+def _conflict_error(host: str | None, path: str, what: str, remedy: Wording) -> Refused:
     """The error for a file that etcd-flows must not replace. ``host`` is None for the operator's state directory."""
     return Refused(f"{path}: {what}", host=host, remedy=remedy)
 

@@ -25,7 +25,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.local import state_dir
 from tasks.local.durable import remove_durably, rename_durably
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.pki.authority import CertificateAuthority, check_ca_can_sign, load_ca, read_ca_passphrase
 from tasks.pki.certificates import (
     HOST_CERT_NAMES,
@@ -211,9 +211,7 @@ def cas_trusted_by_host(host: Host, facts: HostFacts) -> tuple[x509.Certificate,
     try:
         return parse_pem_certificates(facts.file(path).content or b"")
     except ValueError as error:
-        remedy: str | Message = Message(
-            Command("check-cluster").in_backticks, " reports what is wrong with the certificates"
-        )
+        remedy: Wording = Message(Command("check-cluster").in_backticks, " reports what is wrong with the certificates")
         if not facts.file(path).present:
             remove, add = (Command(f"{what}-member", host.name, "--plan") for what in ("remove", "add"))
             remedy = Message(

@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple, Protocol, runtime_checkable
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError
 from tasks.hosts.lock import ClusterLock, new_lock_owner
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.blocks import LabelledLines
 from tasks.releases.fetch import CachedRelease
 from tasks.ssh.shell import Shell
@@ -95,7 +95,7 @@ class Step:
     name: str
     summary: str
     action: Action = field(default_factory=PlainAction)
-    why: str | Message = ""
+    why: Wording = ""
     changes: tuple[str, ...] = ()
     destructive: bool = False
 
@@ -240,7 +240,7 @@ class Plan:
     flow: str
     cluster: str
     stages: tuple[Stage, ...]
-    notes: tuple[str | Message, ...] = ()
+    notes: tuple[Wording, ...] = ()
     authority: AuthorityChange = NO_AUTHORITY_CHANGE
     summary: PlanSummary | None = None
 
@@ -250,7 +250,7 @@ class Plan:
         return not self.stages
 
     @property
-    def all_notes(self) -> tuple[str | Message, ...]:
+    def all_notes(self) -> tuple[Wording, ...]:
         """The notes, and then the details of the summary."""
         return (*self.notes, *(self.summary.details if self.summary else ()))
 
@@ -288,7 +288,7 @@ class Plan:
         """Whether a phase has this role."""
         return any(phase.role == role for phase in self.phases)
 
-    def with_notes(self, *notes: str | Message) -> Plan:
+    def with_notes(self, *notes: Wording) -> Plan:
         """The same plan with further notes; its digest stays the same."""
         return replace(self, notes=(*self.notes, *notes))
 
@@ -297,7 +297,7 @@ def make_plan(
     flow: str,
     cluster: str,
     parts: Iterable[Phase | Stage],
-    notes: Iterable[str | Message] = (),
+    notes: Iterable[Wording] = (),
     authority: AuthorityChange = NO_AUTHORITY_CHANGE,
     summary: PlanSummary | None = None,
 ) -> Plan:
@@ -376,9 +376,9 @@ class Outcome:
     data_dir_snapshots: list[str] = field(default_factory=list)
     source_snapshot: str = ""
     comparison: DataComparison | None = None
-    storage_error: str | Message = ""
-    failed_hooks: dict[str, str | Message] = field(default_factory=dict)
-    failed_api_servers: dict[str, str | Message] = field(default_factory=dict)
+    storage_error: Wording = ""
+    failed_hooks: dict[str, Wording] = field(default_factory=dict)
+    failed_api_servers: dict[str, Wording] = field(default_factory=dict)
     unverified_api_servers: tuple[str, ...] = ()
     lost_hosts: tuple[str, ...] = ()
 

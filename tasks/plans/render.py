@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from tasks.host_names import format_host_names
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.artifacts import publish_blocks
 from tasks.output.blocks import Block, Headline, Notes, Text, Verbatim
 from tasks.output.progress import emit_blocks
@@ -94,7 +94,7 @@ class _StepText(NamedTuple):
     """What is shown of a step. Hosts whose steps read the same share one line."""
 
     summary: str
-    why: str | Message
+    why: Wording
     changes: tuple[str, ...]
 
 
@@ -106,7 +106,7 @@ def _render_phase(title: str, phase: Phase, place: str) -> Iterator[Block]:
         hosts = hosts_by_text.setdefault(_StepText(step.summary, step.why, tuple(step.changes)), [])
         if step.host:
             hosts.append(step.host)
-    lines = list[str | Message]()
+    lines = list[Wording]()
     for text, hosts in hosts_by_text.items():
         prefix = f"{format_host_names(hosts)}: " if hosts else ""
         reason = Message("  (", text.why, ")") if text.why else ""
@@ -120,7 +120,7 @@ def _render_phase(title: str, phase: Phase, place: str) -> Iterator[Block]:
         yield Text("if it does not become healthy, its previous settings are restored and the run stops", indent=2)
 
 
-def _list_steps(title: str, lines: list[str | Message]) -> Notes:
+def _list_steps(title: str, lines: list[Wording]) -> Notes:
     """Lines below a phase's title; without a title, they continue the previous list, and are indented like it."""
     if title:
         return Notes(lines, title)

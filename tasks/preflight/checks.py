@@ -15,7 +15,7 @@ from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.programs import describe_missing_programs, format_install_remedy
-from tasks.messages import Command, Message, Options, join_messages
+from tasks.messages import Command, Message, Options, Wording, join_messages
 from tasks.preflight.connectivity import ConnectionResult
 from tasks.preflight.firewall import firewall_findings
 from tasks.preflight.network import connectivity_findings, name_resolution_findings, port_and_address_findings
@@ -416,7 +416,7 @@ def apply_waivers(findings: Iterable[Finding], names: Iterable[str]) -> tuple[Fi
     )
 
 
-def waived_check_notes(findings: Iterable[Finding]) -> tuple[str | Message, ...]:
+def waived_check_notes(findings: Iterable[Finding]) -> tuple[Wording, ...]:
     """Notes about waived errors, for the plan."""
     return tuple(
         Message(f"waived by the operator: {finding.check}: {finding.host + ': ' if finding.host else ''}", finding.text)

@@ -17,7 +17,7 @@ from tasks.config.values import format_size_setting
 from tasks.errors import Refused
 from tasks.etcd.members import ClusterView
 from tasks.etcd.quota import QUOTA_FULL_RATIO, is_database_full
-from tasks.messages import Message, Options
+from tasks.messages import Message, Options, Wording
 from tasks.output.keys import format_key
 from tasks.output.units import format_duration, format_size, plural
 from tasks.overrides import Override
@@ -129,7 +129,7 @@ def snapshot_contents_notes(
     views: Collection[ClusterView] = (),
     *,
     starts_kubernetes: bool = False,
-) -> tuple[str | Message, ...]:
+) -> tuple[Wording, ...]:
     """Notes on the snapshot's leases, alarms and users, shown before approval.
 
     Args:
@@ -143,7 +143,7 @@ def snapshot_contents_notes(
     )
     revoked = {lease.id for lease in changes.revoke}
     kept = tuple(lease for lease in contents.leases if lease.id not in revoked)
-    notes: list[str | Message] = []
+    notes: list[Wording] = []
     if data.timeline.clone and any(lease.keys for lease in changes.revoke):  # otherwise, they are a part of the loss
         notes.append(f"not restored: keys with a lease: {describe_leased_keys(changes.revoke)}")
     if any(lease.keys for lease in kept):

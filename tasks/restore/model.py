@@ -15,7 +15,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import Refused
 from tasks.hosts.kinds import get_host_kind
 from tasks.install.data_dirs import build_state_file
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.plans.model import Outcome
@@ -194,7 +194,7 @@ class Restore:
     data: RestoredData
     file: Path
     authority: CertificateAuthority | None = None
-    source_notes: tuple[str | Message, ...] = ()
+    source_notes: tuple[Wording, ...] = ()
     source_comparison: DataComparison = field(default_factory=DataComparison)
     current_keys: int | None = None
     planned_at: float = 0.0
@@ -246,7 +246,7 @@ class Restore:
     def _incomplete_plan_error(self, omitted_names: list[str]) -> Refused:
         number, source = self.data.timeline_number, self.data.source
         message = f"the restore would not start {', '.join(omitted_names)}"
-        remedy: str | Message = Message("run: ", Command("check-cluster", cluster=self.cluster))
+        remedy: Wording = Message("run: ", Command("check-cluster", cluster=self.cluster))
         for name, facts in self.state.facts.items():
             if (highest := max(known_timeline_numbers([facts]), default=0)) > number:
                 paths = self.cluster.host(name).paths

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from tasks.hosts.static_pods import parse_kubernetes_version, sort_kubernetes_versions
 from tasks.install.unmanaged import has_v2_api_enabled
 from tasks.kubernetes.api_server import find_api_servers
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.units import format_size, format_time
 from tasks.restore.loss_text import list_loss_statements
 from tasks.restore.model import Restore
@@ -16,7 +16,7 @@ from tasks.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.snapshots.database.contents import describe_salvage
 
 
-def restore_notes(restore: Restore) -> Iterator[str | Message]:
+def restore_notes(restore: Restore) -> Iterator[Wording]:
     """All notes, the most important first."""
     cluster, facts = restore.cluster, restore.state.facts
     if salvage_verdict := restore.data.source.contents.salvage_verdict:

@@ -18,7 +18,7 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.connect import connect_to_members
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.output.progress import emit
 from tasks.output.units import format_time
@@ -180,9 +180,7 @@ def check_data_unchanged(
         ).with_steps([NextStep("fix", "To keep that data, do nothing")], [_offer_restoring_again(command)])
 
 
-def _describe_difference(
-    state: ClusterState, timeline: Timeline, contents: DatabaseContents, leases: str
-) -> str | Message:
+def _describe_difference(state: ClusterState, timeline: Timeline, contents: DatabaseContents, leases: str) -> Wording:
     """Why the cluster may have other data than is requested; empty if it has the same."""
     revoked_leases = list_revoked_leases(contents, timeline.revoked_ttl)
     if revoked_leases != list_revoked_leases(contents, REVOKED_TTL_BY_LEASE_OPTION[leases]):
@@ -202,7 +200,7 @@ def _describe_auth_changes(state: ClusterState, contents: DatabaseContents) -> s
     return ""
 
 
-def _describe_key_changes(state: ClusterState, timeline: Timeline) -> str | Message:
+def _describe_key_changes(state: ClusterState, timeline: Timeline) -> Wording:
     restored_revision = timeline.first_revision or timeline.source.revision
     try:
         with connect_to_members(state.cluster) as members:

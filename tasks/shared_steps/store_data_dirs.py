@@ -10,7 +10,7 @@ from tasks.cluster.state import ClusterState
 from tasks.copies.missing_data import build_key_comparison_command
 from tasks.copies.old_directories import store_rebuilt_member
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
-from tasks.messages import Message, Options
+from tasks.messages import Message, Options, Wording
 from tasks.output.progress import emit
 from tasks.overrides import Override
 from tasks.plans.model import PhaseNeed, PlainAction, RunContext, Step, StoredDataDir
@@ -82,9 +82,7 @@ def _store_data_dir(
                 ),
             )
             return StoredDataDir()
-        remedy: str | Message = Message(
-            "only if that data is not needed: ", Options("--accept", Override.NO_SAFETY_SNAPSHOT)
-        )
+        remedy: Wording = Message("only if that data is not needed: ", Options("--accept", Override.NO_SAFETY_SNAPSHOT))
         if not isinstance(error, SnapshotDamaged):  # whose remedy is to restore other data
             remedy = Message(error.remedy or "run it again", "; ", remedy)
         raise Refused(

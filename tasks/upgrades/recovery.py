@@ -24,7 +24,7 @@ from tasks.hosts.facts import HostFacts
 from tasks.install import host_steps
 from tasks.install.actions import WriteConfig
 from tasks.install.binaries import plan_activate_release
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit
 from tasks.plans.executor import run_phases
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
@@ -127,7 +127,7 @@ def _inspect_for_rollback(state: ClusterState, version: str) -> ClusterState:
     return refresh_state(replace(state, cluster=state.cluster.with_version(version)), gather_all_facts(state.cluster))
 
 
-def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunContext) -> str | Message:
+def _roll_back(state: ClusterState, plan_change: ChangePlanner, context: RunContext) -> Wording:
     """Return all members to the version of ``state.cluster``, which is possible until all have run a newer one.
 
     Returns:

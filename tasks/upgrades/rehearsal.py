@@ -29,7 +29,7 @@ from tasks.errors import EtcdFlowsError, SnapshotError
 from tasks.etcd.connect import ReachableMembers, find_reachable_members
 from tasks.hosts.facts import HostFacts
 from tasks.install.config import render_etcd_env
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.releases.etcd_versions import minor_version_of
 from tasks.snapshots.capture.data_dir_copy import DataDirListing, list_remote_data_dir
 from tasks.snapshots.capture.member import open_snapshot_capture
@@ -73,7 +73,7 @@ class UpgradeRehearsal:
 
     versions: tuple[RehearsedVersion, ...]
     failure: str = ""  # what failed, with member, version and the reason in etcd's log; empty if the upgrade worked
-    snapshot_only_reason: str | Message = ""  # why only a snapshot was upgraded; empty if the whole cluster was
+    snapshot_only_reason: Wording = ""  # why only a snapshot was upgraded; empty if the whole cluster was
     machine: str = ""  # where it ran; empty for this machine
     seconds: float = 0.0
 

@@ -81,7 +81,7 @@ def test_mypy_reports_a_message_that_becomes_text_by_accident(tmp_path: Path) ->
     header = [
         "from tasks.errors import Refused",
         "from tasks.messages import Command, Message",
-        "def report(command: Command, text_or_message: str | Message, error: Refused) -> None:",
+        "def report(command: Command, text_or_message: Wording, error: Refused) -> None:",
     ]
     lines = [*header, *(f"    print({expression})" for expression in IS_REPORTED)]
     module = tmp_path / "example.py"

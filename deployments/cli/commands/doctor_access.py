@@ -26,7 +26,7 @@ from tasks.errors import EtcdFlowsError, InputError, ReleaseError, TransientHost
 from tasks.etcd.connect import connect_endpoint
 from tasks.findings import Finding, FindingLevel
 from tasks.local.state_dir import cluster_state_dir
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.output.units import format_age, plural
 from tasks.pki.authority import CertificateAuthority, load_ca
 from tasks.releases.etcd_tools import list_cached_releases, locate_etcd_release
@@ -125,9 +125,7 @@ def local_ca_finding(name: str, cluster: Cluster, authority: CertificateAuthorit
     text = f"the CA in {state_dir} expire{'s' if days >= 0 else 'd'} on {expiry:%Y-%m-%d}"
     text += f", in {plural(days, 'day')}" if days >= 0 else ""
     if days < DOCTOR_CA_WARNING_DAYS:
-        remedy: str | Message = Message(
-            "replace it: ", Command("rotate-ca", "--stage", "trust", "--plan", cluster=cluster)
-        )
+        remedy: Wording = Message("replace it: ", Command("rotate-ca", "--stage", "trust", "--plan", cluster=cluster))
         return Finding("warning" if days > 0 else "error", "state directory", text, name, remedy)
     if not authority.can_issue:
         remedy = "copy ca.key (0600) here for runs that issue certificates; all others need only ca.crt"
@@ -154,7 +152,7 @@ def encryption_key_finding(name: str, cluster: Cluster) -> Finding:
     """Whether snapshots are encrypted, and whether this machine can decrypt them."""
     settings = cluster.snapshots.encryption
     if not settings.enabled:
-        text: str | Message = "snapshots are not encrypted: anyone who can read a store gets all secrets of the cluster"
+        text: Wording = "snapshots are not encrypted: anyone who can read a store gets all secrets of the cluster"
         return Finding(
             "warning", "encryption", text, name, "set snapshots.encryption.recipients; age-keygen creates a key"
         )
@@ -229,7 +227,7 @@ def _takes_backups(cluster: Cluster) -> bool:
     return load_signing_key(cluster) is not None
 
 
-def store_catalog_finding(name: str, catalog: Catalog, now: datetime, listing: str | Message = "") -> Finding:
+def store_catalog_finding(name: str, catalog: Catalog, now: datetime, listing: Wording = "") -> Finding:
     """The state of a store's snapshots; ``listing`` is the command that lists them. Pure."""
     store = f"{catalog.store} ({catalog.where})"
     if lost := describe_lost_snapshots(catalog):
@@ -250,9 +248,7 @@ def old_encryption_findings(name: str, catalog: Catalog, cluster: Cluster) -> It
     plain = [entry.id for entry in catalog.entries if entry.manifest.encryption == "none" and not entry.pinned]
     if plain and cluster.snapshots.encryption.enabled:
         text = f"{catalog.store}: snapshots without encryption: {len(plain)}, the newest is {plain[0]}"
-        remedy: str | Message = (
-            "retention will eventually remove them, except for imported ones; to delete the newest now: "
-        )
+        remedy: Wording = "retention will eventually remove them, except for imported ones; to delete the newest now: "
         remedy += Command("prune-snapshots", "--remove", plain[0], "--plan", cluster=cluster)
         yield Finding("warning", "encryption", text, name, remedy)
     with suppress(InputError):  # reported by encryption_key_finding()

@@ -38,7 +38,7 @@ from tasks.keys.source import find_older_backups
 from tasks.keys.suggestions import compare_with_backups, suggest_undos
 from tasks.keys.value_text import ValueFormatter
 from tasks.kubernetes.keys import parse_kubernetes_key
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.snapshots.catalog.recovery_target import parse_utc_time
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
 
@@ -151,5 +151,5 @@ def _compare_with_backups(
     return CompactedIncidents.from_comparisons(comparisons) if comparisons else None
 
 
-def _warn(text: str | Message) -> None:
+def _warn(text: Wording) -> None:
     print_message(Message("changes may be missing: ", text), "warning", stderr=True)

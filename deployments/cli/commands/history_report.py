@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from deployments.cli.output import truncate_rows
 from tasks.keys.history import KeyEventKind, KeyVersion
 from tasks.keys.suggestions import ComparedBackup, SuggestedUndo
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 from tasks.output.blocks import Block, CommandLine, Headline, Table, Text
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report, ReportPart
@@ -58,7 +58,7 @@ class IncidentEntry(ReportPart):
     is_restore: bool
     """Whether it has written back earlier values, as an undo does."""
     is_undone: bool
-    command: str | Message
+    command: Wording
     """Undoes it; empty if it is an undo, is undone, or has only created keys."""
     notes: list[str]
     is_minor: RenderOnly[bool]
@@ -144,7 +144,7 @@ class HistoryReport(Report):
     comparison: CompactedIncidents | None
     """Null if the changes are complete, or if no older backup could be read."""
     has_objects: RenderOnly[bool]
-    lost_keys_command: RenderOnly[str | Message]
+    lost_keys_command: RenderOnly[Wording]
 
     @property
     def exit_code(self) -> int:

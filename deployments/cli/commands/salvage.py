@@ -20,7 +20,7 @@ from tasks.config.cluster import Cluster
 from tasks.config.release import load_default_release
 from tasks.errors import InputError
 from tasks.kubernetes.keys import parse_kubernetes_key
-from tasks.messages import Command, Message
+from tasks.messages import Command, Wording
 from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Tone
 from tasks.output.keys import KeyName
 from tasks.output.report import RenderOnly, Report, ReportPart
@@ -125,7 +125,7 @@ class SalvageReport(Report):
     """Has one JSON object for each of these keys, with `key`, `key_base64` and `reason`; null if there are none."""
     unlisted_risks: list[Risk]
     """What can be wrong without being listed."""
-    restore_command: RenderOnly[str | Message]
+    restore_command: RenderOnly[Wording]
 
     def render(self) -> Iterator[Block]:
         """Yield the verdict, the damage, what may be wrong, and the next step."""

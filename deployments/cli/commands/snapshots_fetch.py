@@ -16,7 +16,7 @@ from deployments.cli.command_builder import (
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
 from tasks.copies.latest import find_snapshot, list_unusable_newer_data
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import format_size
@@ -87,7 +87,7 @@ def resolve_snapshot_argument(repository: SnapshotRepository, snapshot: str) -> 
     entry = find_snapshot(repository.catalogs, snapshot)
     if snapshot == "latest":
         newer_snapshots = find_skipped_newer_snapshots(repository.catalogs, entry)
-        skipped: list[str | Message] = [f"{newer.id} in {newer.store}: {reason}" for newer, reason in newer_snapshots]
+        skipped: list[Wording] = [f"{newer.id} in {newer.store}: {reason}" for newer, reason in newer_snapshots]
         skipped += [error.message for error in list_unusable_newer_data(repository.catalogs)]
         print_blocks([Notes(skipped, label="skipped", tone="warning")], stderr=True)
     return entry

@@ -18,7 +18,7 @@ from deployments.cli.commands.snapshots_show import format_database_contents
 from deployments.cli.options import scratch_option, store_option
 from deployments.cli.output import print_report
 from tasks.errors import InputError
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.blocks import Block, Headline, Text
 from tasks.output.report import RenderOnly, Report
 from tasks.output.units import format_size
@@ -45,7 +45,7 @@ class ImportReport(Report):
     revision: int
     db_bytes: int
     notes: list[str]
-    failed: dict[str, str | Message]
+    failed: dict[str, Wording]
     """The error of each store that failed."""
     cluster_name: RenderOnly[str]
     file_name: RenderOnly[str]

@@ -24,7 +24,7 @@ from tasks.backup.sign_again import (
 )
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.messages import Command, Message
+from tasks.messages import Command, Wording
 from tasks.output.blocks import Block, CommandLine, Headline, Verbatim
 from tasks.output.plain import format_plain
 from tasks.output.report import RenderOnly, Report
@@ -45,7 +45,7 @@ class SigningKeyReport(Report):
     """What to sign, by store: ids of snapshots, `changes`, or `other`."""
     signed: dict[str, list[str]] = Field(default_factory=dict)
     """What was signed, by store; nothing with --plan."""
-    failed: dict[str, str | Message] = Field(default_factory=dict)
+    failed: dict[str, Wording] = Field(default_factory=dict)
     """The error of each store that may still need the previous key."""
     is_plan: RenderOnly[bool] = False
 

@@ -15,7 +15,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import store_option
 from deployments.cli.output import print_report
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Block, Notes, Text
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import replace_unprintable
@@ -136,7 +136,7 @@ class SnapshotListReport(Report):
     deleted ones can't be listed; empty = there have never been any."""
     deleted: dict[str, list[str]]
     """Ids of deleted or damaged snapshots that can be recovered."""
-    failed: dict[str, str | Message]
+    failed: dict[str, Wording]
     """The error of each store that could not be read."""
     copies: RenderOnly[list[SnapshotCopies]]
     catalogs: RenderOnly[Sequence[Catalog]]

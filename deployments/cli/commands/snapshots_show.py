@@ -20,7 +20,7 @@ from deployments.cli.commands.snapshots_list import ListedCopy
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_report
 from tasks.copies.latest import find_snapshot
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.output.blocks import Block, Text
 from tasks.output.report import RenderOnly, Report, ReportPart
 from tasks.output.units import format_duration, format_size, plural, replace_unprintable
@@ -51,7 +51,7 @@ class SidecarRecord(ReportPart):
     """A record next to a snapshot, of a verification or a pin."""
 
     key: str
-    ignored: str | Message
+    ignored: Wording
     """Why it does not count; empty if it does."""
     mark: dict[str, Any] | None
     """Its contents; null if it can't be read."""
@@ -161,7 +161,7 @@ def _describe_copy(copy: CopyWithRecords, now: datetime) -> Iterator[tuple[str, 
         yield "mark", str(_describe_sidecar(sidecar))
 
 
-def _describe_sidecar(sidecar: StoredSidecar) -> str | Message:
+def _describe_sidecar(sidecar: StoredSidecar) -> Wording:
     mark = sidecar.record
     if mark is None:
         return Message(f"{sidecar.key}: unreadable: ", sidecar.ignored)

@@ -18,7 +18,7 @@ from deployments.cli.options import store_option
 from deployments.cli.output import print_message, print_report
 from tasks.backup.undelete import find_snapshots_to_undelete, plan_undelete
 from tasks.errors import EtcdFlowsError, StoreError
-from tasks.messages import Command, Message
+from tasks.messages import Command, Wording
 from tasks.output.blocks import Block, CommandLine
 from tasks.output.plain import format_plain
 from tasks.output.report import RenderOnly, Report, ReportPart
@@ -45,8 +45,8 @@ class UndeleteReport(Report):
     planned: list[PlannedRecovery]
     recovered: dict[str, list[str]]
     """Ids by store; none with --plan."""
-    notes: list[str | Message]
-    failed: dict[str, str | Message]
+    notes: list[Wording]
+    failed: dict[str, Wording]
     """The error of each store that failed."""
     cluster_name: RenderOnly[str]
 

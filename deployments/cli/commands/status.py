@@ -23,7 +23,7 @@ from tasks.checks.verdict import Verdict
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.etcd.connect import list_member_endpoints
-from tasks.messages import NO_CLUSTER, Command, Message, join_messages
+from tasks.messages import NO_CLUSTER, Command, Message, Wording, join_messages
 from tasks.output.blocks import Block, CommandLine, Table, Text, Tone
 from tasks.output.promises import PROMISE_LEGEND, ClusterHealth, Promise, combine_promises, format_promise_signs
 from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
@@ -64,7 +64,7 @@ class ClusterStatus(ReportPart):
     """Duration of that drill."""
     certificate_days: float | None = None
     """Days until the first certificate expires."""
-    attention: list[str | Message]
+    attention: list[Wording]
     """What needs attention; `check-cluster` says what to do."""
     argument: RenderOnly[str]
 
@@ -74,7 +74,7 @@ class ClusterStatus(ReportPart):
         inspection, advice, now = verdict.inspection, verdict.advice, time.time()
         figures = read_member_figures(inspection)
         latest, drill = find_backup_figures(verdict.backups.stores.catalogs)
-        attention: list[str | Message] = [] if advice.is_healthy else [advice.summary]
+        attention: list[Wording] = [] if advice.is_healthy else [advice.summary]
         attention += [doubt.evidence for doubt in verdict.doubts]
         attention += [finding.summary for finding in verdict.select_news(verdict.findings)]
         return cls(

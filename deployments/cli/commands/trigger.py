@@ -23,7 +23,7 @@ from flows.declarations import FLOWS, FLOWS_BY_NAME
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.links import format_ui_link
 from tasks.errors import InputError, Refused
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.output.blocks import Block, Text, Verbatim
 from tasks.output.report import RenderOnly, Report
 from tasks.polling import NO_TIMEOUT, poll_for
@@ -178,7 +178,7 @@ def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) ->
     flows = list(FLOWS_BY_NAME)
     if flow not in flows:
         similar = difflib.get_close_matches(flow, flows, 1)
-        remedy: str | Message = f"did you mean {similar[0]}?" if similar else f"the flows are {', '.join(flows)}"
+        remedy: Wording = f"did you mean {similar[0]}?" if similar else f"the flows are {', '.join(flows)}"
         raise InputError(f"no flow is called {flow!r}", remedy=remedy)
     for deployment in read_registered_deployments(client, [cluster_name, SHARED_DEPLOYMENT_TAG], flow).values():
         if deployment.runs_for(cluster_name):

@@ -30,7 +30,7 @@ from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.declarations.options import FlowOption
 from tasks.config.load import find_cluster_file
 from tasks.errors import InputError
-from tasks.messages import Command, Message, Options
+from tasks.messages import Command, Message, Options, Wording
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class DeployedCluster:
     pool: str
     flow: str = ""
 
-    def format_message(self, message: str | Message) -> str:
+    def format_message(self, message: Wording) -> str:
         """Return a message with deployments instead of this cluster's commands, and parameters instead of options."""
         return "".join(map(self._format_part, Message(message).parts))
 
@@ -69,7 +69,7 @@ class DeployedCluster:
         return f"deployment {deployment_name(command.name, self.name, self.pool)} with {assignments}"
 
 
-def format_option_help(text: str | Message, flow: str) -> str:
+def format_option_help(text: Wording, flow: str) -> str:
     """Return the help text of an option for the form of this flow, with parameters instead of options."""
     parts = Message(text).parts
     return "".join(_format_parameters(flow, part) if isinstance(part, Options) else str(part) for part in parts)

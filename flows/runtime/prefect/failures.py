@@ -16,7 +16,7 @@ from flows.runtime.load import load_cluster_parameter
 from flows.runtime.prefect.overview import update_line
 from flows.runtime.prefect.recorders import is_unattended
 from tasks.errors import EtcdFlowsError, InputError, to_single_line
-from tasks.messages import NO_CLUSTER, Command, Message
+from tasks.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.output.artifacts import format_artifact
 from tasks.output.blocks import Notes
 from tasks.output.events import publish_fault
@@ -33,7 +33,7 @@ def publish_run_failure(run: FlowRun, error: Exception) -> None:
     if isinstance(error, InputError) and (is_check or not _can_load_cluster_file(cluster)):
         _publish_unusable_input(cluster, error)
         return
-    next_step: str | Message = f"read the log of run {run.id}"
+    next_step: Wording = f"read the log of run {run.id}"
     if isinstance(error, EtcdFlowsError):
         reason, next_step = error.summary, error.remedy or next_step
     else:  # only our own texts are known to have no secret

@@ -33,7 +33,7 @@ from flows.runtime.prefect.links import format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
 from flows.runtime.prefect.overview import update_line
 from flows.runtime.prefect.snapshot_list import update_snapshots
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.overview_line import LinePart
 from tasks.output.plain import format_plain
 from tasks.output.progress import (
@@ -108,7 +108,7 @@ class PrefectRun(Run):
         """Replace a part of a cluster's line on the overview page."""
         self._outbox.add_request(f"{part.cluster}: {part.subject}", lambda client: update_line(client, part))
 
-    def format_message(self, message: str | Message) -> str:
+    def format_message(self, message: Wording) -> str:
         """Show commands as deployments and options as parameters, if the run's cluster has deployments."""
         return self._deployed_cluster.format_message(message) if self._deployed_cluster else str(message)
 

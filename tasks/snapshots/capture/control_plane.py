@@ -11,7 +11,7 @@ from tasks.hosts.control_plane_files import ControlPlaneFiles, read_control_plan
 from tasks.hosts.gather import read_static_pods
 from tasks.hosts.node_files import check_node_files_render
 from tasks.hosts.static_pods import API_SERVER_POD, find_static_pod, parse_kubernetes_version, sort_kubernetes_versions
-from tasks.messages import Message, join_messages
+from tasks.messages import Message, Wording, join_messages
 from tasks.output.progress import emit
 from tasks.parallel import in_thread, run_on_hosts
 from tasks.snapshots.format.manifest import SnapshotKind
@@ -29,7 +29,7 @@ class ControlPlaneBackup(NamedTuple):
 
     versions: tuple[str, ...] = ()
     files: ControlPlaneFiles | None = None
-    problem: str | Message = ""
+    problem: Wording = ""
 
 
 def read_control_plane_backup(cluster: Cluster, kind: SnapshotKind, sources: ReachableMembers) -> ControlPlaneBackup:

@@ -25,7 +25,7 @@ from tasks.etcd.members import (
     hashkv_timeout,
     may_hash_all_data,
 )
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.snapshots.capture.pipeline import incomplete_snapshot_error
@@ -197,7 +197,7 @@ class MemberSnapshotCapture(SnapshotCapture):
     def _try_to_save_on_host(self, host_connection: MemberConnection) -> MemberSnapshot | None:
         before = self._status_before
         emit("info", "the connection is slow: the snapshot is saved there, and compressed for SSH", host=self._name)
-        reason: str | Message = "another member runs on the host"
+        reason: Wording = "another member runs on the host"
         try:
             # This only saves time, so it has to leave space for a second database, as a defragmentation needs it.
             snapshot = host_connection.start_snapshot(2 * before.db_bytes)
@@ -254,7 +254,7 @@ class MemberSnapshotCapture(SnapshotCapture):
             reason = error.message if self._status_before.has_leader else "there was no quorum"
             return self._list_configured_members(reason)
 
-    def _list_configured_members(self, reason: str | Message) -> tuple[ManifestMember, ...]:
+    def _list_configured_members(self, reason: Wording) -> tuple[ManifestMember, ...]:
         self._notes.append(f"the member list is that of the cluster file, since {reason!s}")
         return manifest_members_from_config(self._cluster, self._status_before)
 

@@ -22,7 +22,7 @@ from tasks.errors import EtcdFlowsError, ManifestError, SnapshotError, StoreConf
 from tasks.etcd.connect import MemberAddress, ReachableMembers
 from tasks.etcd.errors import LoginFailed, is_auth_error
 from tasks.etcd.ranking import RankedMember
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.progress import emit, report_if_slow
 from tasks.parallel import ContextThreadPool
 from tasks.pki.authority import load_ca_without_key
@@ -114,7 +114,7 @@ class CompletedBackup(StoredSnapshot):
 
     source: RankedMember
     lost_snapshot_warnings: tuple[str, ...] = ()
-    kubernetes_keys_problem: str | Message = ""
+    kubernetes_keys_problem: Wording = ""
 
 
 class UploadTarget:
@@ -262,7 +262,7 @@ class _RecoveryBundle(NamedTuple):
     """The encrypted bundle; if there is none, it is empty, and the notes for the manifest say why."""
 
     content: bytes = b""
-    notes: tuple[str | Message, ...] = ()
+    notes: tuple[Wording, ...] = ()
     ca_fingerprint: str = ""  # of the CA whose key it has
 
 

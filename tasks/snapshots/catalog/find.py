@@ -9,7 +9,7 @@ from textwrap import shorten
 
 from tasks.config.current_cluster import get_current_cluster
 from tasks.errors import InputError, Refused
-from tasks.messages import NO_COMMAND, Command, Message, join_messages
+from tasks.messages import NO_COMMAND, Command, Message, Wording, join_messages
 from tasks.output.blocks import Table
 from tasks.output.units import format_age, format_date, format_size, format_time, plural, replace_unprintable
 from tasks.snapshots.catalog.damage import list_unrepaired_records
@@ -214,7 +214,7 @@ def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState | None) ->
     return tuple(notes)
 
 
-def describe_lost_snapshots(catalog: Catalog) -> str | Message:
+def describe_lost_snapshots(catalog: Catalog) -> Wording:
     """Describe the snapshots that the store no longer lists; empty if none are known."""
     if catalog.state == "deleted":
         if not catalog.deleted:
@@ -233,7 +233,7 @@ def describe_lost_snapshots(catalog: Catalog) -> str | Message:
     return ""
 
 
-def lost_snapshots_remedy(catalog: Catalog) -> str | Message:
+def lost_snapshots_remedy(catalog: Catalog) -> Wording:
     """Return the command that recovers the store's deleted snapshots, or other advice if that is not possible."""
     if catalog.state == "deleted":
         return Command("snapshots undelete", "--plan")
@@ -374,7 +374,7 @@ def no_snapshot_error(
     """Return the error that there is no valid snapshot, or none that meets a condition, with the likely reason."""
     stores = ", ".join(f"{catalog.store} ({catalog.where})" for catalog in catalogs)
     remedy = _no_snapshot_remedy(catalogs, later_backups)
-    message: str | Message = f"there is no valid snapshot{condition} in {stores}"
+    message: Wording = f"there is no valid snapshot{condition} in {stores}"
     ignored = [manifest for catalog in catalogs for manifest in catalog.ignored]
     if ignored and not _all_entries(catalogs):
         message += Message(f": {plural(len(ignored), 'manifest')} can't be used, the newest: ", ignored[0].reason)
@@ -413,7 +413,7 @@ def _time_sort_key(entry: CatalogEntry) -> tuple[datetime, str]:
     return entry.taken_at, entry.id
 
 
-def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[CatalogEntry]) -> str | Message:
+def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[CatalogEntry]) -> Wording:
     lost = next((catalog for catalog in catalogs if catalog.state in ("deleted", "missing")), None)
     if lost is not None:
         return Message(f"{lost.store}: ", describe_lost_snapshots(lost), ". ", lost_snapshots_remedy(lost))
@@ -457,7 +457,7 @@ def _find_by_id(catalogs: Sequence[Catalog], name: str, *, damaged: bool) -> Cat
     copies = [entry for entry in entries if entry.id == ids[0]]
     best = _best_copy(copies)
     if best.invalid_reason and not damaged:
-        remedy: str | Message = "use another snapshot"
+        remedy: Wording = "use another snapshot"
         if not best.problem:  # a later verification may pass
             remedy = Message(remedy, ", or check this one again: ", Command("verify-snapshots", "--snapshot", best.id))
         raise Refused(f"snapshot {best.id} in {best.store}: {best.invalid_reason}", remedy=remedy)

@@ -15,7 +15,7 @@ from itertools import chain
 from typing import TypeVar
 
 from tasks.errors import ManifestError, StoreCorrupt, StoreError, StoreMissing
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.output.progress import report_if_slow
 from tasks.output.units import plural
 from tasks.parallel import ContextThreadPool
@@ -263,8 +263,8 @@ def parse_manifest(key: str, data: bytes, trusted: str | None, cluster_name: str
 class _UnusableObject:
     """A manifest or sidecar that can't be used. Not a ManifestError, whose traceback keeps the object in memory."""
 
-    reason: str | Message
-    remedy: str | Message = ""
+    reason: Wording
+    remedy: Wording = ""
     read_error: StoreError | None = None  # set if it could not be read, so that its content is unknown
 
 

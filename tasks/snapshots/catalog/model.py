@@ -8,7 +8,7 @@ from datetime import datetime
 from functools import cached_property
 from typing import Literal
 
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget, SegmentChain
 from tasks.snapshots.catalog.segment_listing import IgnoredSegment
 from tasks.snapshots.catalog.segments import ChangeSegment
@@ -169,8 +169,8 @@ class IgnoredManifest:
     store: str
     key: str
     id: str  # from the object's name; empty if that is not a snapshot's id
-    reason: str | Message
-    remedy: str | Message
+    reason: Wording
+    remedy: Wording
     bytes: int
     modified: datetime
     is_accepted: bool = False  # whether the operator has ended the warning about it
@@ -191,7 +191,7 @@ class Catalog:
     # Snapshots that were deleted or damaged, and can be recovered, the newest first. Without those older than the
     # newest valid one that is listed: retention deletes these.
     deleted: tuple[CatalogEntry, ...] = field(default=(), repr=False)
-    version_listing_error: str | Message = ""  # why deleted snapshots can't be listed; empty if they can
+    version_listing_error: Wording = ""  # why deleted snapshots can't be listed; empty if they can
     # The newest snapshot that this machine has seen there, if neither it nor a newer one is listed
     missing: LastSeenSnapshot | None = field(default=None, compare=False)
     # Changes after the newest snapshot that were deleted, and can be recovered

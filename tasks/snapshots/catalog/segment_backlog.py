@@ -15,7 +15,7 @@ from tasks.config.cluster import Cluster
 from tasks.errors import PkiError, StoreError, StoreUnavailable
 from tasks.local.durable import fsync_directory
 from tasks.local.state_dir import cluster_state_dir, make_private_dir, write_file_atomically
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.units import format_size
 from tasks.parallel import start_in_daemon_thread
 from tasks.snapshots.catalog.segments import ChangeSegment, SegmentContents, encode_segment, parse_segment_key
@@ -172,7 +172,7 @@ class SegmentWriter:
         self._backoff_by_store.pop(store, None)
         return None
 
-    def _add_to_backlog(self, store: str, name: str, data: bytes) -> str | Message:
+    def _add_to_backlog(self, store: str, name: str, data: bytes) -> Wording:
         """Keep a segment on this machine until a store accepts it; returns why that failed, or an empty text.
 
         The size is limited: a store that never recovers must not fill the disk and so block the others. With many
@@ -198,7 +198,7 @@ class SegmentWriter:
         return ""
 
 
-def _backlog_error(store: str, error: StoreError, problem: str | Message) -> StoreError:
+def _backlog_error(store: str, error: StoreError, problem: Wording) -> StoreError:
     if not problem:
         return StoreError("changes wait on this machine").caused_by(error)
     return StoreError(

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import islice, pairwise
 
 from tasks.errors import ManifestError, StoreCorrupt, StoreError, StoreMissing
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.parallel import ContextThreadPool
 from tasks.snapshots.catalog.segment_chains import SegmentIndex
 from tasks.snapshots.catalog.segments import (
@@ -41,8 +41,8 @@ class IgnoredSegment:
     """
 
     segment: ChangeSegment
-    reason: str | Message
-    remedy: str | Message
+    reason: Wording
+    remedy: Wording
     is_unread: bool = False
 
 

@@ -36,7 +36,7 @@ from pydantic import Field
 
 from tasks.errors import ManifestError
 from tasks.hosts.json_records import JsonRecordFormat
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.snapshots.catalog.backup_age import is_future_dated
 from tasks.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.snapshots.format.signing import SigningKey, read_claimed_signer, sign_json, verify_signed_json
@@ -127,7 +127,7 @@ class StoredSidecar:
 
     key: str
     record: Sidecar | None  # None if no trusted key signed it, or it is damaged
-    ignored: str | Message = ""  # why it does not count; empty if it does
+    ignored: Wording = ""  # why it does not count; empty if it does
     may_be_bad_news: bool = False  # without a record: whether it may say that something has failed, or differs
 
     @property
@@ -289,7 +289,7 @@ def read_sidecar(key: str, data: bytes, trusted: str | None) -> StoredSidecar:
     return StoredSidecar(key, None, reason, is_warning or unverified.kind in _BAD_NEWS_KINDS or not unverified.ok)
 
 
-def describe_unreadable_sidecar(key: str, reason: str | Message) -> StoredSidecar:
+def describe_unreadable_sidecar(key: str, reason: Wording) -> StoredSidecar:
     """Describe a sidecar of which only the name is known. To lose one that ends a pin or a difference is safe."""
     is_good_news = _sidecar_id_of(key).startswith(("unpin-", "equal-", "continued-"))
     return StoredSidecar(key, None, reason, may_be_bad_news=not is_good_news)

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from tasks.config.cluster import Cluster
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.sidecars import DIFFERENCE_PIN_PREFIX, StoredSidecar
 
@@ -24,7 +24,7 @@ class UnverifiedRecord:
 
     snapshot: str
     store: str
-    reason: str | Message
+    reason: Wording
 
     @property
     def text(self) -> Message:

@@ -30,7 +30,7 @@ from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing, 
 from tasks.local.durable import fsync_directory_fd, write_back_early
 from tasks.local.no_links import ForeignLinkError, NoSymlinkTree, inherit_owner
 from tasks.local.state_dir import may_create_files_in
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.snapshots.stores.base import (
     MAX_SMALL_OBJECT_BYTES,
     LastSeenRecord,
@@ -56,7 +56,7 @@ _TRANSIENT_ERRNOS = {
 }
 
 
-def _disk_full_remedy(error_number: int | None, root: Path) -> str | Message:
+def _disk_full_remedy(error_number: int | None, root: Path) -> Wording:
     if error_number == errno.EFBIG:
         return f"raise the limit of this process (ulimit -f), or use a file system for {root} that allows larger files"
     remedy = "free up space, or enlarge the file system"

@@ -15,7 +15,7 @@ from email.utils import parsedate_to_datetime
 from typing import Any
 
 from tasks.errors import InputError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.snapshots.stores.connections import CONNECTION_EXPLANATIONS, ErrorExplanation, find_explanation
 
 _STORE_FULL_CODES = "QuotaExceeded XMinioStorageFull"
@@ -183,7 +183,7 @@ def translate_s3_errors(location: dict[str, str], action: str) -> Iterator[None]
         ) from error
 
 
-def _add_pruning_advice(remedy: str, response: S3ErrorResponse | None) -> str | Message:
+def _add_pruning_advice(remedy: str, response: S3ErrorResponse | None) -> Wording:
     """Return the remedy; if the store is full, with how to free up space."""
     if response is None or response.code not in _STORE_FULL_CODES.split():
         return remedy

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
 from tasks.findings import Finding, FindingLevel
-from tasks.messages import Command, Message
+from tasks.messages import Command, Message, Wording
 from tasks.output.units import format_time, plural
 from tasks.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted, is_unreadable, list_unaccepted_damage
 from tasks.snapshots.catalog.drills import list_recorded_drills
@@ -71,9 +71,7 @@ def decryption_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterat
         yield Finding("error", RESTORE_CHECK, text, None, remedy)
 
 
-def _report_last_opened(
-    cluster: Cluster, catalogs: Sequence[Catalog], newest: CatalogEntry, why: str | Message
-) -> Finding:
+def _report_last_opened(cluster: Cluster, catalogs: Sequence[Catalog], newest: CatalogEntry, why: Wording) -> Finding:
     """A worker without the key is a good setup, once someone has shown that the key exists."""
     recipients = set(newest.manifest.recipients)
     # Whoever has opened one of these has the key of a recipient of the newest backup.

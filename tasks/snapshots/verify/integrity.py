@@ -17,7 +17,7 @@ from pathlib import Path
 from tasks.config.cluster import Cluster
 from tasks.config.release import ReleaseSpec
 from tasks.errors import SnapshotDamaged, StoreCorrupt
-from tasks.messages import Message
+from tasks.messages import Message, Wording
 from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 from tasks.run import task
 from tasks.snapshots.catalog.model import CatalogEntry
@@ -73,7 +73,7 @@ class VerificationResult:
     store: str
     level: VerificationLevel  # how far the copy was verified; if that failed: the level that failed
     damage: str  # what is wrong; empty if the copy is valid
-    remedy: str | Message
+    remedy: Wording
     contents: VerifiedContents | None  # of the database; None if it was not opened
     seconds: float
 
@@ -100,7 +100,7 @@ def verify_snapshot_copy(
     started = time.monotonic()
     level: VerificationLevel = "opened"
     damage, contents = "", None  # the damage is recorded in the store
-    remedy: str | Message = ""
+    remedy: Wording = ""
     try:
         with local_scratch_directory(
             scratch_parent, needed=2 * entry.manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES

@@ -25,7 +25,7 @@ from tasks.keys.selection import build_key_selection
 from tasks.keys.source import snapshot_expiry_notes
 from tasks.keys.undo import find_changes_to_undo, parse_undo_range
 from tasks.keys.value_text import ValueFormatter
-from tasks.messages import Message
+from tasks.messages import Wording
 from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
 from tasks.snapshots.catalog.repository import SnapshotRepository
 from tasks.snapshots.catalog.segment_chains import RecoveryTarget
@@ -110,7 +110,7 @@ def test_changes_that_one_store_lacks_are_read_from_another(tmp_path: Path) -> N
     stores["offsite"].put(encode_segment(damaged, None, KEY)[0], b"rotten")
     catalogs = tuple(map(read_store_catalog, stores.values()))
     repository = SnapshotRepository(Mock(), stores, catalogs, {"third": StoreError("it does not respond")})
-    changes_by_cluster, warnings = {restored: _CollectedChanges()}, list[str | Message]()
+    changes_by_cluster, warnings = {restored: _CollectedChanges()}, list[Wording]()
     changes_by_cluster[restored].records[1001, b"k"] = make_key_value(b"k", changed=1001)
     old = changes_by_cluster.setdefault(LINEAGE, _CollectedChanges())
     old.records[105, b"k"] = make_key_value(b"k", changed=105)  # the cluster still had it
@@ -132,7 +132,7 @@ def test_changes_that_one_store_lacks_are_read_from_another(tmp_path: Path) -> N
 
 def test_changes_compacted_before_they_were_stored_are_reported_as_a_gap(tmp_path: Path) -> None:
     """A deletion may be among them. Of those that the cluster still has, the times are unknown."""
-    store, warnings = DirectoryStore("local", tmp_path, "prod-a"), list[str | Message]()
+    store, warnings = DirectoryStore("local", tmp_path, "prod-a"), list[Wording]()
     add_segments(store, make_changes(100, 110, NOW), make_changes(200, 210, NOW + 30 * MINUTE))
     now = _CollectedChanges({(150, b"k"): make_key_value(b"k", changed=150)}, ranges=[(119, sys.maxsize)])
     repository = SnapshotRepository(Mock(), {"local": store}, (read_store_catalog(store),), {})
@@ -148,7 +148,7 @@ def test_without_the_secrets_of_a_store_the_clusters_own_versions_are_listed() -
     cluster_with_store = load_cluster_text(
         f"{MINIMAL}snapshots: {{stores: [{{name: offsite, s3: {{bucket: backups, {keys}}}}}]}}"
     )
-    client, warnings = Mock(), list[str | Message]()
+    client, warnings = Mock(), list[Wording]()
     client.read_history = lambda keys, is_selected, _first=1: (
         1,
         [KeyChange(7, b"k", put_record(7), False, 0)] if is_selected(b"k") else [],
