@@ -80,7 +80,7 @@ IS_REPORTED = {
 def test_mypy_reports_a_message_that_becomes_text_by_accident(tmp_path: Path) -> None:
     header = [
         "from tasks.errors import Refused",
-        "from tasks.messages import Command, Message",
+        "from tasks.messages import Command, Message, Wording",
         "def report(command: Command, text_or_message: Wording, error: Refused) -> None:",
     ]
     lines = [*header, *(f"    print({expression})" for expression in IS_REPORTED)]
