@@ -21,6 +21,7 @@ from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
 from flows.runtime.prefect.blocks import read_secret_block
 from tasks.config.cluster import Cluster
+from tasks.config.commands import check_cluster_supports
 from tasks.config.current_cluster import use_cluster
 from tasks.config.secrets import set_secret_block_reader
 from tasks.errors import EtcdFlowsError, InputError
@@ -89,7 +90,7 @@ class DirectFlow(Generic[OptionsT, ReportT]):
             InputError, Refused: As the run would.
         """
         check_override_names(options)
-        cluster.check_supports(options.flow.needs, options.flow.name)
+        check_cluster_supports(cluster, options.flow.needs, options.flow.name)
         if self.check_options:
             set_secret_block_reader(read_secret_block)
             with use_cluster(cluster):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from flows.declarations.options import FlowOptions
 from flows.runtime.prefect.blocks import read_secret_block, sync_shared_keys
 from tasks.config.cluster import Cluster, ClusterCapability
+from tasks.config.commands import check_cluster_supports
 from tasks.config.current_cluster import use_cluster
 from tasks.config.load import LoadedCluster, is_cluster_path, load_cluster
 from tasks.config.secrets import set_secret_block_reader
@@ -41,7 +42,7 @@ def load_cluster_with_keys(cluster: str, needs: ClusterCapability, purpose: str)
     """
     set_secret_block_reader(read_secret_block)
     loaded = load_cluster_parameter(cluster)
-    loaded.cluster.check_supports(needs, purpose)
+    check_cluster_supports(loaded.cluster, needs, purpose)
     if loaded.cluster.pki.shared:
         with use_cluster(loaded.cluster):
             sync_shared_keys(loaded.cluster)

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import build_member_command
 from tasks.errors import EtcdFlowsError, Refused, merge_identical_errors, raise_if_errors
 from tasks.hosts.facts import HostFacts
 from tasks.install.host_steps import unmounted_disk_errors
@@ -234,7 +235,7 @@ def _outdated_setup_errors(cluster: Cluster, facts: Mapping[str, HostFacts]) -> 
 def _find_incompatibilities(cluster: Cluster, host: Host, facts: HostFacts) -> Iterator[_Incompatibility]:
     setup = read_previous_setup(host, facts)
     if setup is None and has_managed_config(host, facts):
-        remove_command = cluster.member_change_command("remove-member", host.name)
+        remove_command = build_member_command(cluster, "remove-member", host.name)
         yield _Incompatibility("this host has none", Message("remove such members first: ", remove_command))
     if setup is None or setup.state != "adopted":
         return

@@ -24,6 +24,7 @@ from tasks.advice.steps import (
 from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
+from tasks.config.commands import build_member_command
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import find_unassignable_address
@@ -284,7 +285,7 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
         return None
     if not any(faults.was_listed(state, name) for name in names):
         text = f"Put a new machine in the place of {names[0]}, and add it"
-        addition = NextStep("new-machine", text, cluster.member_change_command("add-member", names[0]), names[:1])
+        addition = NextStep("new-machine", text, build_member_command(cluster, "add-member", names[0]), names[:1])
         if is_control_plane(state):
             (addition,) = list_rejoin_steps(state, names[0])
         fencing = NextStep("fix", "Keep machines that were members before wiped or fenced", members=names)
@@ -305,7 +306,7 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
         f"If {names[0]} is permanently lost, put a new machine in its place, update its entry in the cluster file, "
         "and rebuild the member"
     )
-    command = cluster.member_change_command("replace-member", names[0])
+    command = build_member_command(cluster, "replace-member", names[0])
     return advice.with_alternatives(NextStep("new-machine", text, command, names[:1]))
 
 

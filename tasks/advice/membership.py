@@ -18,6 +18,7 @@ from tasks.advice.steps import (
 from tasks.cluster import faults
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.config.cluster import Cluster
+from tasks.config.commands import build_member_command
 from tasks.copies.inventory import explain_head
 from tasks.copies.missing_data import build_confirmation_command
 from tasks.copies.restore_choice import build_restore_command
@@ -174,7 +175,7 @@ def advise_on_unlisted_voters(evidence: Evidence) -> Advice | None:
         text = f"If the host of {voters[0].name or voters[0].member_id} is permanently lost, remove that member"
         return advice.with_alternatives(remove_member_step(cluster, voters[0].member_id, text))
     if quorum and (name := voters[0].name):
-        command = cluster.member_change_command("remove-member", name)
+        command = build_member_command(cluster, "remove-member", name)
         return advice.with_alternatives(NextStep("fix", f"To remove {name}, add it to the file, then run", command))
     return advice
 
@@ -212,7 +213,7 @@ def advise_on_unlisted_host(evidence: Evidence) -> Advice | None:
     state, name = evidence.state, evidence.member_to_rebuild
     if not name or state.quorum is None or name in state.quorum.membership_by_host:
         return None
-    command = state.cluster.member_change_command("add-member", name)
+    command = build_member_command(state.cluster, "add-member", name)
     if state.quorum.has_any_corrupt_alarm:
         addition = run_step(f"Add {name}, which clears the alarm if the others have the same data", command)
         return Advice(f"{name} is not a member.", (addition,), (name,))

@@ -13,6 +13,7 @@ from tasks.advice.model import Advice
 from tasks.advice.steps import bootstrap_step, bring_back_steps, describe_reasons, join_names, rebuild_step
 from tasks.cluster import faults
 from tasks.cluster.member_probe import MemberProbe, PortAnswer, ProcessProbe
+from tasks.config.commands import describe_unregistering
 from tasks.errors import TransientHostError
 from tasks.etcd.errors import LoginTimedOut
 from tasks.hosts.kinds import describe_log_location
@@ -135,7 +136,7 @@ def advise_on_missing_installation(evidence: Evidence) -> Advice | None:
     if not names or any(facts.service.known for facts in evidence.state.facts.values()):
         return None
     step = bootstrap_step(cluster, "Install etcd again; it will serve that data")
-    removal = NextStep("fix", Message("If the cluster was destroyed on purpose, ", cluster.unregister_hint))
+    removal = NextStep("fix", Message("If the cluster was destroyed on purpose, ", describe_unregistering(cluster)))
     return Advice(f"etcd is not installed, but its data is still on {join_names(names)}.", (step,), names, (removal,))
 
 

@@ -10,6 +10,7 @@ from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_r
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
+from tasks.config.commands import build_member_command
 from tasks.errors import EtcdFlowsError, join_remedies
 from tasks.install.static_pod_checks import other_manifest_errors
 from tasks.messages import Command, Message, Wording
@@ -54,13 +55,13 @@ def start_steps(evidence: Evidence) -> tuple[NextStep, ...]:
 
 def rebuild_step(cluster: Cluster, name: str, text: str) -> NextStep:
     """Return the step that replaces a member with a new one, which copies the data of the others."""
-    return run_step(text, cluster.member_change_command("replace-member", name))
+    return run_step(text, build_member_command(cluster, "replace-member", name))
 
 
 def join_command(state: ClusterState, name: str, *options: str) -> Command:
     """Return the command that gives a host a new member of the serving cluster, whether that lists it or not."""
     is_listed = state.quorum is not None and name in state.quorum.membership_by_host
-    return state.cluster.member_change_command("replace-member" if is_listed else "add-member", name, *options)
+    return build_member_command(state.cluster, "replace-member" if is_listed else "add-member", name, *options)
 
 
 def remove_member_step(cluster: Cluster, member_id: str, text: str) -> NextStep:

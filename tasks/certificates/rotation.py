@@ -9,6 +9,7 @@ from cryptography import x509
 from tasks.advice.live import diagnose_cluster
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
+from tasks.config.commands import build_member_command
 from tasks.errors import Refused
 from tasks.hosts.static_pods import KUBE_APISERVER_CERT_PATH
 from tasks.install import host_steps
@@ -50,7 +51,7 @@ def select_hosts_for_ca_stage(state: ClusterState, rotation: CaRotation, stage: 
         if host.name in hosts_with_ca:
             continue
         next_step = Message(
-            "After the stage `issue`, run: ", cluster.member_change_command("replace-member", host.name)
+            "After the stage `issue`, run: ", build_member_command(cluster, "replace-member", host.name)
         )
         if host.name in facts:
             emit("warning", Message("skipped, since it has no certificates. ", next_step), host=host.name)

@@ -21,6 +21,7 @@ from tasks.cluster.hashes import (
 )
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
+from tasks.config.commands import build_member_command
 from tasks.copies.common_revision import search_common_revision
 from tasks.copies.host_copies import read_running_members
 from tasks.errors import EtcdFlowsError, PkiError
@@ -179,7 +180,7 @@ def _describe_difference(inspection: HealthInspection, hashes: HashesByMember) -
         text = "the members have different data, without a majority"
         return Finding("error", "data", text, None, _format_no_majority_remedy(inspection))
     if cluster.hosts:
-        remedy: Wording = cluster.member_change_command("replace-member", names[0])
+        remedy: Wording = build_member_command(cluster, "replace-member", names[0])
     else:
         endpoint_option = f"--endpoints={cluster.member(names[0]).client_url}"
         command = Command("etcdctl", "--", "snapshot", "save", "odd.db", endpoint_option, cluster=cluster)

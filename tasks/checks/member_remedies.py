@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from tasks.cluster.hashes import build_deep_check_command
 from tasks.config.cluster import Cluster
+from tasks.config.commands import build_member_command
 from tasks.etcd.errors import auth_remedy_or
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.kinds import see_log_remedy
@@ -72,7 +73,7 @@ def add_to_cluster(cluster: Cluster, name: str) -> Wording:
     """For a member of the cluster file that is not in the member list."""
     if cluster.endpoints:
         return "add it with the tool that manages the cluster, or delete it from `endpoints` in the cluster file"
-    return cluster.member_change_command("add-member", name)
+    return build_member_command(cluster, "add-member", name)
 
 
 def add_to_cluster_file(cluster: Cluster, entry: MemberListEntry) -> str:

@@ -30,8 +30,6 @@ from tasks.config.restore import DrillSettings, MaintenanceSettings
 from tasks.config.retries import RetrySettings
 from tasks.config.secrets import SecretRef
 from tasks.config.snapshots import SnapshotSettings
-from tasks.errors import InputError
-from tasks.messages import NO_CLUSTER, Command, Message
 
 #: What a command needs from a cluster: members that respond, SSH access to their hosts, or a setup by etcd-flows.
 ClusterCapability = Literal["members", "hosts", "setup"]
@@ -299,58 +297,9 @@ class Cluster:
         """Return a copy with another version of etcd."""
         return replace(self, release=replace(self.release, version=version))
 
-    def member_change_command(self, flow: str, member: str, *options: str) -> Command:
-        """Return the command that adds, removes or replaces one member, for messages."""
-        return Command(flow, member, *options, "--confirm", self.name, cluster=self)
-
-    @property
-    def unregister_hint(self) -> Message:
-        """How to end its schedules and alerts, for messages. Deployments have the name of the cluster file."""
-        remove = Command("deploy", "--remove", self.source.stem if self.source else self.name, cluster=NO_CLUSTER)
-        return Message(f"delete {self.source or 'its cluster file'}, and run ", remove.in_backticks)
-
     def supports(self, capability: ClusterCapability) -> bool:
         """Whether the cluster has a capability that a command needs; see :data:`ClusterCapability`."""
         return capability == "members" or bool(self.hosts and (capability == "hosts" or not self.is_externally_managed))
-
-    def check_supports(self, capability: ClusterCapability, command: str) -> None:
-        """Check that the cluster has the capability that ``command`` needs.
-
-        Raises:
-            InputError: The cluster file has `endpoints` instead of `hosts`, or `etcd.existing`.
-        """
-        if self.supports(capability):
-            return
-        if self.endpoints and capability == "setup":
-            raise InputError(
-                f"{command} works only with `hosts` that etcd-flows manages, and {self.source or self.name} has "
-                "`endpoints`",
-                remedy=Message(
-                    "use the tool that has set up etcd. To take full control of an etcd that runs as a systemd unit, "
-                    "replace `endpoints` by `hosts`, and run: ",
-                    Command("adopt-cluster", "--plan", cluster=self),
-                ),
-            )
-        if self.endpoints:
-            raise InputError(
-                f"{command} works only with `hosts`, and {self.source or self.name} has `endpoints`",
-                remedy="replace `endpoints` by `hosts: [{name: MEMBER, address: ADDRESS}, ...]`, and set etcd.existing "
-                "if another tool has set up etcd. k3s and rke2 restore a fetched snapshot with their own command",
-            )
-        remedy = Message(
-            "use that tool; for a broken host or expiring certificates, its steps are printed by ",
-            Command("check-cluster", cluster=self).in_backticks,
-        )
-        if not self.hosts[0].is_kubeadm_node and not self.hosts[0].paths.prefix:  # a second cluster is never ours
-            adoption = Command("adopt-cluster", "--plan", cluster=self)
-            remedy += Message(
-                ". To take full control of a healthy cluster, remove `existing` from its file, and run: ", adoption
-            )
-        raise InputError(
-            f"{command} changes programs, settings or certificates of etcd, which another tool manages here "
-            f"(etcd.existing: {self.etcd.existing})",
-            remedy=remedy,
-        )
 
     def with_only_hosts(self, names: Container[str]) -> Cluster:
         """Return a copy that has only the hosts with these names."""

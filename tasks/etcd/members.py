@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from pydantic_core import from_json
 
 from tasks.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.config.commands import build_member_command
 from tasks.etcd.errors import is_auth_error
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.json_records import parse_json_object
@@ -280,9 +281,9 @@ def lost_member_remedy(cluster: Cluster, name: str, voters: int) -> Message:
     cost = ", but then clients can't write while one of the others restarts" if voters <= 3 else ""
     return Message(
         "put a new machine in its place and run: ",
-        cluster.member_change_command("replace-member", name),
+        build_member_command(cluster, "replace-member", name),
         "; without a new machine, ",
-        cluster.member_change_command("remove-member", name).in_backticks,
+        build_member_command(cluster, "remove-member", name).in_backticks,
         f" also works{cost}",
     )
 

@@ -8,6 +8,7 @@ from tasks.cluster.disk_space import required_bytes_to_join
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import build_member_command
 from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import HostFacts
@@ -72,7 +73,7 @@ def membership_change_errors(
     # A learner is finished first, since etcd allows only one.
     if corrupt_names and host.name not in corrupt_names and not (entry and entry.learner):
         message = f"there is a CORRUPT alarm, and the data that differs is on {corrupt_names[0]}, not on {host.name}"
-        remedy = Message("first run: ", cluster.member_change_command("replace-member", corrupt_names[0]))
+        remedy = Message("first run: ", build_member_command(cluster, "replace-member", corrupt_names[0]))
         errors.append(Refused(message, remedy=remedy))
     return errors
 
@@ -84,8 +85,8 @@ def _other_learner_error(cluster: Cluster, quorum: Quorum, learner: MemberListEn
     if not host_name:
         command = Command("etcdctl", "--", "member", "remove", learner.member_id, cluster=cluster)
         return Refused(message, remedy=Message("remove it: ", command))
-    finish = run_step("Finish that first", cluster.member_change_command("replace-member", host_name))
-    removal = run_step("If its host is lost, remove it", cluster.member_change_command("remove-member", host_name))
+    finish = run_step("Finish that first", build_member_command(cluster, "replace-member", host_name))
+    removal = run_step("If its host is lost, remove it", build_member_command(cluster, "remove-member", host_name))
     return Refused(message).with_steps([finish], [removal])
 
 

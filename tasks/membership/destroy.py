@@ -10,6 +10,7 @@ from dataclasses import replace
 from tasks.cluster.hashes import check_members_have_same_data
 from tasks.cluster.readable_snapshots import plan_opening
 from tasks.cluster.state import ClusterState
+from tasks.config.commands import describe_unregistering
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused, raise_if_errors
 from tasks.etcd.members import cluster_with_running_settings
 from tasks.hosts.kinds import get_host_kind
@@ -156,5 +157,5 @@ def log_what_remains(state: ClusterState, *, delete_data: bool) -> None:
         message += f"; the system user {cluster.etcd.user} stays on the hosts"
     emit("info", message)
     if delete_data or not previous_setups_by_host(cluster, state.facts):
-        command = cluster.unregister_hint
-        emit("info", Message("if you no longer need this cluster, end its schedules and alerts in Prefect: ", command))
+        advice = describe_unregistering(cluster)
+        emit("info", Message("if you no longer need this cluster, end its schedules and alerts in Prefect: ", advice))

@@ -19,6 +19,7 @@ from tasks.cluster.member_status import get_member_statuses
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import build_member_command
 from tasks.errors import Refused, raise_if_errors
 from tasks.etcd.members import MemberListEntry, cluster_with_running_settings
 from tasks.findings import Finding
@@ -142,7 +143,7 @@ def prepare_join(
 
     entry = quorum.membership_of(host)
     if flow == "add-member" and entry is not None and not entry.learner:
-        remedy = Message("rebuild it: ", cluster.member_change_command("replace-member", host.name))
+        remedy = Message("rebuild it: ", build_member_command(cluster, "replace-member", host.name))
         raise Refused(f"{host.name} is already a member, but it is not healthy", host=host.name, remedy=remedy)
     moved_peers = _find_moved_peers(state, quorum, host)
     raise_if_errors(

@@ -14,6 +14,7 @@ from tasks.cluster.inspect import inspect_members
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
+from tasks.config.commands import build_member_command
 from tasks.copies.old_directories import find_prepared_heads
 from tasks.errors import HealthCheckFailed, Refused
 from tasks.hosts.kinds import get_host_kind
@@ -239,7 +240,7 @@ def stop_with_resume_command(join: MemberJoin, accept: Collection[str] = ()) -> 
     def stop(context: RunContext, failure: PhaseFailure) -> None:
         error = failure.error
         error.state = error.state or "the other members are running; the previous data is unchanged"
-        error.command = join.state.cluster.member_change_command(join.flow, join.host.name, *options)
+        error.command = build_member_command(join.state.cluster, join.flow, join.host.name, *options)
         raise error
 
     return Recovery("the run stops; the same command resumes it", stop, changes_nothing=True)

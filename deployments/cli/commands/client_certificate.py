@@ -16,6 +16,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.output import print_report
 from tasks.config.cluster import Cluster, Host
+from tasks.config.commands import check_cluster_supports
 from tasks.config.etcd import MAX_COMMON_NAME_LENGTH
 from tasks.config.load import load_cluster
 from tasks.errors import InputError
@@ -113,7 +114,7 @@ def run_client_certificate(
     instead.
     """
     cluster = work_on_cluster(load_cluster(cluster_name).cluster)
-    cluster.check_supports("setup", "client-certificate")
+    check_cluster_supports(cluster, "setup", "client-certificate")
     ca, cert, key = _issue_certificate(cluster, name, target, days, directory.resolve(), datetime.now(UTC))
     end = parse_pem_certificates(cert.read_bytes())[0].not_valid_after_utc
     report = ClientCertificateReport(

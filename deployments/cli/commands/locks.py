@@ -13,6 +13,7 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
+from tasks.config.commands import check_cluster_supports
 from tasks.hosts.lock import read_lock_owners
 from tasks.output.blocks import Block, Headline, Table
 from tasks.output.errors import ErrorDetails
@@ -63,7 +64,7 @@ def run_locks(cluster_name: str, *, as_json: bool) -> int:
     """Show which runs are working on the hosts now."""
     try:
         cluster = load_cluster_with_secrets(cluster_name)
-        cluster.check_supports("hosts", "locks")
+        check_cluster_supports(cluster, "hosts", "locks")
         owners, errors = read_lock_owners(cluster.all_hosts)
     finally:
         close_all_connections()

@@ -21,6 +21,7 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.output import print_report
 from tasks.config.cluster import Host
+from tasks.config.commands import check_cluster_supports
 from tasks.errors import to_single_line
 from tasks.hosts.kinds import get_host_kind
 from tasks.membership.checks import find_host
@@ -102,7 +103,7 @@ def run_logs(cluster_name: str, members: Sequence[str], since: str, level: str, 
     """Show the logs of all members, merged by time."""
     cluster = load_cluster_with_secrets(cluster_name)
     start = parse_time_or_age(since, datetime.now(UTC)).isoformat()
-    cluster.check_supports("hosts", "logs")
+    check_cluster_supports(cluster, "hosts", "logs")
     hosts = [find_host(cluster, name) for name in members] or cluster.hosts
     try:
         logs, errors = run_on_hosts(hosts, in_thread(lambda host: _read_log(host, lines)))
