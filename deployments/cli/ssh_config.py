@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import shutil
 import subprocess
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -36,6 +37,7 @@ class SshConfigEntry:
     port: str = "22"
     key: str = ""  # only if one is configured
     jump: SshConfigEntry | None = None
+    host_key: str = ""  # once it was verified
 
     @classmethod
     def from_ssh_config(cls, host: str) -> SshConfigEntry:
@@ -67,12 +69,18 @@ class SshConfigEntry:
 
     @property
     def ssh_section(self) -> str:
-        """The section ``ssh`` of the cluster file."""
+        """The section ``ssh`` of the cluster file, without this host's key, since several hosts may share it."""
         known = {"user": self.user, "port": self.port if self.port != "22" else "", "key": self.key}
         words = [f"{name}: {value}" for name, value in known.items() if value]
         if self.jump:
-            words.append(f"jump: {{address: {self.jump.address}, {self.jump.ssh_section[1:]}")
+            pin = f"host_key: {self.jump.host_key}, " if self.jump.host_key else ""
+            words.append(f"jump: {{address: {self.jump.address}, {pin}{self.jump.ssh_section[1:]}")
         return f"{{{', '.join(words)}}}"
+
+    def with_host_keys(self, keys: Sequence[str]) -> SshConfigEntry:
+        """Return the entry with the public keys of the host and of its jump hosts, the nearest to the host first."""
+        own_key, *jump_keys = keys
+        return replace(self, host_key=own_key, jump=self.jump and self.jump.with_host_keys(jump_keys))
 
 
 def read_configured_login(name: str, destination: str) -> dict[str, Any]:

@@ -257,6 +257,22 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
             self.gateway.close()
 
 
+def read_verified_host_keys(host: Host) -> list[str]:
+    """Log in, and return the public keys that the host and then each of its jump hosts have presented.
+
+    Raises:
+        HostError, InputError: See :meth:`VerifiedConnection.open`.
+    """
+    with contextlib.closing(VerifiedConnection(build_ssh_login(host))) as connection:
+        connection.open()
+        keys, hop = list[str](), connection
+        while hop:
+            key = hop.transport.get_remote_server_key()
+            keys.append(host_keys.SshPublicKey(key.get_name(), key.asbytes()).line)
+            hop = hop.gateway
+        return keys
+
+
 def _set_tcp_options(sock: Any) -> None:
     if isinstance(sock, socket.socket):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)

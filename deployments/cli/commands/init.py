@@ -50,6 +50,7 @@ from tasks.output.report import Report
 from tasks.snapshots.catalog.sidecars import current_user_at_host
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.signing import format_public_key, load_or_create_signing_key
+from tasks.ssh.connection import read_verified_host_keys
 from tasks.untrusted_input import to_printable_text
 
 
@@ -120,7 +121,7 @@ def run_init(name: str, hosts: tuple[str, ...], backups: str, kubernetes_keys: b
     """Write a cluster file for hosts, or for a running etcd.
 
     For hosts, user, port and jump host are taken from your SSH configuration. Unknown host keys are shown, to
-    be compared. If they run two clusters, the port in ETCDCTL_ENDPOINTS selects one.
+    be compared; the file gets all host keys. If they run two clusters, the port in ETCDCTL_ENDPOINTS selects one.
 
     Without hosts, the endpoints, the certificates and the login are taken from the ETCDCTL_* variables, and tested.
     """
@@ -165,6 +166,11 @@ def _init_from_hosts(
     cluster_hosts = [replace(host, client_port=client_port) for host in cluster.hosts]
     running = {
         host: _discover(cluster_host, host, file) for host, cluster_host in zip(logins, cluster_hosts, strict=True)
+    }
+    # With the keys in the file, another machine needs no known_hosts.
+    logins = {
+        host: login.with_host_keys(read_verified_host_keys(cluster_host))
+        for (host, login), cluster_host in zip(logins.items(), cluster_hosts, strict=True)
     }
     existing = {host: etcd for host, etcd in running.items() if etcd}
     if kubernetes_keys and not _is_kubeadm(existing):
@@ -456,11 +462,11 @@ def _render_host_sections(
         )
         if isinstance(port := member.get("client_port"), int):  # the default place may be another cluster's, too
             member["prefix"] = choose_second_cluster_prefix(port)
-        host_login = login.ssh_section[1:-1] if other_logins else ""
-        if member["address"] != login.address:
-            host_login = f"address: {login.address}{host_login and f', {host_login}'}"
+        ssh_words = [f"address: {login.address}"] if member["address"] != login.address else []
+        ssh_words += [login.ssh_section[1:-1]] if other_logins else []
+        ssh_words += [f"host_key: {login.host_key}"] if login.host_key else []
         words = [f"{key}: {format_yaml_value(value)}" for key, value in member.items()]
-        words += [f"ssh: {{{host_login}}}"] if host_login else []
+        words += [f"ssh: {{{', '.join(ssh_words)}}}"] if ssh_words else []
         lines.append(f"  - {{{', '.join(words)}}}")
     lines += [] if other_logins else [f"ssh: {first_login}"]
     if existing:

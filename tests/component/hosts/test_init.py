@@ -15,6 +15,8 @@ from tests.support.ssh.sshd import USER, Sshd
 
 pytestmark = pytest.mark.component
 
+HOST_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIDtEpErAyEFzCoXrEqNCBQB0rGRL0BLtDQfBqTEw3WUi"
+
 
 def test_init_writes_a_cluster_file_only_after_the_host_key_is_confirmed_and_the_login_works(
     sshd: Sshd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -52,6 +54,7 @@ def test_init_writes_a_cluster_file_only_after_the_host_key_is_confirmed_and_the
     cluster = load_cluster("prod-a").cluster
     (host,) = cluster.hosts
     assert (host.name, host.address, host.ssh.user, host.ssh.port) == ("node-1", sshd.address, USER, sshd.port)
+    assert host.ssh.host_key == sshd.public_key()
     assert cluster.snapshots.schedule
     assert [store.directory for store in cluster.snapshots.stores] == [tmp_path / "backups"]
     assert "exists already" in init("\n").output
@@ -71,10 +74,12 @@ def test_init_writes_a_cluster_file_only_after_the_host_key_is_confirmed_and_the
             {
                 "a.example.com": SshConfigEntry("10.0.0.11", "ops", "2222", jump=SshConfigEntry("gate", "x", "23")),
                 "b": SshConfigEntry("10.0.0.12", "root", key="~/.ssh/b"),
+                "c": SshConfigEntry("c", "root", jump=SshConfigEntry("gate", "x")).with_host_keys([HOST_KEY] * 2),
             },
             [
                 "{name: a, address: 10.0.0.11, ssh: {user: ops, port: 2222, jump: {address: gate, user: x, port: 23}}}",
                 "{name: b, address: 10.0.0.12, ssh: {user: root, key: ~/.ssh/b}}",
+                f"jump: {{address: gate, host_key: {HOST_KEY}, user: x}}, host_key: {HOST_KEY}}}}}",
             ],
         ),
     ],
