@@ -25,32 +25,41 @@ markdown_extensions:
 nav:
   - Overview: README.md
   - Cluster down?: docs/restore.md
-  - Tutorial: docs/tutorial.md
-  - Glossary: docs/glossary.md
-  - All pages: docs/README.md
-  - How-to guides:
-      - kubeadm, k3s, rke2: docs/existing-clusters.md
-      - Backups: docs/backups.md
-      - Stores: docs/stores.md
-      - S3 and another machine: docs/offsite.md
-      - Restores in detail: docs/restore-details.md
-      - Undo a mistake: docs/point-in-time.md
-      - etcd won't start: docs/etcd-wont-start.md
-      - Total loss: docs/total-loss.md
-      - Lost control plane: docs/kubernetes-total-loss.md
+  - The manual: docs/README.md
+  - 1. Start:
+      - Tutorial: docs/tutorial.md
+      - An etcd that you already have: docs/existing-clusters.md
       - Kubernetes: docs/kubernetes.md
       - Patroni: docs/patroni.md
-      - Monitoring: docs/monitoring.md
-      - Upgrades: docs/upgrades.md
       - Your company's CA: docs/company-ca.md
-      - UI, schedules and API: docs/automation.md
+      - Without internet access: docs/offline.md
+  - 2. Protect:
+      - Backups: docs/backups.md
+      - Go off-site: docs/offsite.md
+      - Stores: docs/stores.md
+      - Encrypt backups: docs/encryption.md
+      - Keep every change: docs/continuous-backups.md
+      - Get notified of failures: docs/notifications.md
+      - Monitoring: docs/monitoring.md
+      - Backups as a CronJob: docs/cronjob.md
+  - 3. Recover:
+      - Cluster down?: docs/restore.md
+      - Restore a cluster: docs/restore-details.md
+      - Undo a mistake: docs/point-in-time.md
+      - Data is missing: docs/missing-data.md
+      - Total loss: docs/total-loss.md
+      - Lost control plane: docs/kubernetes-total-loss.md
+      - etcd won't start: docs/etcd-wont-start.md
+  - 4. Operate:
+      - Change a cluster: docs/changes.md
+      - Upgrade etcd: docs/upgrades.md
+      - Rotate keys and credentials: docs/keys.md
+      - Schedules, UI and API: docs/automation.md
       - Run it as a service: docs/operations.md
       - Containers: docs/containers.md
-      - Backups as a CronJob: docs/cronjob.md
-      - Without internet access: docs/offline.md
       - Your own flows: docs/prefect.md
       - prefect deploy: deployments/README.md
-  - Reference:
+  - 5. Reference:
       - Flows:
           - All flows: docs/flows/README.md
           - docs/flows/preflight-cluster.md
@@ -80,15 +89,14 @@ nav:
       - Events: docs/events.md
       - JSON output: docs/json.md
       - Screenshots of the UI: docs/ui.md
-      - Performance: docs/performance.md
-      - Sizes and limits: docs/sizes.md
-      - Tested platforms: docs/platforms.md
-      - Stable and experimental: docs/stability.md
-      - Known defects: docs/known-defects.md
+      - Glossary: docs/glossary.md
+      - Limits, and what was tested: docs/limits.md
+      - Security: SECURITY.md
       - Changelog: CHANGELOG.md
-  - Explanation:
+      - Sizing: docs/sizes.md
+      - Performance: docs/performance.md
+      - Comparison: docs/comparison.md
+  - 6. Maintain:
       - Architecture: docs/architecture.md
       - Design rules: docs/design.md
-      - Security: SECURITY.md
-      - Comparison: docs/comparison.md
       - Contributing: CONTRIBUTING.md

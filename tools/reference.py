@@ -53,7 +53,7 @@ def pages() -> dict[Path, str]:
     flows = {DOCS / "flows" / f"{declaration.flow.name}.md": _flow_page(declaration) for declaration in FLOWS}
     generated = {DOCS / "cluster-file.md": cluster_file_page(), DOCS / "events.md": _events_page()}
     generated[DOCS / "diagnoses.md"] = _diagnoses_page()
-    generated[DOCS / "stability.md"] = _stability_page()
+    generated[DOCS / "limits.md"] = _limits_page()
     generated[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
     return {**generated, DOCS / "flows" / "README.md": _index(), **flows}
 
@@ -183,11 +183,12 @@ def _diagnoses_page() -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def _stability_page() -> str:
-    introduction = (DOCS / "stability.md").read_text().partition(MARK)[0].rstrip()
-    names = sorted(main.commands, key=lambda name: (get_stability(name), name))
-    rows = [(f"`{name}`", get_stability(name), EXPERIMENTAL_COMMANDS.get(name, "")) for name in names]
-    return "\n\n".join([introduction, MARK, as_markdown_rows(("command", "label", "why"), rows)]) + "\n"
+def _limits_page() -> str:
+    introduction = (DOCS / "limits.md").read_text().partition(MARK)[0].rstrip()
+    names = sorted(name for name in main.commands if get_stability(name) == "experimental")
+    rows = [(f"`{name}`", EXPERIMENTAL_COMMANDS[name]) for name in names]
+    table = as_markdown_rows(("experimental command", "why"), rows)
+    return "\n\n".join([introduction, MARK, table, "All other commands are stable."]) + "\n"
 
 
 def _describe_trigger(automation: AutomationSpec) -> str:
@@ -228,7 +229,7 @@ def _usage(declaration: type[FlowOptions]) -> Iterator[str]:
     command = main.commands[declaration.flow.name]
     context = click.Context(command, info_name=f"etcd-flows {declaration.flow.name}")
     if reason := EXPERIMENTAL_COMMANDS.get(declaration.flow.name):
-        yield f"**This flow is [experimental](../stability.md).** {reason}"
+        yield f"**This flow is [experimental](../limits.md#stable-and-experimental-commands).** {reason}"
     yield "## Use"
     yield f"```console\n$ {context.command_path} {' '.join(command.collect_usage_pieces(context))}\n```"
     yield _join_lines(command.help or "")

@@ -1,4 +1,4 @@
-"""The steps of docs/operations.md for someone who leaves, with a real etcd, a directory and a bucket with object lock.
+"""The steps of docs/keys.md for someone who leaves, with a real etcd, a directory and a bucket with object lock.
 
 Alice has had all keys. Her access to the stores is not revoked here, to see what she can still do with it. The tests
 share the stores, and run in order.
@@ -35,7 +35,7 @@ from tests.support.snapshots.tampering import list_plausible_keys
 # The first test may have to install the program, for which a slow package index has taken seven minutes.
 pytestmark = [pytest.mark.component, pytest.mark.timeout(1200)]
 
-PAGE, TESTER = "docs/operations.md", "tests/component/snapshots/test_someone_leaves.py"
+PAGE, TESTER = "docs/keys.md", "tests/component/snapshots/test_someone_leaves.py"
 
 
 class Machine:
@@ -149,7 +149,7 @@ def assert_backups_of_alice_usable(team: Team, store: str) -> None:
 def test_after_the_steps_of_the_guide_old_backups_are_usable_without_the_old_signing_keys(team: Team) -> None:
     ops, guide = team.ops, team.ops.guide
     previous_keys = yaml.safe_load(ops.file.read_text())["snapshots"]["signing"]["trusted_keys"]
-    recipient = find_recipient(guide.run_chapter("When the age key has leaked"))
+    recipient = find_recipient(guide.run_chapter("Rotate the age key"))
     ops.set_snapshot_settings(encryption={"recipients": [recipient], "identity": "file:age.key"})
 
     replace_own_key, sign_again, back_up = guide.chapter("When someone leaves")

@@ -1,4 +1,4 @@
-"""The faults of the soak, each with what docs/events.md promises for it."""
+"""The faults of the soak, each with what the documentation promises for it."""
 
 from __future__ import annotations
 

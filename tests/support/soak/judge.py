@@ -23,7 +23,7 @@ from tests.support.soak.faults import SoakFault
 from tests.support.soak.site import MEMBER_COUNTS, SoakSite, note
 from tests.support.soak.writer import Moment
 
-#: docs/events.md: a recorder is back within this time.
+#: docs/continuous-backups.md: a recorder is back within this time.
 HEALING_SECONDS = 300
 #: Added to the time of a message: a run has to start and end, on a machine that runs everything else, too.
 MESSAGE_SLACK_SECONDS = 90
