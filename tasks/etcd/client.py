@@ -46,7 +46,7 @@ from tasks.etcd.rpc import (
     translate_grpc_errors,
 )
 from tasks.etcd.session import LoginSession
-from tasks.etcd.watch import ChangeStream, KeyChange, RevisionCompacted
+from tasks.etcd.watch import AllKeysStream, KeyChange, KeyRangeStream, RevisionCompacted, WatchedMember
 from tasks.releases.etcd_versions import version_features
 from tasks.untrusted_input import build_validated, translate_parse_errors
 
@@ -282,17 +282,16 @@ class EtcdClient(MemberConnection):
 
         return SnapshotStream(start_call, self._session.send, self.endpoint, self.host, idle_timeout)
 
-    def changes(self, start: int, keys: tuple[bytes, bytes] | None = None) -> ChangeStream:
-        """All changes from a revision on, as this member applies them.
+    def changes(self, start: int) -> AllKeysStream:
+        """Return a stream of all changes from a revision on, as this member applies them."""
+        return AllKeysStream(self._watched_member, start)
 
-        Args:
-            keys: First key, and the first key after the range; all keys if None.
-        """
-
+    @property
+    def _watched_member(self) -> WatchedMember:
         def start_call(requests: Iterator[Any]) -> Any:
             return _rpc.WatchStub(self._raw.channel).Watch(requests, metadata=self._session.metadata)
 
-        return ChangeStream(start_call, start, self.endpoint, self.host, keys, self._session.renew_token)
+        return WatchedMember(start_call, self.endpoint, self.host, self._session.renew_token)
 
     def read_history(
         self, keys: tuple[bytes, bytes], key_filter: Callable[[bytes], bool], start: int = 1
@@ -300,17 +299,18 @@ class EtcdClient(MemberConnection):
         """Return the first revision that was not compacted, and all changes of some keys from there on.
 
         Args:
-            keys: The range to read, see :meth:`changes`.
+            keys: The first key to read, and the first key after the range.
             key_filter: Selects the keys to return, so that memory is needed only for them.
             start: The first revision to read.
         """
         newest = self.newest_revision()
-        watched_range = keys if version_features(self.status().version).watch_progress else None
+        reports_progress = version_features(self.status().version).watch_progress
         while True:
             try:
-                with self.changes(start, watched_range) as stream:
+                stream = KeyRangeStream(self._watched_member, start, keys) if reports_progress else self.changes(start)
+                with stream:
                     history = list[KeyChange]()
-                    while changes := stream.take(newest, 60.0)[0]:
+                    while changes := stream.take(newest, 60.0).changes:
                         history += [change for change in changes if key_filter(change.key)]
                     return start, history
             except RevisionCompacted as error:

@@ -1,4 +1,8 @@
-"""Changes of a cluster's keys: new ones as they happen, and earlier ones since the last compaction."""
+"""Changes of a cluster's keys: new ones as they happen, and earlier ones since the last compaction.
+
+:class:`AllKeysStream` gets every revision, so it can notice gaps, and resume after a pause. :class:`KeyRangeStream`
+gets only some revisions, so it has to ask the member how far it is.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,9 @@ import contextvars
 import queue
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from tasks.errors import AccessDenied, EtcdFlowsError, TransientHostError
 from tasks.etcd.errors import HistoryCompacted, error_from_refusal
@@ -28,6 +33,9 @@ BATCH_ABOVE_CHANGES_PER_SECOND = 50
 WATCH_PAUSE_SECONDS = 0.5
 #: Seconds between two progress requests; a member responds only when it has sent everything.
 _PROGRESS_INTERVAL_SECONDS = 0.2
+#: The range of all keys: every key is at least b"\0", and b"\0" as the end means no end.
+_ALL_KEYS = (b"\0", b"\0")
+_DELETE = 1  # mvccpb.Event.EventType
 
 
 class RevisionCompacted(HistoryCompacted):
@@ -52,43 +60,51 @@ class KeyChange(NamedTuple):
     lease: int  # id of the key's lease, 0 for none
 
 
-class ChangeStream:
-    """Changes from a revision on; a thread reads them immediately. Use it as a context manager.
+class WatchedMember(NamedTuple):
+    """The member that a stream reads from.
 
     Args:
         start_call: Starts the gRPC call with an iterator of requests.
-        start: The first revision.
         endpoint: The member's endpoint, for messages.
-        keys: First key, and the first key after the range; all keys if None.
+        host: The name of its host, for messages.
         renew_token: See :meth:`tasks.etcd.session.LoginSession.renew_token`. etcd checks the token whenever the watch
             is started again after a pause.
     """
 
-    def __init__(
-        self,
-        start_call: Callable[[Iterator[Any]], Any],
-        start: int,
-        endpoint: str,
-        host: str | None,
-        keys: tuple[bytes, bytes] | None = None,
-        renew_token: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._renew_token = renew_token
-        self._start_call, self._endpoint, self._host = start_call, endpoint, host
+    start_call: Callable[[Iterator[Any]], Any]
+    endpoint: str
+    host: str | None
+    renew_token: Callable[[], bool] = lambda: False
+
+
+class ArrivedChanges(NamedTuple):
+    """The changes that were taken from a stream."""
+
+    changes: list[KeyChange]
+    revision_times: list[tuple[float, int]]  # pairs of a Unix time and the last revision that had arrived by then
+
+
+class ChangeStream(ABC):
+    """Changes from a revision on; a thread reads them into a buffer immediately. Use it as a context manager.
+
+    Args:
+        start: The first revision.
+        keys: The first key, and the first key after the range.
+    """
+
+    def __init__(self, member: WatchedMember, start: int, keys: tuple[bytes, bytes]) -> None:
+        self._member, self._keys = member, keys
         self._clock_offset = time.time() - time.monotonic()  # clock changes don't affect the times of revisions
         self._arrived = threading.Condition()
         self._changes: list[KeyChange] = []
         self._revision_times: list[tuple[float, int]] = []
         self._buffered_bytes, self._last_revision = 0, start - 1
-        self._recent_changes, self._counting_since = 0, 0.0
-        self._has_changes = self._closed = False
+        self._closed = False
         self._error: EtcdFlowsError | None = None
-        self._is_filtered = keys is not None
-        self._keys = keys or (b"\0", b"\0")  # every key is at least b"\0", and b"\0" as the end means no end
         self._open_call()
         threading.Thread(target=contextvars.copy_context().run, args=(self._read,), name="watch", daemon=True).start()
 
-    def __enter__(self) -> ChangeStream:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -98,59 +114,52 @@ class ChangeStream:
             self._cancel_call()
 
     def now(self) -> float:
-        """Unix time, by the same clock as the times of revisions."""
+        """Return the Unix time, by the same clock as the times of revisions."""
         return time.monotonic() + self._clock_offset
 
-    def wait(self, seconds: float) -> bool:
-        """Wait for this time; returns True as soon as the buffer is full or the watch has failed."""
-        with self._arrived:
-            return self._arrived.wait_for(lambda: self._is_buffer_full or self._error is not None, seconds)
-
-    def leases(self) -> set[int]:
-        """The leases of all changes that have arrived."""
-        with self._arrived:
-            return {change.lease for change in self._changes if change.lease}
-
-    def take(self, until: int, timeout: float) -> tuple[list[KeyChange], list[tuple[float, int]]]:
-        """Remove and return all changes that have arrived, and (Unix time, revision) pairs of their arrival.
+    def take(self, until: int, timeout: float) -> ArrivedChanges:
+        """Remove and return all changes that have arrived, with the times of their arrival.
 
         They reach at least up to a revision, or end before it if they are larger than :data:`MAX_WATCH_BUFFER_BYTES`.
 
         Args:
-            until: A revision that exists. With all keys, the changes up to it are complete when one of that revision
-                has arrived, as every revision has one; with some keys, the member reports its progress.
+            until: A revision that exists.
 
         Raises:
             RevisionCompacted: Some of the changes no longer exist.
             TransientHostError: They did not arrive in time: the member is behind or down, or the stream was too slow.
         """
-        deadline = time.monotonic() + timeout
+
+        def can_take() -> bool:
+            return self._last_revision >= until or self._error is not None or self._is_buffer_full
+
         with self._arrived:
-            has_arrived = False
-            while not has_arrived and time.monotonic() < deadline:
-                if self._is_filtered:
-                    self._requests.put(_rpc.WatchRequest(progress_request=_rpc.WatchProgressRequest()))
-                wait = min(_PROGRESS_INTERVAL_SECONDS, deadline - time.monotonic()) if self._is_filtered else timeout
-                has_arrived = self._arrived.wait_for(
-                    lambda: self._last_revision >= until or self._error is not None or self._is_buffer_full, wait
-                )
+            has_arrived = self._wait_for_arrival(can_take, timeout)
             if self._last_revision < until and self._error is not None and not self._is_buffer_full:
                 raise self._error
             if not has_arrived:
                 raise TransientHostError(
-                    f"{self._endpoint} has sent the changes up to revision {self._last_revision}, but not up "
+                    f"{self._member.endpoint} has sent the changes up to revision {self._last_revision}, but not up "
                     f"to {until}",
-                    host=self._host,
+                    host=self._member.host,
                     remedy=Message(
                         Command("check-cluster").in_backticks,
                         " shows how far the member is behind; with etcd's authentication enabled, the user needs the "
                         "role root",
                     ),
                 )
-            changes, revision_times = self._changes, self._revision_times
+            arrived_changes = ArrivedChanges(self._changes, self._revision_times)
             self._changes, self._revision_times, self._buffered_bytes = [], [], 0
             self._arrived.notify_all()
-            return changes, revision_times
+            return arrived_changes
+
+    @abstractmethod
+    def _wait_for_arrival(self, can_take: Callable[[], bool], timeout: float) -> bool:
+        """Wait until the changes can be taken, and return whether they can. The caller holds the buffer's lock."""
+
+    @abstractmethod
+    def _read_until_end(self) -> None:
+        """Fill the buffer until the member ends the watch, or the stream is closed. It runs in the reading thread."""
 
     @property
     def _is_buffer_full(self) -> bool:
@@ -161,7 +170,7 @@ class ChangeStream:
         create = _rpc.WatchCreateRequest(key=first, range_end=end, start_revision=self._last_revision + 1)
         self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._requests.put(_rpc.WatchRequest(create_request=create))
-        self._call = self._start_call(iter(self._requests.get, None))
+        self._call = self._member.start_call(iter(self._requests.get, None))
 
     def _cancel_call(self) -> None:
         self._requests.put(None)
@@ -169,81 +178,55 @@ class ChangeStream:
 
     def _read(self) -> None:
         try:
-            with translate_grpc_errors("watch", self._endpoint, self._host, 0.0):
-                while self._read_with_valid_token():
-                    with self._arrived:
-                        # Ends the whole call: etcd keeps the queue of a cancelled watch as long as the call exists.
-                        self._cancel_call()
-                        self._recent_changes = 0
-                        self._arrived.wait_for(lambda: self._closed, 0 if self._is_buffer_full else WATCH_PAUSE_SECONDS)
-                        self._arrived.wait_for(lambda: self._closed or not self._is_buffer_full)
-                        if self._closed:
-                            return
-                        self._open_call()
-            raise TransientHostError(
-                f"{self._endpoint} ended the watch", host=self._host, remedy=Message("run: ", Command("check-cluster"))
-            )
-        except EtcdFlowsError as error:  # raised by take()
+            with translate_grpc_errors("watch", self._member.endpoint, self._member.host, 0.0):
+                self._read_until_end()
+            raise self._build_member_error(f"{self._member.endpoint} ended the watch")
+        except EtcdFlowsError as error:  # take() raises it
             with self._arrived:
                 self._error = error
                 self._arrived.notify_all()
 
-    def _read_with_valid_token(self) -> bool:
-        """As :meth:`_read_until_pause`; if etcd denies access, log in and start the watch once more."""
+    def _receive_responses(self) -> Iterator[Any]:
+        """Yield the responses of the current call; if etcd denies access, log in and start the watch once more."""
         try:
-            return self._read_until_pause()
+            yield from self._receive_from_call()
+            return
         except AccessDenied:
-            if not self._renew_token():
+            if not self._member.renew_token():
                 raise
         with self._arrived:
             if self._closed:
-                return False
+                return
             self._cancel_call()
             self._open_call()
-        return self._read_until_pause()
+        yield from self._receive_from_call()
 
-    def _read_until_pause(self) -> bool:
-        """Read until the watch should be interrupted; False if the member ended it."""
+    def _receive_from_call(self) -> Iterator[Any]:
         for response in self._call:
             if response.canceled:
-                raise self._cancel_error(response)
-            self._buffer_response(response)
-            is_busy = (
-                self._recent_changes > BATCH_ABOVE_CHANGES_PER_SECOND
-                and self._last_revision >= response.header.revision
-            )
-            if (is_busy or self._is_buffer_full) and not self._is_filtered:
-                return True
-        return False
+                raise self._build_cancel_error(response)
+            yield response
 
-    def _cancel_error(self, response: Any) -> EtcdFlowsError:
+    def _build_cancel_error(self, response: Any) -> EtcdFlowsError:
         if response.compact_revision:
-            return RevisionCompacted(response.compact_revision, self._host)
-        message = f"{self._endpoint} refuses the watch: {defuse_foreign_text(response.cancel_reason)}"
-        if refusal := error_from_refusal(message, response.cancel_reason, self._host):
+            return RevisionCompacted(response.compact_revision, self._member.host)
+        message = f"{self._member.endpoint} refuses the watch: {defuse_foreign_text(response.cancel_reason)}"
+        if refusal := error_from_refusal(message, response.cancel_reason, self._member.host):
             return refusal
-        return TransientHostError(message, host=self._host, remedy=Message("run: ", Command("check-cluster")))
+        return self._build_member_error(message)
+
+    def _build_member_error(self, message: str) -> TransientHostError:
+        return TransientHostError(message, host=self._member.host, remedy=Message("run: ", Command("check-cluster")))
 
     def _buffer_response(self, response: Any) -> None:
-        if not response.events:
-            if not response.created:  # progress: everything up to this revision was sent
-                with self._arrived:
-                    self._last_revision = max(self._last_revision, response.header.revision)
-                    self._arrived.notify_all()
-            return
-        changes = [_parse_change(event) for event in response.events]
-        if (
-            not self._is_filtered
-        ):  # a member that received a snapshot from the leader may repeat some (etcd-io/etcd#15515)
-            changes = [change for change in changes if change.revision > self._last_revision]
-        if not changes:
-            return
-        if (
-            self._has_changes and changes[0].revision > self._last_revision + 1 and not self._is_filtered
-        ):  # etcd-io/etcd#17529
-            message = f"{self._endpoint} skipped the changes after revision {self._last_revision}"
-            raise TransientHostError(message, host=self._host, remedy=Message("run: ", Command("check-cluster")))
-        self._has_changes = True
+        if response.events:
+            self._buffer_changes([_parse_change(event) for event in response.events])
+        elif not response.created:  # it reports progress: everything up to this revision was sent
+            with self._arrived:
+                self._last_revision = max(self._last_revision, response.header.revision)
+                self._arrived.notify_all()
+
+    def _buffer_changes(self, changes: list[KeyChange]) -> None:
         arrival_time = self.now()
         with self._arrived:
             self._changes += changes
@@ -254,9 +237,84 @@ class ChangeStream:
             self._revision_times.append((arrival_time, self._last_revision))
             self._buffered_bytes += sum(len(change.record) for change in changes)
             self._arrived.notify_all()
-        if arrival_time - self._counting_since > 1:
-            self._recent_changes, self._counting_since = 0, arrival_time
-        self._recent_changes += len(changes)
+
+
+class KeyRangeStream(ChangeStream):
+    """The changes of a range of keys. Only the member's report of its progress shows that none is missing."""
+
+    def _wait_for_arrival(self, can_take: Callable[[], bool], timeout: float) -> bool:
+        deadline = time.monotonic() + timeout
+        while (remaining_seconds := deadline - time.monotonic()) > 0:
+            self._requests.put(_rpc.WatchRequest(progress_request=_rpc.WatchProgressRequest()))
+            if self._arrived.wait_for(can_take, min(_PROGRESS_INTERVAL_SECONDS, remaining_seconds)):
+                return True
+        return False
+
+    def _read_until_end(self) -> None:
+        for response in self._receive_responses():
+            self._buffer_response(response)
+
+
+class AllKeysStream(ChangeStream):
+    """The changes of all keys. Every revision has one, so the last change that has arrived shows the progress.
+
+    The watch pauses while the buffer is full, and when changes are too many to receive one by one.
+    """
+
+    def __init__(self, member: WatchedMember, start: int) -> None:
+        self._has_changes = False
+        self._recent_changes, self._counting_since = 0, 0.0
+        super().__init__(member, start, _ALL_KEYS)  # this comes last, since it starts the thread
+
+    def wait(self, seconds: float) -> bool:
+        """Wait for this time; return True as soon as the buffer is full or the watch has failed."""
+        with self._arrived:
+            return self._arrived.wait_for(lambda: self._is_buffer_full or self._error is not None, seconds)
+
+    def leases(self) -> set[int]:
+        """Return the leases of all changes that have arrived."""
+        with self._arrived:
+            return {change.lease for change in self._changes if change.lease}
+
+    def _wait_for_arrival(self, can_take: Callable[[], bool], timeout: float) -> bool:
+        return self._arrived.wait_for(can_take, timeout)
+
+    def _read_until_end(self) -> None:
+        while self._read_until_pause():
+            with self._arrived:
+                # This ends the whole call: etcd keeps the queue of a cancelled watch as long as the call exists.
+                self._cancel_call()
+                self._recent_changes = 0
+                self._arrived.wait_for(lambda: self._closed, 0 if self._is_buffer_full else WATCH_PAUSE_SECONDS)
+                self._arrived.wait_for(lambda: self._closed or not self._is_buffer_full)
+                if self._closed:
+                    return
+                self._open_call()
+
+    def _read_until_pause(self) -> bool:
+        """Read until the watch should be interrupted; return False if it has ended instead."""
+        for response in self._receive_responses():
+            self._buffer_response(response)
+            has_caught_up = self._last_revision >= response.header.revision
+            is_busy = self._recent_changes > BATCH_ABOVE_CHANGES_PER_SECOND
+            if (is_busy and has_caught_up) or self._is_buffer_full:
+                return True
+        return False
+
+    def _buffer_changes(self, changes: list[KeyChange]) -> None:
+        # A member that has received a snapshot from the leader may repeat some changes (etcd-io/etcd#15515).
+        new_changes = [change for change in changes if change.revision > self._last_revision]
+        if not new_changes:
+            return
+        if self._has_changes and new_changes[0].revision > self._last_revision + 1:  # etcd-io/etcd#17529
+            message = f"{self._member.endpoint} skipped the changes after revision {self._last_revision}"
+            raise self._build_member_error(message)
+        self._has_changes = True
+        super()._buffer_changes(new_changes)
+        now = self.now()
+        if now - self._counting_since > 1:
+            self._recent_changes, self._counting_since = 0, now
+        self._recent_changes += len(new_changes)
 
 
 def _parse_change(event: Any) -> KeyChange:
@@ -266,6 +324,3 @@ def _parse_change(event: Any) -> KeyChange:
             key_value.mod_revision, key_value.key, type(key_value)(key=key_value.key).SerializeToString(), True, 0
         )
     return KeyChange(key_value.mod_revision, key_value.key, key_value.SerializeToString(), False, key_value.lease)
-
-
-_DELETE = 1  # mvccpb.Event.EventType

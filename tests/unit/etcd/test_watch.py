@@ -8,7 +8,7 @@ from threading import Event
 from typing import Any
 
 from tasks.etcd.rpc import import_etcd3
-from tasks.etcd.watch import ChangeStream
+from tasks.etcd.watch import AllKeysStream, KeyRangeStream, WatchedMember
 
 _rpc = import_etcd3().etcdrpc
 
@@ -30,19 +30,22 @@ class FakeWatchCall:
         self._cancelled.set()
 
 
+MEMBER = WatchedMember(lambda requests: FakeWatchCall(70), "model", None)
+
+
 def test_any_number_of_changes_of_selected_keys_can_be_taken() -> None:
     """A deleted prefix may have had more changes than should be in memory at once."""
     change_count = 0
-    with ChangeStream(lambda requests: FakeWatchCall(70), 1, "model", None, (b"k", b"l")) as stream:
-        while changes := stream.take(75, 10.0)[0]:
+    with KeyRangeStream(MEMBER, 1, (b"k", b"l")) as stream:
+        while changes := stream.take(75, 10.0).changes:
             change_count += len(changes)
     assert change_count == 70
 
 
 def test_a_full_buffer_does_not_wait_for_the_interval() -> None:
     """Until it is taken, no more changes are received: they get wrong times, or are compacted."""
-    with ChangeStream(lambda requests: FakeWatchCall(70), 1, "model", None) as stream:
+    with AllKeysStream(MEMBER, 1) as stream:
         started = time.monotonic()
         stream.wait(60.0)
         assert time.monotonic() - started < 30
-        assert stream.take(75, 1.0)[0]
+        assert stream.take(75, 1.0).changes
