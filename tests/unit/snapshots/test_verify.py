@@ -37,7 +37,7 @@ from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.manifest import Manifest, manifest_key
 from tasks.snapshots.format.signing import SIGNING_KEY_FILE
 from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
+from tasks.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
 from tasks.snapshots.verify.temporary_member import SnapshotInspection
 from tests.lab.releases import VERSIONS
 from tests.support.snapshots.disk_faults import unreadable_objects
@@ -77,16 +77,19 @@ def flip_byte(store: DirectoryStore) -> None:
     store.put(key, bytes(data))
 
 
-def verify_and_record(store: DirectoryStore, keys: DecryptionKeys | None = None, **extra: Any) -> tuple[str, str, str]:
-    """Verify the only snapshot, and record the result; return its level, its failure, and the catalog's state."""
-    result = verify_snapshot_copy(only_snapshot(store), store, keys, **extra)
-    record_verification(only_snapshot(store), store, result, KEY, NOW + HOUR)
-    return result.level, result.damage, only_snapshot(store).level
+def verify_and_record(store: DirectoryStore, **options: Any) -> VerificationResult:
+    """Verify the only snapshot, record the result in its store, and return that result."""
+    verification = verify_snapshot_copy(only_snapshot(store), store, None, **options)
+    record_verification(only_snapshot(store), store, verification, KEY, NOW + HOUR)
+    return verification
 
 
 def test_the_contents_of_an_opened_snapshot_are_recorded(store: DirectoryStore) -> None:
     add_stored_snapshot(store)
-    assert verify_and_record(store, inspector=fake_inspector()) == ("opened", "", "opened")
+    verification = verify_and_record(store, inspector=fake_inspector())
+    assert not verification.damage
+    assert verification.level == "opened"
+    assert only_snapshot(store).level == "opened", "the store has the record"
     assert only_snapshot(store).verified_at == (NOW + HOUR).timestamp()
     assert [
         sidecar.record.contents
@@ -98,9 +101,10 @@ def test_the_contents_of_an_opened_snapshot_are_recorded(store: DirectoryStore) 
 def test_modified_bytes_mark_a_copy_as_damaged_until_it_passes_again(store: DirectoryStore) -> None:
     add_stored_snapshot(store)
     flip_byte(store)
-    level, failure, _ = verify_and_record(store, inspector=fake_inspector())
-    assert (level, only_snapshot(store).verified) == ("stored", False)
-    assert "modified, by a failing disk or on purpose" in failure
+    verification = verify_and_record(store, inspector=fake_inspector())
+    assert verification.level == "stored", "the damage is found before the database is opened"
+    assert "modified, by a failing disk or on purpose" in verification.damage
+    assert not only_snapshot(store).verified
     assert "by a failing disk or on purpose" in only_snapshot(store).invalid_reason
     flip_byte(store)
     record_verification(
@@ -134,15 +138,19 @@ def test_a_damaged_database_is_recorded(
     store: DirectoryStore, changes: dict[str, Any], opener: Any, reason: str
 ) -> None:
     add_stored_snapshot(store, **changes)
-    level, failure, after = verify_and_record(store, inspector=opener)
-    assert reason in failure
-    assert (level, after) == ("opened", "stream")
+    verification = verify_and_record(store, inspector=opener)
+    assert reason in verification.damage
+    assert verification.level == "opened"
+    assert only_snapshot(store).level == "stream", "a damaged copy has the lowest level"
 
 
 @pytest.mark.parametrize("known_hash", [HashKV(1005, 900, 77), HashKV(1005, 800, 1), HashKV(1001, 900, 1), None])
 def test_hashes_of_other_revisions_are_not_a_mismatch(store: DirectoryStore, known_hash: HashKV | None) -> None:
     add_stored_snapshot(store, hashkv=known_hash)
-    assert verify_and_record(store, inspector=fake_inspector()) == ("opened", "", "opened")
+    verification = verify_and_record(store, inspector=fake_inspector())
+    assert not verification.damage
+    assert verification.level == "opened"
+    assert only_snapshot(store).level == "opened", "the store has the record"
 
 
 class UnavailableStore(DirectoryStore):
