@@ -56,7 +56,7 @@ def find_recovery_bundle(
     else:
         selected = find_named_snapshot(repository.catalogs, selector, damaged=True)
     errors = list[EtcdFlowsError]()
-    for copy in (entry for entry in entries if entry.id == selected.id and entry.manifest.bundle_sha256):
+    for copy in (entry for entry in entries if entry.id == selected.id and entry.manifest.has_bundle):
         try:
             data = repository.stores[copy.store].get(recovery_bundle_key(copy.id), MAX_BUNDLE_BYTES)
             return copy, open_recovery_bundle(data, copy.manifest.bundle_sha256, keys)
@@ -105,7 +105,7 @@ def _build_unusable_bundle_error(
     selected: CatalogEntry, entries: Sequence[CatalogEntry], errors: Sequence[EtcdFlowsError]
 ) -> EtcdFlowsError:
     older_entries = (entry for entry in entries if entry.taken_at < selected.taken_at)
-    older = next((entry for entry in older_entries if entry.bundle and entry.manifest.bundle_sha256), None)
+    older = next((entry for entry in older_entries if entry.bundle and entry.manifest.has_bundle), None)
     problem = f"{selected.id} has no {'usable ' if errors else ''}recovery bundle"
     if older is None:
         return InputError(

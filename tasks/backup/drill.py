@@ -154,7 +154,9 @@ class Drill:
         with self._timed("check all pages"):
             self._status = check_database_pages(database, self._binaries)
         with self._timed("restore"):
-            restore_temporary_data_dir(database, self._binaries, data_dir, skip_hash_check=self._manifest.via == "raw")
+            restore_temporary_data_dir(
+                database, self._binaries, data_dir, skip_hash_check=not self._manifest.has_trailer
+            )
 
     def start_member(self) -> None:
         """Start a temporary member on the restored data."""

@@ -109,7 +109,7 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCo
     """
     manifest, timeline = entry.manifest, entry.manifest.timeline
     has_changes = entry.segment_chain is not None
-    was_up_to_date = manifest.keys is not None and not manifest.written and not has_changes
+    was_up_to_date = manifest.had_quorum and not has_changes
     # Not as_of: within a catch-up, the last write may be later than that.
     last_write = entry.recovery_target.time + SEGMENT_TIME_SLACK_SECONDS if entry.recovery_target else entry.as_of
     supersedable_since = manifest.started
@@ -118,7 +118,7 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCo
     return DataCopy(
         name=entry.name,
         kind="backup" if entry.is_regular_backup else "snapshot",
-        cluster_id=_get_cluster_id(manifest),
+        cluster_id=manifest.data_cluster_id,
         timeline=timeline.number if timeline else 0,
         revision=entry.revision,
         time=last_write,
@@ -140,7 +140,7 @@ def _list_recorded_revisions(manifest: Manifest, marks: Sequence[Sidecar]) -> It
     for split in list_splits(marks):
         if split.difference == "revision":
             for time in (split.since, split.at):
-                yield ClusterRevision(_get_cluster_id(manifest), time, split.revision)
+                yield ClusterRevision(manifest.data_cluster_id, time, split.revision)
 
 
 def _is_in_inventory(entry: CatalogEntry, marks: Sequence[Sidecar]) -> bool:
@@ -153,11 +153,6 @@ def _is_in_inventory(entry: CatalogEntry, marks: Sequence[Sidecar]) -> bool:
 
 def _verification_rank(entry: CatalogEntry) -> int:
     return VERIFICATION_LEVELS.index(entry.level)
-
-
-def _get_cluster_id(manifest: Manifest) -> str:
-    timeline_id = manifest.timeline.etcd_id if manifest.timeline else ""
-    return manifest.etcd_cluster_id or manifest.origin_cluster_id or timeline_id
 
 
 def _describe_difference(splits: Sequence[Sidecar]) -> Difference | None:

@@ -358,7 +358,7 @@ class _ManifestWriter:
     def _make_manifest(self, facts: SnapshotSourceFacts, transferred: TransferStats, proof: str) -> Manifest:
         request, codec = self.request, self.codec
         facts = replace(facts, source=to_printable_text(facts.source), notes=tuple(map(to_printable_text, facts.notes)))
-        return Manifest(
+        manifest = Manifest(
             **vars(facts),  # the fields have the same names in the manifest
             id=self.snapshot_id,
             kind="safety" if facts.alarm and request.kind not in IMPORTED_KINDS else request.kind,
@@ -367,7 +367,6 @@ class _ManifestWriter:
             timeline=request.timeline,
             for_changes=request.for_changes,
             superseded_by=request.superseded_by,
-            is_confirmed=request.is_confirmed and facts.keys is not None,  # only a quorum has the cluster's data
             kubernetes_versions=self.target.control_plane.versions,
             compression=codec.compression,
             encryption=codec.encryption,
@@ -386,6 +385,8 @@ class _ManifestWriter:
             requested_by=to_printable_text(request.requested_by),
             reason=to_printable_text(request.reason),
         )
+        # Only a quorum has the cluster's data, so nothing else can be confirmed.
+        return replace(manifest, is_confirmed=request.is_confirmed and manifest.had_quorum)
 
 
 def _is_refused_by_all_members(error: EtcdFlowsError) -> bool:

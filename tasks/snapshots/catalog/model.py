@@ -59,7 +59,7 @@ class CatalogEntry:
     @property
     def snapshot_time(self) -> float:
         """Unix time of the snapshot's own data: for that of a stopped member, its last write."""
-        return self.manifest.written or self.manifest.started
+        return self.manifest.data_time
 
     @property
     def as_of(self) -> float:

@@ -308,7 +308,7 @@ def describe_bundle_damage(entry: CatalogEntry, store: SnapshotStore) -> str:
     Raises:
         StoreUnavailable: The store does not respond.
     """
-    if not entry.manifest.bundle_sha256:
+    if not entry.manifest.has_bundle:
         return ""
     try:
         read_intact_bundle(entry, store)

@@ -98,7 +98,7 @@ def find_snapshot_for_target(
         InputError: No snapshot has, or can have, that state.
         Refused: It is unclear which state is meant, since a restore has repeated revisions.
     """
-    entries = [entry for entry in usable if entry.manifest.etcd_cluster_id]
+    entries = [entry for entry in usable if entry.manifest.is_from_running_cluster]
     segments = {catalog.store: catalog.segments for catalog in catalogs}
     earlier = [
         extended

@@ -339,7 +339,7 @@ def _check_database_digest(manifest: Manifest, digest: DatabaseDigest) -> None:
             f"differs from the database that was captured ({digest.bytes} bytes, expected {manifest.db_bytes}; "
             "checksum mismatch)"
         )
-    elif manifest.via != "raw" and not digest.trailer_matches:
+    elif manifest.has_trailer and not digest.trailer_matches:
         problem = "lacks the SHA-256 that etcd appends"
     if problem:
         raise SnapshotDamaged(
@@ -359,7 +359,7 @@ def _find_existing_download(entry: CatalogEntry, destination: Path) -> FetchedSn
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()
         if sha256 == manifest.db_sha256:
             destination.chmod(0o600)
-            return FetchedSnapshot(destination, manifest.db_bytes, sha256, manifest.via != "raw", manifest.id)
+            return FetchedSnapshot(destination, manifest.db_bytes, sha256, manifest.has_trailer, manifest.id)
     raise InputError(
         f"{destination} already exists and is not snapshot {manifest.id}",
         state="it is unchanged",

@@ -68,7 +68,8 @@ class Manifest:
             by another tool; ``salvaged``: imported, and written by ``salvage`` from a damaged database.
         cluster: The cluster's name in the cluster file.
         cluster_uuid: Our own identity of the cluster, kept across restores; empty if not known (imported).
-        etcd_cluster_id: etcd's cluster id, in hex; changes with every restore.
+        etcd_cluster_id: etcd's cluster id, in hex; changes with every restore. It is empty unless
+            :attr:`is_from_running_cluster`.
         members: All members; empty if not known.
         source: Name of the member it was read from, or of the file it was imported from.
         via: ``stream`` (gRPC to the worker), ``host`` (etcdctl on the member), ``file`` (imported), ``raw`` (a copy of
@@ -100,8 +101,7 @@ class Manifest:
             of ``started``.
         timeline: The source member's timeline; None if its host could not be queried.
         alarm: Whether there was a CORRUPT alarm.
-        keys: Number of live keys just before the capture; None if unknown. They are counted with a linearizable read,
-            so a number also shows that the member had a quorum, and was up to date.
+        keys: Number of live keys just before the capture; None if unknown. See also :attr:`had_quorum`.
         origin_cluster_id: For a copy of a data directory, which has no ``etcd_cluster_id``: the id that it had.
         superseded_by: Number of the timeline that replaces this data, once it is committed; 0 if there is none.
         is_confirmed: Whether the operator has confirmed that this data is right, whatever earlier snapshots have.
@@ -162,6 +162,46 @@ class Manifest:
     def started_at(self) -> datetime:
         """When the capture started, UTC."""
         return datetime.fromtimestamp(self.started, UTC)
+
+    @property
+    def is_of_older_data(self) -> bool:
+        """Whether the data may be older than the capture: that of a file, a directory or a leaderless member."""
+        return bool(self.written)
+
+    @property
+    def data_time(self) -> float:
+        """The Unix time of the data: that of its last write if it is older, otherwise the start of the capture."""
+        return self.written if self.is_of_older_data else self.started
+
+    @property
+    def had_quorum(self) -> bool:
+        """Whether the source member is known to have had a quorum, and so all writes of its cluster.
+
+        A running member's keys are counted with a linearizable read, which succeeds only then. Those of older data are
+        counted in the database.
+        """
+        return self.keys is not None and not self.is_of_older_data
+
+    @property
+    def is_from_running_cluster(self) -> bool:
+        """Whether this is the state of a running cluster at the time of the capture, which changes can continue."""
+        return bool(self.etcd_cluster_id)
+
+    @property
+    def data_cluster_id(self) -> str:
+        """The id in etcd of the cluster that wrote the data, also for a copy of a directory; empty if it is unknown."""
+        timeline_id = self.timeline.etcd_id if self.timeline else ""
+        return self.etcd_cluster_id or self.origin_cluster_id or timeline_id
+
+    @property
+    def has_trailer(self) -> bool:
+        """Whether the database ends with etcd's checksum; a copy of ``member/snap/db`` does not."""
+        return self.via != "raw"
+
+    @property
+    def has_bundle(self) -> bool:
+        """Whether a recovery bundle was stored with the snapshot."""
+        return bool(self.bundle_sha256)
 
 
 _MANIFEST_FORMAT = JsonRecordFormat("etcd-flows-snapshot/1", Manifest, strict=True)

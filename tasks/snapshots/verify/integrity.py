@@ -135,7 +135,7 @@ def make_snapshot_inspector(release: ReleaseSpec) -> SnapshotInspector:
         tools = ensure_local_etcd_binaries(release_for_snapshot(release, manifest.etcd_version))
         hash_revision = manifest.hashkv.revision if manifest.hashkv else 0
         return inspect_snapshot_file(
-            database, tools, scratch_dir, at=hash_revision, skip_hash_check=manifest.via == "raw"
+            database, tools, scratch_dir, at=hash_revision, skip_hash_check=not manifest.has_trailer
         )
 
     return inspect

@@ -186,7 +186,7 @@ def _compute_share(catalog: Catalog, now: datetime) -> int:
 def _is_due(entry: CatalogEntry, changes: AssignedChanges, now: datetime) -> bool:
     """Whether a copy is read even if the run has had its share."""
     was_never_read = entry.verified_at is None
-    lacks_bundle = bool(entry.manifest.bundle_sha256) and not entry.bundle
+    lacks_bundle = entry.manifest.has_bundle and not entry.bundle
     is_bundle_recorded = any(record.kind == "damaged-bundle" for record in list_unrepaired_records(entry))
     is_late = _measure_unread_time(entry, now) >= timedelta(days=ROTATION_DAYS)
     # Their damage has to be known before retention removes the later snapshots of that day.
