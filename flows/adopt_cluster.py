@@ -29,7 +29,6 @@ from tasks.cluster.locking import cluster_lock
 from tasks.cluster.needs import check_needs
 from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.config.cluster import Cluster
-from tasks.install.previous_setup import cluster_with_previous_units
 from tasks.monitoring.targets import publish_members_after_adoption
 from tasks.pki.authority import load_ca_without_key
 from tasks.plans.model import Plan, make_plan
@@ -57,10 +56,9 @@ def adopt_cluster(cluster: Cluster, options: AdoptCluster) -> PlannedReport:
     if options.plan_only or plan.empty:
         return PlannedReport(plan=PlanModel.from_plan(plan), applied=False)
 
-    managed = cluster_with_previous_units(state.running.cluster, {})
-    lock = cluster_lock(managed, FLOW)
-    apply_plan(managed, plan, lock, lambda facts: plan_from(inspect_previous_units(state.cluster, facts)))
-    publish_members_after_adoption(managed)
+    lock = cluster_lock(state.cluster, FLOW)
+    apply_plan(state.cluster, plan, lock, lambda facts: plan_from(inspect_previous_units(state.cluster, facts)))
+    publish_members_after_adoption(state.cluster)
     return PlannedReport(plan=PlanModel.from_plan(plan), applied=True)
 
 

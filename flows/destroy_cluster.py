@@ -19,7 +19,7 @@ from flows.reports.members import DestroyReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.adoption import rollback as previous_setup
+from tasks.adoption import rollback as rollback_phases
 from tasks.adoption.rollback import AdoptionRollback
 from tasks.cluster.inspect import inspect_cluster, refresh_state
 from tasks.cluster.locking import cluster_lock
@@ -27,7 +27,7 @@ from tasks.cluster.needs import check_needs
 from tasks.cluster.safety_snapshot import plan_safety_snapshot
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
-from tasks.install.previous_setup import previous_setups_by_host
+from tasks.hosts.adoption_record import previous_setups_by_host
 from tasks.membership import destroy
 from tasks.monitoring.lock import lock_for_monitoring_removal
 from tasks.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
@@ -75,11 +75,11 @@ def plan_destroy(state: ClusterState, *, delete_data: bool, accept: Collection[s
     """
     if previous_setups_by_host(state.cluster, state.facts):
         start = not delete_data and Override.NO_RESTART not in accept
-        rollback = previous_setup.prepare_adoption_rollback(
+        rollback = rollback_phases.prepare_adoption_rollback(
             state.cluster, state.facts, delete_data=delete_data, start=start
         )
         removal = plan_return_to_previous_setup(rollback)
-        notes = previous_setup.list_rollback_notes(rollback)
+        notes = rollback_phases.list_rollback_notes(rollback)
     else:
         destroy.check_can_uninstall(state, delete_data=delete_data)
         removal = Stage(destroy.stop_members(state), destroy.uninstall_members(state, delete_data=delete_data))
@@ -101,12 +101,12 @@ def plan_destroy(state: ClusterState, *, delete_data: bool, accept: Collection[s
 def plan_return_to_previous_setup(rollback: AdoptionRollback) -> Stage:
     """Return the phases for an adopted cluster: stop all members, then start all with their previous units."""
     return Stage(
-        previous_setup.verify_previous_files(rollback),
-        previous_setup.record_rollback_start(rollback),
-        previous_setup.stop_managed_members(rollback),
-        previous_setup.uninstall_managed_setup(rollback),
-        previous_setup.restore_previous_setup(rollback),
-        previous_setup.start_previous_units(rollback),
-        previous_setup.remove_saved_setup(rollback),
-        on_failure=previous_setup.stop_with_unfinished_rollback(rollback),
+        rollback_phases.verify_previous_files(rollback),
+        rollback_phases.record_rollback_start(rollback),
+        rollback_phases.stop_managed_members(rollback),
+        rollback_phases.uninstall_managed_setup(rollback),
+        rollback_phases.restore_previous_setup(rollback),
+        rollback_phases.start_previous_units(rollback),
+        rollback_phases.remove_saved_setup(rollback),
+        on_failure=rollback_phases.stop_with_unfinished_rollback(rollback),
     )

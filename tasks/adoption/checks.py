@@ -13,10 +13,10 @@ from tasks.config.etcd import MANAGED_SETTINGS
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.quota import quota_too_low_errors
+from tasks.hosts.adoption_record import find_unfinished_setup
 from tasks.hosts.facts import HostFacts
 from tasks.install import unmanaged
 from tasks.install.identity import member_identity_error
-from tasks.install.previous_setup import find_unfinished_setup
 from tasks.messages import Command, Message
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import certificate_sans, host_sans, is_issued_by

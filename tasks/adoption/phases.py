@@ -4,6 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from tasks.adoption.previous_setup import (
+    DisablePreviousUnit,
+    SavePreviousSetup,
+    plan_on_previous_setup,
+    plan_restore_previous_setup,
+    plan_save_previous_setup,
+    plan_start_previous_unit,
+    unit_drop_in_dirs,
+)
 from tasks.adoption.progress import Adoption
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import CommandFailed
@@ -15,15 +24,6 @@ from tasks.install import host_steps
 from tasks.install.actions import StartMember, WriteConfig
 from tasks.install.binaries import InstallRelease
 from tasks.install.config import render_config_files
-from tasks.install.previous_setup import (
-    DisablePreviousUnit,
-    SavePreviousSetup,
-    plan_on_previous_setup,
-    plan_restore_previous_setup,
-    plan_save_previous_setup,
-    plan_start_previous_unit,
-    unit_drop_in_dirs,
-)
 from tasks.pki.certificates import HOST_CERT_NAMES
 from tasks.pki.renewal import host_cert_path, host_key_path
 from tasks.plans.model import Phase, PlainAction, RunContext, Step
@@ -129,7 +129,7 @@ def _plan_unit_switch(adoption: Adoption, host: Host) -> tuple[Step, ...]:
     drop_ins = adoption.state.running.facts[host.name].service.drop_ins
     changes = tuple(f"- {path}" for path in drop_ins if path.startswith(unit_drop_in_dirs(host, setup.unit)))
     summary = f"stop and disable {setup.unit}"
-    stop = Step(host.name, "stop", summary, DisablePreviousUnit(), changes=changes, destructive=True)
+    stop = Step(host.name, "stop", summary, DisablePreviousUnit(setup.unit), changes=changes, destructive=True)
     config_files = render_config_files(_without_peer_restriction(cluster), host)
     write_config = WriteConfig(get_host_kind(host).config_dirs, config_files)
     start = StartMember(restart=False, data_dir=host.paths.data_dir, new_owner=f"{user}:{user}")

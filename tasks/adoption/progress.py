@@ -26,19 +26,14 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, Refused, merge_identical_errors, raise_if_errors
 from tasks.etcd.errors import auth_remedy
 from tasks.host_names import format_host_names
+from tasks.hosts.adoption_record import PreviousSetup, read_previous_setup
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.install import host_steps, unmanaged
 from tasks.install.binaries import resolve_etcd_version, with_installed_version
 from tasks.install.config import check_extra_settings, render_etcd_env
-from tasks.install.previous_setup import (
-    PreviousSetup,
-    cluster_with_previous_units,
-    has_managed_config,
-    has_previous_unit,
-    read_previous_setup,
-)
+from tasks.install.identity import has_managed_config
 from tasks.messages import Command, Message, Wording
 from tasks.output.progress import report_phase
 from tasks.pki.authority import CertificateAuthority
@@ -59,11 +54,13 @@ class AdoptionState(NamedTuple):
     Args:
         cluster: As its file describes it, with the version of etcd that the members have.
         managed_facts: About the files that etcd-flows writes, by host name.
-        running: The cluster as it runs now: its hosts have the units of :func:`find_previous_units`.
+        previous_units: The unit of each member that does not have the setup of etcd-flows yet, by host name.
+        running: The cluster as it runs now, observed through those units.
     """
 
     cluster: Cluster
     managed_facts: Mapping[str, HostFacts]
+    previous_units: Mapping[str, str]
     running: ClusterState
 
 
@@ -120,12 +117,12 @@ def inspect_previous_units(cluster: Cluster, managed_facts: Mapping[str, HostFac
         Refused: See :func:`find_previous_units`.
     """
     units = find_previous_units(cluster, managed_facts)
-    previous_facts = gather_all_facts(cluster_with_previous_units(cluster, units).with_only_hosts(units))
+    previous_facts = gather_all_facts(cluster.with_other_units(units).with_only_hosts(units))
     running_facts = {**managed_facts, **previous_facts}
     cluster = with_installed_version(resolve_etcd_version(cluster, running_facts), running_facts)
     check_extra_settings(cluster)
-    running = inspect_members(cluster_with_previous_units(cluster, units), running_facts)
-    return AdoptionState(cluster, managed_facts, running)
+    running = inspect_members(cluster.with_other_units(units), running_facts)
+    return AdoptionState(cluster, managed_facts, units, running)
 
 
 def find_previous_units(cluster: Cluster, facts: Mapping[str, HostFacts]) -> dict[str, str]:
@@ -171,8 +168,8 @@ def prepare_adoption(
     Raises:
         Refused: A member is not healthy, its CA is not available, or its clients would lose something.
     """
-    cluster, managed_facts, running = state
-    unmanaged_hosts = [host for host in running.cluster.hosts if has_previous_unit(host)]
+    cluster, managed_facts, previous_units, running = state
+    unmanaged_hosts = [host for host in running.cluster.hosts if host.name in previous_units]
     saved_setups = {
         host.name: setup for host in cluster.hosts if (setup := read_previous_setup(host, managed_facts[host.name]))
     }
@@ -188,15 +185,15 @@ def prepare_adoption(
             capability_errors += lost_capability_errors(cluster, host, running.facts[host.name], authority)
     raise_if_errors(merge_identical_errors(capability_errors))
 
-    setups = saved_setups | {host.name: _describe_setup(host, running.facts[host.name]) for host in untouched_hosts}
+    setups = dict(saved_setups)
+    for host in untouched_hosts:
+        setups[host.name] = _describe_setup(host, previous_units[host.name], running.facts[host.name])
     pki = plan_certificates(cluster, managed_facts, authority, now=datetime.now(UTC))
     unfinished_hosts = [host for host in cluster.hosts if host.name in setups and setups[host.name].state != "adopted"]
     unfinished_hosts.sort(key=lambda host: host.name in running.statuses and running.statuses[host.name].is_leader)
     interrupted_hosts = [host for host in unfinished_hosts if _is_stopped_or_unhealthy(running, host)]
     hosts_to_switch = [
-        host
-        for host in unfinished_hosts
-        if host not in interrupted_hosts and has_previous_unit(running.cluster.host(host.name))
+        host for host in unfinished_hosts if host not in interrupted_hosts and host.name in previous_units
     ]
     data_dir_phases, timelines_after = list[Phase](), running.observed
     if hosts_to_switch:
@@ -221,7 +218,7 @@ def _is_stopped_or_unhealthy(state: ClusterState, host: Host) -> bool:
     return state.quorum is not None and host.name not in state.quorum.healthy
 
 
-def _describe_setup(host: Host, facts: HostFacts) -> PreviousSetup:
+def _describe_setup(host: Host, unit: str, facts: HostFacts) -> PreviousSetup:
     """Return the record of the setup that runs a member now, from which a later run decides if it would still work."""
     ca, server, peer = (read_host_certificates(host, facts, name)[0] for name in ("ca", "server", "peer"))
     first_expiry = min(certificate.not_valid_after_utc for certificate in (ca, server, peer))
@@ -230,7 +227,7 @@ def _describe_setup(host: Host, facts: HostFacts) -> PreviousSetup:
     with translate_parse_errors(host.name):
         return build_validated(
             PreviousSetup,
-            unit=host.existing,
+            unit=unit,
             peer_url=host.peer_url,
             expires=int(first_expiry.timestamp()),
             owner=facts.data_dir.base_owner,
@@ -248,7 +245,7 @@ def list_adoption_notes(adoption: Adoption) -> Iterator[Wording]:
     yield "data, member ids and the CA stay the same, so clients keep their certificates"
     host_names_by_change = dict[str, list[str]]()
     for host in running.cluster.hosts:
-        if has_previous_unit(host):
+        if host.name in adoption.state.previous_units:
             for change in _list_setting_changes(cluster, host, running.facts[host.name]):
                 host_names_by_change.setdefault(change, []).append(host.name)
     for change, host_names in host_names_by_change.items():

@@ -11,23 +11,20 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from tasks.adoption.previous_setup import (
+    CheckPreviousFilesExist,
+    RemovePreviousSetup,
+    SavePreviousSetup,
+    plan_restore_previous_setup,
+    plan_start_previous_unit,
+)
 from tasks.config.cluster import Cluster, Host
 from tasks.config.commands import build_member_command
 from tasks.errors import EtcdFlowsError, Refused, merge_identical_errors, raise_if_errors
+from tasks.hosts.adoption_record import PreviousSetup, previous_setups_by_host, read_previous_setup
 from tasks.hosts.facts import HostFacts
 from tasks.install.host_steps import unmounted_disk_errors
-from tasks.install.identity import member_identity_error
-from tasks.install.previous_setup import (
-    CheckPreviousFilesExist,
-    PreviousSetup,
-    RemovePreviousSetup,
-    SavePreviousSetup,
-    has_managed_config,
-    plan_restore_previous_setup,
-    plan_start_previous_unit,
-    previous_setups_by_host,
-    read_previous_setup,
-)
+from tasks.install.identity import has_managed_config, member_identity_error
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.install.unmanaged import member_conflict_errors
 from tasks.messages import Command, Message, Options, Wording

@@ -14,10 +14,10 @@ from tasks.config.cluster import Cluster, Host
 from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, Refused
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match_hosts_to_members
 from tasks.findings import Finding
+from tasks.hosts.adoption_record import find_unfinished_setup
 from tasks.hosts.facts import DataDir, HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.install.host_steps import force_new_cluster_errors, moved_data_dir_errors, unmounted_data_disk
-from tasks.install.previous_setup import find_unfinished_setup
 from tasks.install.unmanaged import adoption_error, has_unmanaged_etcd, member_conflict_errors, unmanageable_data_errors
 from tasks.messages import Command
 from tasks.timelines import rules

@@ -7,7 +7,7 @@ references (:class:`~tasks.config.secrets.SecretRef`), never as values.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field, is_dataclass, replace
 from pathlib import Path
 from typing import Literal
@@ -119,7 +119,9 @@ class Host:
     service: Literal["systemd", "static-pod", "supervisor"]
     ssh: SshSettings
     paths: HostPaths
-    existing: str = ""  # unit or manifest of an etcd that another tool has set up; empty if etcd-flows does that
+    # The unit or manifest with which another tool runs the member; empty if the member has the setup of etcd-flows.
+    # It is ``etcd.existing``, or, until an adoption has switched the member, the unit that was found on the host.
+    existing: str = ""
     login: ClientLogin | None = None  # for etcdctl on the host; None if its certificate is enough
     metrics_address: str | None = None  # IP on which metrics are served in addition to loopback; None for loopback only
     metrics_scheme: UrlScheme = "http"  # scheme of that listener; https requires a client certificate
@@ -165,6 +167,10 @@ class Host:
         if self.metrics_address is None:
             return self.metrics_url
         return f"{self.metrics_scheme}://{bracket_ipv6(self.metrics_address)}:{self.metrics_port}"
+
+    def with_other_unit(self, unit: str) -> Host:
+        """Return a copy whose member is run by this systemd unit of another tool."""
+        return replace(self, existing=unit)
 
 
 @dataclass(frozen=True)
@@ -300,6 +306,11 @@ class Cluster:
     def supports(self, capability: ClusterCapability) -> bool:
         """Whether the cluster has a capability that a command needs; see :data:`ClusterCapability`."""
         return capability == "members" or bool(self.hosts and (capability == "hosts" or not self.is_externally_managed))
+
+    def with_other_units(self, units: Mapping[str, str]) -> Cluster:
+        """Return a copy in which some members are run by systemd units of another tool, given by host name."""
+        hosts = (host.with_other_unit(units[host.name]) if host.name in units else host for host in self.hosts)
+        return replace(self, hosts=tuple(hosts))
 
     def with_only_hosts(self, names: Container[str]) -> Cluster:
         """Return a copy that has only the hosts with these names."""

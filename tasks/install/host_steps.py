@@ -12,6 +12,7 @@ from tasks.config.cluster import Cluster, Host
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.members import with_running_settings
+from tasks.hosts.adoption_record import previous_setup_path
 from tasks.hosts.env_file import diff_env_files, parse_env_file, render_env_file
 from tasks.hosts.facts import FileFact, HostFacts
 from tasks.hosts.kinds import get_host_kind
@@ -21,7 +22,6 @@ from tasks.install.actions import EnsureSystemUser, StartMember, WaitUntilReady,
 from tasks.install.binaries import exec_permission_errors, with_member_version
 from tasks.install.config import member_config_paths, render_config_files
 from tasks.install.identity import choose_second_cluster_prefix, same_machine_errors
-from tasks.install.previous_setup import previous_setup_path
 from tasks.install.static_pod_checks import static_pod_errors
 from tasks.install.unmanaged import (
     is_setting_true,

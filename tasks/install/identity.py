@@ -11,6 +11,7 @@ from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
+from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
 from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH
 from tasks.timelines.host_timelines import claimed_timelines, get_data_dir_timeline, get_state_file, get_timeline_in_use
 from tasks.timelines.record import Timeline, is_plausible_timeline_number
@@ -55,6 +56,12 @@ def timeline_to_sign(cluster: Cluster, facts: Mapping[str, HostFacts], timeline:
     if not is_confirmed and not is_plausible_timeline_number(timeline.number, datetime.now(UTC)):
         return None
     return timeline.with_members_of(cluster) if timeline.uuid == find_cluster_uuid(cluster, facts) else None
+
+
+def has_managed_config(host: Host, facts: HostFacts) -> bool:
+    """Whether etcd-flows has written the unit or the settings of a host."""
+    files = (facts.files.get(path) for path in (host.paths.unit_file, host.paths.env_file))
+    return any(file and MANAGED_FILE_HEADER.encode() in (file.content or b"") for file in files)
 
 
 def has_managed_etcd(facts: HostFacts) -> bool:

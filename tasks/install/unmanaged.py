@@ -15,14 +15,14 @@ from tasks.config.cluster import Cluster, Host
 from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.etcd.members import MemberStatus
+from tasks.hosts.adoption_record import PreviousSetup, read_previous_setup
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDirProcess, HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import is_setup_error
 from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH
 from tasks.hosts.systemd_units import SYSTEMD_UNIT, format_disable_command, is_service_name
-from tasks.install.identity import has_managed_etcd, member_identity_error
-from tasks.install.previous_setup import PreviousSetup, has_managed_config, read_previous_setup
+from tasks.install.identity import has_managed_config, has_managed_etcd, member_identity_error
 from tasks.install.static_pod_checks import static_pod_errors
 from tasks.messages import Command, Message, Wording
 from tasks.next_steps import NextStep, run_step

@@ -13,9 +13,9 @@ from tasks.cluster.state import ClusterState
 from tasks.config.commands import describe_unregistering
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, Refused, raise_if_errors
 from tasks.etcd.members import cluster_with_running_settings
+from tasks.hosts.adoption_record import previous_setups_by_host
 from tasks.hosts.kinds import get_host_kind
 from tasks.install.host_steps import unmounted_disk_errors
-from tasks.install.previous_setup import previous_setups_by_host
 from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.install.unmanaged import member_conflict_errors, unmanaged_etcd_errors
 from tasks.messages import Command, Message, Options

@@ -12,9 +12,6 @@ from tasks.adoption.progress import AdoptionState, find_previous_units, prepare_
 from tasks.config.cluster import Host
 from tasks.hosts.env_file import parse_env_file
 from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, ServiceFact
-from tasks.install.previous_setup import (
-    cluster_with_previous_units,
-)
 from tasks.pki.authority import parse_ca
 from tasks.plans.model import Plan
 from tasks.shared_steps.first_timeline import ClusterIdentity
@@ -64,8 +61,9 @@ def change_facts(hosts: SimulatedHosts, host: Host, **changes: Any) -> None:
 def plan_adoption_of(hosts: SimulatedHosts) -> Plan:
     """Check and plan as adopt-cluster does."""
     cluster = hosts.cluster
-    hosts.cluster = cluster_with_previous_units(cluster, find_previous_units(cluster, hosts.facts))
-    state = AdoptionState(cluster, hosts.facts, hosts.inspect())
+    units = find_previous_units(cluster, hosts.facts)
+    hosts.cluster = cluster.with_other_units(units)
+    state = AdoptionState(cluster, hosts.facts, units, hosts.inspect())
     hosts.cluster = cluster
     adoption = prepare_adoption(state, hosts.authority, ClusterIdentity(FIRST_TIMELINE, "uuid", "token"))
     assert adoption

@@ -13,14 +13,15 @@ from hypothesis import strategies as st
 from pydantic import TypeAdapter, ValidationError
 
 from flows.disaster_restore import plan_restore
+from tasks.adoption.previous_setup import SavePreviousSetup
 from tasks.cluster.state import UNMANAGED_TIMELINE, unmanaged_timeline_number
 from tasks.config.values import ClusterName, MemberName
 from tasks.errors import InputError, Refused
+from tasks.hosts.adoption_record import PREVIOUS_SETUP_FORMAT, PreviousSetup
 from tasks.hosts.facts import HostFacts
 from tasks.hosts.lock import LockOwner, new_lock_owner
 from tasks.install.data_dirs import WriteStateFile, build_state_file
 from tasks.install.identity import find_cluster_uuid, timeline_to_sign
-from tasks.install.previous_setup import PREVIOUS_SETUP_FORMAT, PreviousSetup, SavePreviousSetup
 from tasks.shared_steps.first_timeline import ClusterIdentity, current_or_adopted_timeline
 from tasks.snapshots.capture.upload import sign_manifest
 from tasks.snapshots.catalog.listing import parse_manifest
