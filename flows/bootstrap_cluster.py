@@ -128,9 +128,10 @@ def plan_bootstrap(
         wait_for_members(state.cluster, changes.wait_after_restarts),
         phases.remove_unused_data(state),
         *phases.reclaim_space_if_full(state, accept),
-        plan_post_verification_hooks(state.cluster, pending_hook_names(state.facts, state.cluster)),  # of a restore
+        # A restore has left them.
+        plan_post_verification_hooks(state.cluster, pending_hook_names(state.facts, state.cluster)),
         *plan_api_repair(state.cluster, state.facts, nodes_to_restart),
-        *replace_lost_nodes(find_unfinished_nodes(state)),  # of a restore of the control plane
+        *replace_lost_nodes(find_unfinished_nodes(state)),  # a restore of the control plane has left them
         *plan_rest_of_interrupted_restore(state, accept),  # store the previous data, back up
     ]
     return make_plan(FLOW, state.cluster.name, parts, changes.notes, changes.certificates.authority)

@@ -48,7 +48,7 @@ def bootstrap_control_plane(
 
     Args:
         owner: The cluster in whose stores the snapshot is.
-        endpoint: Of the API, as the operator has given it; empty to choose one.
+        endpoint: The endpoint of the API, as the operator has given it; empty to choose one.
 
     Raises:
         Refused: A check of the snapshot or a host has failed.

@@ -51,7 +51,8 @@ def judge_cluster(inspection: HealthInspection, *, deep: bool = False) -> Verdic
     """
     is_deep = deep and not inspection.evidence.lock_owner  # no member is stalled during another run
     data = check_data(inspection, deep=is_deep)  # all members have the same data
-    # Not overdue; this machine could restore it; no copy has writes that the cluster lacks.
+    # Backups must not be overdue, this machine must be able to restore them, and no copy may have writes that the
+    # cluster lacks.
     backups = check_backups(inspection, deep=is_deep, do_members_agree=data.do_members_agree)
     voters = check_voters(inspection)  # raft has the members of the member list
     kubernetes = check_kubernetes(inspection)  # with kubeadm: /readyz, one Secret, and its certificates

@@ -19,7 +19,7 @@ def read_response(client: httpx.Client, method: str, url: str, **options: Any) -
     Nothing is decompressed. Close the client after an error: that ends a request that is still waiting.
 
     Args:
-        options: For :meth:`httpx.Client.stream`.
+        options: Further arguments for :meth:`httpx.Client.stream`.
 
     Raises:
         httpx.HTTPError: The request failed or timed out, or the answer exceeds :data:`MAX_RESPONSE_BYTES`.
@@ -38,7 +38,7 @@ def read_response(client: httpx.Client, method: str, url: str, **options: Any) -
             if not result.done():
                 result.set_exception(error)
 
-    # In a thread, since httpx has no deadline: a server could send its headers a byte at a time.
+    # It is read in a thread, since httpx has no deadline: a server could send its headers a byte at a time.
     threading.Thread(target=read, name="http", daemon=True).start()
     if not wait([result], client.timeout.read).done:
         raise httpx.ReadTimeout(f"no complete answer within {client.timeout.read:g} s")

@@ -20,7 +20,7 @@ class Contact:
     All tasks share one deadline, so they do not wait one after the other for something that stays down.
 
     Args:
-        name: Of the host or the store, for messages.
+        name: The name of the host or the store, for messages.
     """
 
     def __init__(self, name: str) -> None:

@@ -160,7 +160,7 @@ class Refused(EtcdFlowsError):
 class LockHeld(Refused):
     """Another run holds the cluster's lock. Nothing was changed."""
 
-    flow = ""  # of that run, if known
+    flow = ""  # the flow of that run, if known
 
 
 class HostError(EtcdFlowsError):

@@ -51,7 +51,7 @@ class Message:
     """A sequence of text, commands and options. It equals the ``str`` that a terminal shows for it.
 
     Args:
-        parts: In order, with their own spaces and punctuation.
+        parts: The parts in order, with their own spaces and punctuation.
     """
 
     def __init__(self, *parts: Wording) -> None:
@@ -171,7 +171,7 @@ class Command(Message):
 
     @property
     def parts(self) -> tuple[Command, ...]:
-        """Only itself; nothing for :data:`NO_COMMAND`."""
+        """The command is its own only part; :data:`NO_COMMAND` has none."""
         return (self,) if self.name else ()
 
     @property
@@ -208,7 +208,7 @@ class Options(Message):
 
     @property
     def parts(self) -> tuple[Options, ...]:
-        """Only itself; nothing if it has no words."""
+        """The options are their own only part; without words, there is none."""
         return (self,) if self.words else ()
 
     def map_text(self, change: Callable[[str], str]) -> Options:

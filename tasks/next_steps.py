@@ -8,7 +8,7 @@ from typing import Literal
 
 from tasks.messages import NO_COMMAND, Command, Message, Wording, join_messages
 
-#: In the order in which they have to be done.
+#: The kinds of steps, in the order in which they have to be done.
 NextStepKind = Literal[
     "wait",  # until another run, or something else that ends by itself, has ended
     "bring-back",  # hosts that do not respond

@@ -80,7 +80,7 @@ class TaskCall(Generic[T]):
     """One execution of a task, as a :class:`Run` gets it. To make a task, use :func:`task`, which explains the fields.
 
     Args:
-        label: With the arguments filled in: ``stop etcd-01``.
+        label: Its label, with the arguments filled in: ``stop etcd-01``.
         function: The work, with all its arguments.
     """
 

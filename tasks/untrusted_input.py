@@ -36,7 +36,7 @@ def validate_member_url(url: str) -> str:
     Raises:
         ValueError: It is not.
     """
-    if not _URL.fullmatch(url) or urlsplit(url).port == 0:  # which checks port and brackets
+    if not _URL.fullmatch(url) or urlsplit(url).port == 0:  # urlsplit checks port and brackets
         raise ValueError("not the URL of a member")
     return url
 

@@ -18,7 +18,7 @@ from mypy.types import Instance, Type, UnionType, get_proper_type
 
 FLATTENED_MESSAGE = ErrorCode("flattened-message", "Check that commands stay data until they are shown", "General")
 
-#: Not checked: tests send nothing to Prefect's UI, and compare with text.
+#: Tests are not checked: they send nothing to Prefect's UI, and compare with text.
 _TESTS = Path(__file__).resolve().parents[1] / "tests"
 _CLASSES_WITH_COMMANDS = ("tasks.messages.Message", "tasks.errors.EtcdFlowsError")
 

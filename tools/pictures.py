@@ -49,9 +49,9 @@ GRAPH_MS = 10_000
 #: small things, such as a line.
 COLOURS, QUANTIZE_METHOD = 128, Image.Quantize.FASTOCTREE
 WIDTH, HEIGHT = 1300, 760
-#: For the dependency grid, which has one column for each phase.
+#: The width for the dependency grid, which has one column for each phase.
 WIDE_WIDTH = 1920
-#: For the list of snapshots, which would otherwise open upwards and cover the name of its field.
+#: The height for the list of snapshots, which would otherwise open upwards and cover the name of its field.
 TALL_HEIGHT = 860
 #: In this window, the approval's required fields have to be visible without scrolling.
 LAPTOP_WINDOW: ViewportSize = {"width": 1440, "height": 900}

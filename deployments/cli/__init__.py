@@ -23,5 +23,5 @@ def _check_packages_not_shadowed() -> None:
             sys.exit(2)
 
 
-# Here, since the modules of this package import from both packages, which would fail with a traceback.
+# This is checked here, since the modules of this package import from both packages, which would fail with a traceback.
 _check_packages_not_shadowed()

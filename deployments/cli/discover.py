@@ -45,7 +45,7 @@ class DiscoveredEtcd:
     Args:
         control_group: Its control group, which names the unit or the container.
         manifest: Path of kubeadm's manifest; empty if the host has none.
-        settings: By the names of their variables.
+        settings: Its settings, by the names of their variables.
     """
 
     control_group: str

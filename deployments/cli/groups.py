@@ -129,7 +129,7 @@ class SectionedGroup(click.Group):
         """
         word = args[0]
         if word in self._entries or word.startswith("-") or ctx.resilient_parsing:
-            with print_failures(as_json="--json" in args):  # of the import, in a broken installation
+            with print_failures(as_json="--json" in args):  # the import may fail in a broken installation
                 return super().resolve_command(ctx, args)
         names = [*cast(SectionedGroup, ctx.find_root().command)._list_paths(), "--help"]
         message = f"No such command {word!r}."

@@ -87,7 +87,7 @@ def read_configured_login(name: str, destination: str) -> dict[str, Any]:
     """Return a host's section ``ssh``, with only what the destination or this machine's SSH configuration sets.
 
     Args:
-        name: Of the host. If it is an alias for the same address, the alias's settings are used.
+        name: The name of the host. If it is an alias for the same address, the alias's settings are used.
         destination: ``[USER@]ADDRESS[:PORT]``.
 
     Raises:
@@ -112,7 +112,7 @@ def read_configured_login(name: str, destination: str) -> dict[str, Any]:
 
 
 def _without_unusable_keys(entry: SshConfigEntry) -> SshConfigEntry:
-    """For all hops. ssh leaves a key with a passphrase to the agent, too."""
+    """Drop the unusable keys of all hops. Like ssh, this leaves a key with a passphrase to the agent."""
     key = entry.key if entry.key and _is_usable_key(entry.key) else ""
     return replace(entry, key=key, jump=entry.jump and _without_unusable_keys(entry.jump))
 

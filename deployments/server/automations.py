@@ -110,7 +110,7 @@ def _build_trigger(
         related: Labels of other resources that the event must refer to.
         missing: Trigger if none of the events has occurred for this time.
         after: Start to wait only after one of these events.
-        quiet: Without ``missing``: after it has fired, ignore the events for this time.
+        quiet: Without ``missing``, the time for which the trigger ignores the events after it has fired.
         for_each: Labels by which events are counted separately. With any, Prefect ignores events that never occurred.
     """
     return EventTrigger(
@@ -147,7 +147,7 @@ _RESTORE_STATE_BODY = (
     "State: {{ event.payload['state'] }}\n"
     "What to do: {{ event.payload['next'] }}"
 )
-#: For runs that wait for approval. Prefect's server ends them at their deadline, with its own messages.
+#: These are for runs that wait for approval. Prefect's server ends them at their deadline, with its own messages.
 APPROVAL_AUTOMATIONS = (
     AutomationSpec(
         f"{AUTOMATION_PREFIX}approval needed",

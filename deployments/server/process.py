@@ -27,7 +27,7 @@ SERVER_SETTINGS = {
     "PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED": "True",
 }
 
-#: To reduce its load; also in that unit.
+#: These settings reduce the server's load. That unit has them, too.
 LOW_LOAD_SETTINGS = {
     # Prefect writes each state of each task in a separate transaction. Writing those of one second together halves the
     # CPU time of its process in a run of 40 tasks, and locks SQLite for half the time. States appear up to 1 s later.

@@ -52,7 +52,7 @@ class ScheduleChange:
     """How a cluster's schedule differs from its file.
 
     Args:
-        registered, desired: As in Prefect's API; None if there is no schedule.
+        registered, desired: The schedules as in Prefect's API; None if there is no schedule.
         starts_run: Whether a run is started immediately: a flow that should always run does not wait for its schedule.
     """
 
@@ -135,7 +135,7 @@ def plan_registration(
     """Compare the declared deployments with those on the server. Deployments in a different work pool are changed.
 
     Args:
-        clusters: By the name of their file.
+        clusters: The clusters, by the name of their file.
         pool: Work pool; empty for the current one.
         remove: Clusters without a file here whose deployments are removed. Those of others are kept.
         named: Compare only these clusters, whose schedules may be removed; other files may be outdated copies.
@@ -385,7 +385,7 @@ def _update_deployment(
             client.request(
                 method, "/deployments/{id}/schedules/{schedule_id}", path_params=schedule_ids, json=change.desired
             )
-    # Last, since this makes Prefect's scheduler reschedule the runs within seconds.
+    # This comes last, since it makes Prefect's scheduler reschedule the runs within seconds.
     client.request("PATCH", "/deployments/{id}", path_params=ids, json=fields)
 
 

@@ -36,7 +36,7 @@ class RegisteredDeployment:
 
     Args:
         flow: Name of its flow.
-        fields: As Prefect's API returns them.
+        fields: Its fields as Prefect's API returns them.
     """
 
     flow: str
@@ -91,8 +91,8 @@ def read_registered_deployments(
     """Read our deployments, by their names.
 
     Args:
-        tags: Only those with one of these tags; None for all.
-        flow_name: Only those of this flow; empty for all.
+        tags: If given, only deployments with one of these tags are read.
+        flow_name: If given, only deployments of this flow are read.
     """
     tag_filter = DeploymentFilter(tags=DeploymentFilterTags(all_=[DEPLOYMENT_TAG], any_=list(tags) if tags else None))
     deployments = (

@@ -71,7 +71,7 @@ class DeploymentSpec:
     """The deployment of a flow.
 
     Args:
-        clusters: Those that it runs for, by the name of their file, which is the flow's parameter ``cluster``.
+        clusters: The clusters that it runs for, by the name of their file, which is the flow's parameter ``cluster``.
     """
 
     flow: FlowInfo

@@ -10,7 +10,7 @@ These modules do not use ``from __future__ import annotations``, so that the typ
 from flows.declarations import backups, clusters
 from flows.declarations.options import FlowInfo, FlowOptions
 
-#: In the order of their declaration, as in the output of ``etcd-flows --help``.
+#: All flows, in the order of their declaration, as in the output of ``etcd-flows --help``.
 FLOWS: tuple[type[FlowOptions], ...] = tuple(
     declaration
     for module in (clusters, backups)

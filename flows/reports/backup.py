@@ -94,9 +94,10 @@ class BackupReport(Report):
     failed_afterwards: list[Wording]
     """What failed after the snapshot was stored."""
     warnings: list[Wording]
-    """That many keys were deleted since the previous backup, which snapshots a confirmation has given up, which
-    members serve on their own, where retention has stopped, that snapshots are dated in the future, or, on a machine
-    without the age key, since when nobody has opened a backup."""
+    """The warnings say that many keys were deleted since the previous backup, which snapshots a confirmation has given
+    up, which members serve on their own, where retention has stopped, that snapshots are dated in the future, or, on a
+    machine without the age key, since when nobody has opened a backup.
+    """
     removed: dict[str, list[str]]
     """Ids that retention removed, by the store's name."""
     held_seconds: Seconds

@@ -31,7 +31,7 @@ class BootstrapReport(PlannedReport):
     """Output of bootstrap-cluster."""
 
     members: list[MemberModel] = Field(default_factory=list)
-    """Empty with --plan."""
+    """The cluster's members; empty with --plan."""
     preflight: list[Finding] = Field(default_factory=list)
     hooks_failed: dict[str, Wording] = Field(default_factory=dict)
     """Why hooks failed that an earlier restore has left to run, by name."""
@@ -91,7 +91,7 @@ def report_bootstrap(
     """Update Prometheus's targets, verify that the members are one healthy cluster, and report them.
 
     Args:
-        state: From before the plan was applied.
+        state: The cluster's state from before the plan was applied.
         outcome: None if there was nothing to do.
 
     Raises:

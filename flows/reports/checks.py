@@ -169,7 +169,7 @@ class CheckReport(FindingsReport):
         yield self._table_of(finding for finding in self.findings if finding.level == "ok" or self._is_symptom(finding))
 
     def _render_verdict(self) -> Iterator[Block]:
-        """For a cluster whose members need nothing: its state, and its promises."""
+        """Yield the state and the promises of a cluster whose members need nothing."""
         is_healthy = all(promise.holds for promise in self.promises)
         if self.exit_code and is_healthy:  # an error that breaks no promise, as of the monitoring
             yield from self.render_first_error()

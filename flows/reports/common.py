@@ -127,7 +127,7 @@ class MemberModel(ReportPart):
 
     name: str
     id: str
-    """Of etcd, hexadecimal."""
+    """The member's id in etcd, hexadecimal."""
     cluster_id: str
     endpoint: str
     version: str

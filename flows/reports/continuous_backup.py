@@ -24,7 +24,7 @@ class ContinuousBackupReport(Report):
     snapshots: list[str]
     """Ids of new snapshots, needed because changes were missing or had accumulated."""
     behind: dict[str, Wording]
-    """For each incomplete store, the reason; missing changes are stored later."""
+    """The reason why a store is incomplete, for each such store; missing changes are stored later."""
     problem: Wording
     """Why changes could not be read at the end of the run; empty if they could."""
     status: RenderOnly[RecordingStatus]

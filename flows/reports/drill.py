@@ -27,7 +27,7 @@ class DrillReport(Report):
     store: str
     passed: bool
     why_failed: str
-    """Empty if it passed."""
+    """The reason why the drill has failed; empty if it passed."""
     remedy: Wording
     revision: int | None
     hash: int | None
@@ -44,7 +44,7 @@ class DrillReport(Report):
     metrics_error: Wording
     """Why the result was not reported to Prometheus; empty if it was, or if none is configured."""
     warnings: list[Wording]
-    """About backups that can be restored, but lack most of the keys of an earlier one."""
+    """Warnings about backups that can be restored, but lack most of the keys of an earlier one."""
     earlier_drills: RenderOnly[Sequence[DrillRecord]]
 
     @classmethod

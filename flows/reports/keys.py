@@ -96,7 +96,7 @@ class KeysReport(Report):
 
     cluster: str
     plan: str
-    """For --apply."""
+    """The plan's short name, which --apply takes."""
     digest: str
     snapshot: str
     snapshot_revision: int

@@ -60,7 +60,7 @@ class UnreadCopyModel(ReportPart):
     """A copy that could not be read, and may have had further writes."""
 
     name: str
-    """Of a host or a store, or HOST:PATH."""
+    """The name of a host or a store, or HOST:PATH."""
     reason: UnreadReason
 
 

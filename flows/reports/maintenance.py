@@ -33,7 +33,7 @@ class MaintenanceReport(PlannedReport):
 
     databases: list[DatabaseSize]
     largest: list[PrefixUsage]
-    """With --largest, or if the database was full."""
+    """The largest prefixes; they are listed with --largest, or if the database was full."""
 
     def render(self) -> Iterator[Block]:
         """See :class:`~tasks.output.report.Report`."""

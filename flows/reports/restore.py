@@ -37,17 +37,17 @@ class RestoredTimeline(ReportPart):
     """What was restored."""
 
     number: int
-    """Of the new timeline: the time of the restore, UTC."""
+    """The number of the new timeline: the time of the restore, UTC."""
     source: str
     """Id of the snapshot, name of the file, or HOST:PATH."""
     snapshot: str = ""
     """Id of the snapshot that has the source; empty for a file, and for a member's data that could not be stored."""
     revision: int
-    """Of the source, without the last writes from a member's log."""
+    """The revision of the source, without the last writes from a member's log."""
     first_revision: int
     """First revision that clients see; 0 if revisions were not raised."""
     uuid: str
-    """Of the cluster; not etcd's id."""
+    """The identity that etcd-flows has given the cluster; it is not etcd's id."""
     clone: bool
     requested_by: str
     reason: str
@@ -72,21 +72,23 @@ class RestoreReport(PlannedReport):
     """Output of disaster-restore, and of bootstrap-cluster with --from-snapshot."""
 
     restored: RestoredTimeline | None = None
-    """Also if an earlier run has restored it; null for a plan."""
+    """What was restored, also if an earlier run has done that; null for a plan."""
     members: list[MemberModel] = Field(default_factory=list)
     phases: list[PhaseTiming] = Field(default_factory=list)
-    """Those of this run that have succeeded."""
+    """The phases of this run that have succeeded."""
     seconds_until_writable: Seconds | None = None
-    """Since the members were stopped; if the cluster was down before, since the start of this run."""
+    """The time since the members were stopped; if the cluster was down before, since the start of this run."""
     seconds_until_verified: Seconds | None = None
     seconds_without_api: Seconds | None = None
-    """With kubeadm: from the start of the outage until all API servers were verified; null unless they were."""
+    """With kubeadm, the time from the start of the outage until all API servers were verified; null unless
+    they were.
+    """
     safety_snapshot: str = ""
     """Id of the snapshot that undoes the restore; empty if there is none."""
     storage_error: Wording = ""
     """Why the previous data could not be stored; it then is only on the hosts."""
     loss: LossModel | None = None
-    """Also for a plan; null for a clone, and if nothing was restored."""
+    """What the restore loses, also in a plan; null for a clone, and if nothing was restored."""
     undo: Wording = ""
     """The command that restores the previous data; empty if there is none."""
     restore_leased_keys: Wording = ""
@@ -94,7 +96,7 @@ class RestoreReport(PlannedReport):
     hooks_failed: dict[str, Wording] = Field(default_factory=dict)
     """Why hooks that start the clients have failed, by name."""
     api_servers_failed: dict[str, Wording] = Field(default_factory=dict)
-    """With kubeadm: why API servers do not work with the restored data, by the name of their host."""
+    """With kubeadm, the reasons why API servers do not work with the restored data, by the name of their host."""
     api_endpoint: str = ""
     """Where nodes and clients reach Kubernetes, if a lost control plane was restored."""
     missing: list[str] = Field(default_factory=list)

@@ -42,7 +42,7 @@ def apply_plan(
     """Print a plan, get approval for it, lock the hosts, plan again from what they report now, and apply that plan.
 
     Args:
-        cluster: With the hosts that the plan may change.
+        cluster: The cluster with the hosts that the plan may change.
         plan: The plan that was published.
         lock: Locks the hosts and observes them: :func:`tasks.cluster.locking.cluster_lock`.
         replan: Computes the plan from the facts that were observed under the lock.
@@ -73,7 +73,8 @@ def apply_plan(
             _check_plan_change(plan, current_plan, approval, exact=exact)
             releases = fetch_releases(cluster, current_plan)
         authority = ensure_ca_for_plan(cluster, current_plan)
-        # Not at the end: after a kill right before that, the next run would have nothing to do, and not issue it.
+        # This does not wait until the end: after a kill right before that, the next run would have nothing to do, and
+        # not issue it.
         ensure_operator_certificate(cluster, authority)
         context = RunContext(cluster, locked.lock, Outcome(current_plan), releases, authority)
         current_run().repeats_planning = False

@@ -23,7 +23,7 @@ class ApprovalRequest:
     Args:
         timeout_seconds: How long a plan waits for its approval.
         answer: The form that resumed this run; None if there is none yet.
-        digest: Of the plan that the form has shown.
+        digest: The digest of the plan that the form has shown.
         snapshot: Name of the data that the plan restores; it is stored with the form, for the attempt that follows.
         expiry_reason: Why an earlier confirmation or approval is no longer valid.
     """

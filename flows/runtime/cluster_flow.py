@@ -156,7 +156,7 @@ def _update_overview(cluster: Cluster) -> None:
     if current_run().has_ui and current_run().changed:
         from tasks.checks.overview import update_overview  # takes time, and runs without Prefect don't need it
 
-        # By name, as Prefect loads a flow: that module imports this one.
+        # It is imported by name, as Prefect loads a flow: that module imports this one.
         update_overview(cluster, resolve_name("flows.check_cluster:judge_cluster"))
 
 

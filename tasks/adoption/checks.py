@@ -75,7 +75,7 @@ def unadoptable_member_errors(cluster: Cluster, state: ClusterState, hosts: Iter
 
     Args:
         state: The cluster as it runs, with the previous units.
-        hosts: Those that no run has changed yet.
+        hosts: The hosts that no run has changed yet.
     """
     errors: list[EtcdFlowsError] = [
         *unmanaged.mixed_cluster_errors(state.statuses),
@@ -147,7 +147,7 @@ def lost_capability_errors(
     """Yield an error for what clients or peers have now, and would lose: the CA, an address, a name, or a setting.
 
     Args:
-        facts: About the setup that runs the member now.
+        facts: The facts about the setup that runs the member now.
         authority: The CA in the operator's state directory; None if there is none.
     """
     settings, state_dir = facts.service.environ or {}, cluster.pki.state_dir

@@ -52,8 +52,8 @@ class AdoptionState(NamedTuple):
     """A cluster of which another tool may still run some members.
 
     Args:
-        cluster: As its file describes it, with the version of etcd that the members have.
-        managed_facts: About the files that etcd-flows writes, by host name.
+        cluster: The cluster as its file describes it, with the version of etcd that the members have.
+        managed_facts: The facts about the files that etcd-flows writes, by host name.
         previous_units: The unit of each member that does not have the setup of etcd-flows yet, by host name.
         running: The cluster as it runs now, observed through those units.
     """
@@ -70,10 +70,10 @@ class Adoption:
 
     Args:
         setups: The previous setup of each host, by name.
-        untouched_hosts: Those on which the previous setup has not been saved yet.
-        unfinished_hosts: Those on which the adoption has not been recorded as finished.
-        interrupted_hosts: Those of them that an interrupted run has stopped, or given settings that do not work.
-        hosts_to_switch: Those of them that still run with the previous unit.
+        untouched_hosts: The hosts on which the previous setup has not been saved yet.
+        unfinished_hosts: The hosts on which the adoption has not been recorded as finished.
+        interrupted_hosts: The unfinished hosts that an interrupted run has stopped, or given settings that do not work.
+        hosts_to_switch: The unfinished hosts that still run with the previous unit.
         data_dir_phases: They record the cluster's first timeline, and write the state files.
     """
 

@@ -27,7 +27,7 @@ class Diagnosis:
     """A row of the table.
 
     Args:
-        name: For ``--json``, events and the documentation; it does not change.
+        name: Its name for ``--json``, events and the documentation; it does not change.
         condition: What has to be observed, in Markdown.
         remedy: What is advised, in Markdown. It names each flow that the advice may run.
         advise: Returns the advice, or None unless the condition is met.

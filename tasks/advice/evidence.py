@@ -110,12 +110,12 @@ class Membership(NamedTuple):
 
     @property
     def removed_ids(self) -> list[str]:
-        """Of the members that only raft has."""
+        """The ids of the members that only raft has."""
         return sorted(self.raft_ids - {entry.member_id for entry in self.entries})
 
     @property
     def missing_entries(self) -> list[MemberListEntry]:
-        """Of the members that raft lacks."""
+        """The entries of the members that raft lacks."""
         return [entry for entry in self.entries if entry.member_id not in self.raft_ids]
 
     @property
@@ -141,18 +141,18 @@ class Evidence:
     Args:
         state: Has no hosts if only the members' client ports were asked.
         lock_owner: The other run that is changing the hosts, in words.
-        probes: Of the members that do not serve, by name.
+        probes: The probes of the members that do not serve, by name.
         blocked_connections: One finding for each host and member that it does not reach.
-        handshakes: Between the silent members and their peers.
+        handshakes: The handshakes between the silent members and their peers.
         have_compactions_differed: During a CORRUPT alarm, whether the hashes of the last compaction are not equal.
         rotation_stage: The next stage of rotate-ca.
         backup: None if the cluster file has no store, or if none was read.
         unfinished_nodes: Names of the new nodes of a control plane whose restore is unfinished.
         pending_hooks: Names of the hooks that still have to run after a restore.
-        hosts_with_unstored_data: Those with data that a restore has replaced, and has not stored yet.
+        hosts_with_unstored_data: The hosts with data that a restore has replaced, and has not stored yet.
         wrong_voters: Set if raft and the member list differ.
-        api_servers: With kubeadm, by host.
-        kubernetes_certificates: With kubeadm, by host.
+        api_servers: With kubeadm, the status of the API server on each host.
+        kubernetes_certificates: With kubeadm, Kubernetes' certificates on each host.
         health_errors: See :func:`tasks.checks.member_health.select_health_errors`.
     """
 
@@ -181,8 +181,8 @@ class Evidence:
         """What is known without SSH.
 
         Args:
-            views: Of the members that respond, even without a quorum.
-            errors: Of the other members.
+            views: The views of the members that respond, even without a quorum.
+            errors: The errors of the other members.
         """
         return cls(ClusterState(cluster, {}, rules.ObservedTimelines(()), views=views, member_errors=errors))
 

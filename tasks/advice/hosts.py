@@ -180,7 +180,7 @@ def _has_moved(evidence: Evidence, host: Host, lost_address: str) -> bool:
 
 
 def _advise_on_wrong_ports(evidence: Evidence) -> Advice | None:
-    """Only for members of another tool: bootstrap-cluster repairs the settings of ours."""
+    """Advise on another tool's members that listen on the wrong port; bootstrap-cluster repairs ours."""
     state, reasons = evidence.state, dict[str, str]()
     for host in state.cluster.with_only_hosts(evidence.silent_members).hosts:
         if host.name not in state.drift and (

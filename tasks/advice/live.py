@@ -72,7 +72,7 @@ def compare_with_heads(
     """Ask the members, and compare them with all other copies; not if none serves, or if a run is changing them.
 
     Args:
-        catalogs: From :func:`~tasks.advice.newest_backup.read_backups`.
+        catalogs: The catalogs from :func:`~tasks.advice.newest_backup.read_backups`.
         deep: See :func:`~tasks.copies.missing_data.compare_serving_cluster`.
         do_members_agree: Whether they were just seen to have the same data.
     """

@@ -84,7 +84,10 @@ def advise_on_two_clusters(evidence: Evidence) -> Advice | None:
 
 
 def _list_restorable_members(state: ClusterState) -> list[str]:
-    """Those with data in whose files no damage was seen. One that the others have removed does not start on it."""
+    """Return the members with data in whose files no damage was seen.
+
+    A member that the others have removed does not start on its data.
+    """
     return [
         name
         for name, facts in state.facts.items()

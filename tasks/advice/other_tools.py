@@ -69,7 +69,10 @@ def _has_one_ip_address(host: Host) -> bool:
 
 
 def _list_etcdadm_options(state: ClusterState, host: Host, example: Host) -> list[str]:
-    """Those for a member's certificates, with the further names that an example has, such as a load balancer's."""
+    """Return the options for a member's certificates.
+
+    They have the further names that the example has, such as a load balancer's.
+    """
     chain = read_host_certificates(example, state.facts[example.name], "server") if example.name in state.facts else ()
     own_sans = (example.name, example.address, "127.0.0.1")
     extra_sans = [

@@ -25,7 +25,7 @@ class RenewalAdvice(NamedTuple):
 
     @property
     def remedy(self) -> Message:
-        """Both in one line, for a finding."""
+        """The instruction and the command in one line, for a finding."""
         return Message(f"{self.instruction}: ", self.command)
 
 

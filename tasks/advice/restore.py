@@ -79,7 +79,7 @@ def _needs_restore(evidence: Evidence) -> bool:
 
 
 def _list_members_with_data(evidence: Evidence) -> tuple[str, ...]:
-    """Those with undamaged data of the current timeline, on their disk or in their running process."""
+    """Return the members with undamaged data of the current timeline, on their disk or in their running process."""
     current = evidence.state.current_timeline_number
     return tuple(
         host.name
@@ -167,7 +167,7 @@ def _is_new(evidence: Evidence) -> bool:
 
 
 def _list_hosts_with_left_data(evidence: Evidence) -> list[str]:
-    """Those that still have the data of a member that was replaced or removed."""
+    """Return the hosts that still have the data of a member that was replaced or removed."""
     return [
         name
         for name, facts in evidence.state.facts.items()

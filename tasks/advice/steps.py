@@ -126,7 +126,7 @@ def add_prerequisites(evidence: Evidence, advice: Advice) -> Advice:
 
 
 def _require_stoppable_pods(evidence: Evidence, advice: Advice) -> Advice:
-    """Only on the hosts whose members the command of the advice stops anyway."""
+    """Add steps against other manifests of etcd, on the hosts whose members the advised command stops anyway."""
     state = evidence.state
     names = advice.members[:1] if advice.flow in _JOIN_FLOWS else ()
     if advice.flow == "disaster-restore":

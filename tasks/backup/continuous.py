@@ -98,7 +98,7 @@ class RecordingStatus:
     Args:
         stored_until: The cluster can be restored to any point in time up to this Unix time; 0 if nothing was stored.
         revision: The newest that is stored.
-        snapshot_ids: Of the snapshots that had to be taken.
+        snapshot_ids: The ids of the snapshots that had to be taken.
         incomplete_stores: Why stores lack changes, by name.
         last_error: Why the last attempt to follow the cluster failed; empty if it did not.
         is_superseded: Whether it has ended early, since a newer run has taken over.
@@ -205,7 +205,7 @@ class ChangeRecorder:
     """Stores the changes of a cluster until a deadline, or until a newer run takes over.
 
     Args:
-        deadline: By the monotonic clock.
+        deadline: The time at which it stops, by the monotonic clock.
 
     Attributes:
         cluster: As its file described it when it was last read.
@@ -220,8 +220,9 @@ class ChangeRecorder:
         self._deadline = deadline
         self._started_at = time.time()
         self._base_snapshot_id = ""  # to continue from; empty to continue from the last stored changes
-        self._resumed_point: ResumePoint | None = None  # of the last attempt
-        self._compacted_point: ResumePoint | None = None  # of the last attempt that has found its changes compacted
+        self._resumed_point: ResumePoint | None = None  # the point of the last attempt
+        # The point of the last attempt that has found its changes compacted.
+        self._compacted_point: ResumePoint | None = None
         self._published_at = -REPORT_INTERVAL_SECONDS  # artifact and metrics, by the monotonic clock
         self._reported_late_since = 0.0
         self._metrics_update: Future[Wording] | None = None
@@ -286,7 +287,8 @@ class ChangeRecorder:
         with open_cluster_stores(cluster) as stores:
             check_signing_secret(cluster)
             signing_key = ensure_signing_key(cluster)
-            # Even while the cluster is down. The writer uploads the rest, and reports the stores that fail.
+            # This is done even while the cluster is down. The writer uploads the rest, and reports the stores that
+            # fail.
             upload = partial(upload_segment_backlog, backlog_dir=backlog_dir, time_limit=BACKLOG_UPLOAD_SECONDS)
             run_on_stores(stores, upload, STORE_PATIENCE_SECONDS)
             with self._source.connect(cluster) as members:
@@ -300,7 +302,7 @@ class ChangeRecorder:
     def _find_resume_point(self, stores: Mapping[str, SnapshotStore], members: MemberClients) -> ResumePoint | None:
         """Find the last stored change. If there is none to continue from, take a snapshot and return None."""
         cluster = self.cluster
-        # Before the stores are read, to miss none that a restore is just uploading.
+        # The backlog is listed before the stores are read, to miss none that a restore is just uploading.
         backlog = list_backlog_segments(prepare_segment_backlog_dir(cluster), stores)
         repository = read_repository(cluster, stores, load_trusted_public_keys(cluster), STORE_PATIENCE_SECONDS)
         point = find_resume_point(

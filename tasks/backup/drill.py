@@ -219,7 +219,8 @@ def choose_drill_state(repository: SnapshotRepository, selector: str) -> Catalog
     """Find the snapshot or the point in time to restore, and announce it.
 
     Args:
-        selector: As for ``--snapshot``. ``random`` is a random point in time; the newest snapshot if there is none.
+        selector: The state to restore, as ``--snapshot`` takes it. ``random`` is a random point in time; the newest
+            snapshot if there is none.
     """
     if selector == "random":
         selector = _random_selector(repository.catalogs)
@@ -234,7 +235,8 @@ def _random_selector(catalogs: Iterable[Catalog]) -> str:
     if not windows:
         return "latest"
     start, end = random.choice(windows)  # noqa: S311 - nothing depends on it
-    # In whole seconds, as in the option. Rounded down, the time must still be after the first snapshot.
+    # The time is given in whole seconds, as in the option. Rounded down, the time must still be after the first
+    # snapshot.
     point_in_time = datetime.fromtimestamp(random.uniform(start + 1, end), UTC)  # noqa: S311
     return f"at {point_in_time:%Y-%m-%d %H:%M:%S}"
 

@@ -37,7 +37,7 @@ class BackupComparison:
     Args:
         missing_data, given_up: See :class:`~tasks.copies.missing_data.NewBackupComparison`.
         lost_keys: None unless it lacks a large part of the keys of the backup before it.
-        reminders: Of outvoted data, about which the operator has not decided.
+        reminders: The reminders of outvoted data, about which the operator has not decided.
         recording_errors: Why the stores lack a mark or a pin about all that; no snapshot may be removed then.
     """
 
@@ -56,7 +56,7 @@ def compare_new_backup(
     A store that can't be read is left out: retention, which follows, reports that.
 
     Args:
-        stores: Those that have the new backup, by name.
+        stores: The stores that have the new backup, by name.
         source: The member that was backed up.
     """
     repository = read_repository(cluster, stores, load_trusted_public_keys(cluster))

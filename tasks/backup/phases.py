@@ -53,9 +53,9 @@ class Backup:
     """One run of snapshot-backup: its inputs, and the results that its phases add. Creating it sends no requests.
 
     Args:
-        stores: By name.
+        stores: The stores, by name.
         sources: The members to read from, best first.
-        kind, reason, requested_by, is_confirmed: For the manifest.
+        kind, reason, requested_by, is_confirmed: The values of these fields in the manifest.
 
     Attributes:
         lock: Released as soon as one store has the snapshot. None if no host is locked.
@@ -239,7 +239,7 @@ def plan_capture_and_upload(backup: Backup) -> CapturePhase:
         _capture_steps(backup),
         partial(_capture, backup, uploads),
         reports_steps=True,
-        # Not retried: the stream can't be repeated for one store, and the store retries its own requests.
+        # The upload is not retried: the stream can't be repeated for one store, and the store retries its own requests.
         meanwhile=StorePhase("upload-snapshot", "upload it meanwhile", upload_steps, uploads.wait_for_store, None),
         uploads=uploads,
     )

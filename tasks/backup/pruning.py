@@ -55,8 +55,8 @@ class PruneReview:
     """What retention removes from the stores.
 
     Args:
-        store_reviews: Of the stores that could be read.
-        errors: Of the other stores, by name.
+        store_reviews: The reviews of the stores that could be read.
+        errors: The errors of the other stores, by name.
         is_left_to_schedule: Whether the plan must not be applied, since the next scheduled backup removes snapshots.
     """
 
@@ -230,7 +230,7 @@ class PruneOutcome:
     Args:
         removed: Ids of snapshots, or ``changes``.
         swept: Interrupted uploads.
-        errors: Of the stores that could not be read or changed.
+        errors: The errors of the stores that could not be read or changed.
     """
 
     removed: Mapping[str, Sequence[str]]

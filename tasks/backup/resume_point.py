@@ -24,7 +24,7 @@ class ResumePoint:
     lineage: str
     after: int
     since: float  # Unix time until which that was the newest revision, or at which it arrived during a catch-up
-    fingerprint: str = ""  # of the last stored record; empty if a snapshot ends there
+    fingerprint: str = ""  # the fingerprint of the last stored record; empty if a snapshot ends there
     signer: str = ""  # short name of the key that made the fingerprint
     behind_since: float = 0.0  # see ChangeSegment
 

@@ -19,7 +19,7 @@ def stopped_retention_finding(store: str, mass_removal: str, now: datetime, clus
 
     Args:
         mass_removal: What the rules would remove; see :mod:`tasks.copies.mass_removal`.
-        cluster: For the commands; by default the one that the flow works on.
+        cluster: The cluster that the commands name; by default the one that the flow works on.
     """
     text = f"retention has stopped in {store}, since it would remove {mass_removal} at once"
     remedy = Message(
@@ -37,7 +37,7 @@ def future_dated_findings(
     """Yield one warning for all valid snapshots that are dated in the future, if there are any.
 
     Args:
-        cluster: For the commands; by default the one that the flow works on.
+        cluster: The cluster that the commands name; by default the one that the flow works on.
     """
     entries = (entry for catalog in catalogs for entry in catalog.entries if not entry.invalid_reason)
     times_by_id = {entry.id: entry.taken_at for entry in entries if is_future_dated(entry.taken_at, now)}

@@ -37,7 +37,7 @@ class PackingResult:
     packed: int = 0
     problems: tuple[Wording, ...] = ()
     damaged: bool = False  # whether changes after the newest snapshot can't be restored
-    refusals: tuple[Wording, ...] = ()  # of the store to replace segments, as while it has locked them
+    refusals: tuple[Wording, ...] = ()  # the store's refusals to replace segments, as while it has locked them
 
 
 def pack_and_verify_segments(
@@ -54,7 +54,7 @@ def pack_and_verify_segments(
     Segments are removed after their pack was read back. The oldest hour comes first, since its lock ends first.
 
     Args:
-        deadline: By the monotonic clock; the next run packs the hours that were not started by then.
+        deadline: A time by the monotonic clock; the next run packs the hours that were not started by then.
         is_key_listed: Whether other machines trust the key. If not, it packs only what it has signed itself.
 
     Raises:

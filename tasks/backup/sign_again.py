@@ -51,7 +51,7 @@ class SignedObject:
     """An object in a store whose signature was verified, or that can't be read."""
 
     key: str
-    sha256: str  # of the stored bytes, in hex; empty if they can't be read
+    sha256: str  # the SHA-256 of the stored bytes, in hex; empty if they can't be read
     modified: datetime  # when it was written, according to the store
 
 

@@ -99,7 +99,7 @@ def review_retention(
 
     Args:
         named: Ids that the operator wants to remove; those that are not in this store are ignored.
-        other_catalogs: Of the other stores that could be read.
+        other_catalogs: The catalogs of the other stores that could be read.
         changes: How long to keep stored changes; None to keep all.
         allows_mass_removal: Whether most of the store may be removed. If not, only named snapshots are removed then.
 
@@ -282,7 +282,7 @@ def _check_named_snapshots_removable(catalog: Catalog, decisions: RetentionDecis
 def _find_lock_expiries(
     store: SnapshotStore, catalog: Catalog, decisions: RetentionDecisions, now: datetime
 ) -> dict[str, datetime | None]:
-    """For each snapshot that is to be removed, the time until which that has to wait.
+    """Return, for each snapshot that is to be removed, the time until which that has to wait.
 
     One that is dated in the future is only removed by its id, and may be locked until after that date. It does not wait
     if the store keeps earlier versions: the removal then only hides it, which no lock forbids.

@@ -44,7 +44,7 @@ class DeletedSnapshots:
     objects: dict[str, tuple[str, ...]]  # keys next to their manifests, by the snapshot's id
     older: int = 0  # number of other deleted snapshots, which retention does not keep
     changes: tuple[ChangeSegment, ...] = ()  # to recover: those after the newest snapshot
-    trusted_keys: str | None = None  # with which they were found
+    trusted_keys: str | None = None  # the keys with which they were found
 
 
 def find_snapshots_to_undelete(

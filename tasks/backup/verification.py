@@ -46,7 +46,7 @@ class CopyVerification:
     """Result for one copy: passed or failed verification, could not be read, or was removed in the meantime.
 
     Args:
-        result: For its snapshot; None if that was not read.
+        result: The result for its snapshot; None if that was not read.
         damaged_parts: What is wrong with its bundle and its changes, or that the store does not return its snapshot.
         error: Why it could not be read; None if it could, or if it was removed.
     """
@@ -116,7 +116,7 @@ class VerificationRun:
     """The copies that a run had to verify, and the results of those that it has verified.
 
     Args:
-        store_errors: Of the stores that could not be read, by name.
+        store_errors: The errors of the stores that could not be read, by name.
         known_damage: What the stores have recorded afterwards, from any run; without what the operator has accepted.
     """
 
@@ -166,7 +166,7 @@ def verify_copies(
     After new damage was found, all others in its store are read too. A store that fails is skipped afterwards.
 
     Args:
-        deadline: By the monotonic clock; no further copy is started after it.
+        deadline: A time by the monotonic clock; no further copy is started after it.
     """
     started = time.monotonic()
     store_errors = dict(repository.failed)

@@ -101,7 +101,7 @@ def diff_against_cluster_file(
 
     Args:
         authority: The operator's CA, without its key; None if there is none yet.
-        identity: For the cluster, if it has to be created.
+        identity: The identity for the cluster, if it has to be created.
 
     Raises:
         Refused: A host has foreign data or a changed identity, or the cluster needs more than a bootstrap.

@@ -71,7 +71,7 @@ def check_no_work_remains(state: ClusterState, start_plan: Plan) -> None:
 
 @contextmanager
 def advising_if_members_fail(state: ClusterState) -> Iterator[None]:
-    """For the block that applies a plan: if members do not become ready, the error says what to do if they never do."""
+    """Wrap the block that applies a plan: if members are not ready, the error says what to do if they never are."""
     try:
         yield
     except EtcdFlowsError as error:
@@ -118,7 +118,7 @@ def check_no_backups_ignored(state: ClusterState, accept: Collection[str]) -> No
 
 @contextmanager
 def checking_live_state(state: ClusterState) -> Iterator[None]:
-    """For a block that computes a plan: the checks that need more than the state.
+    """Wrap a block that computes a plan in the checks that need more than the state.
 
     Raises:
         Refused: A stopped member runs at another address. Or the block has raised an error while another run is

@@ -126,7 +126,7 @@ def _earlier_stage_error(cluster: Cluster, message: str, stage: str) -> Refused:
 def plan_trust_steps(
     state: ClusterState, add: tuple[x509.Certificate, ...], drop: x509.Certificate | None = None
 ) -> dict[str, list[Step]]:
-    """By name of each member that needs them, the steps that write its ca.crt, restart it, and record that."""
+    """Return the steps that write ca.crt, restart the member and record that, for each member that needs them."""
     steps = dict[str, list[Step]]()
     for host in state.cluster.hosts:
         facts = state.facts[host.name]

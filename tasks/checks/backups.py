@@ -39,7 +39,7 @@ class StoreCheck(NamedTuple):
         storage: Whether backups are taken and kept; the finding about the newest one comes first.
         restorability: What is known against the backups.
         lost_keys: Deletions of many keys, about which the operator has not decided.
-        catalogs: Of the stores that could be read.
+        catalogs: The catalogs of the stores that could be read.
     """
 
     newest: NewestBackup | None
@@ -78,7 +78,7 @@ def check_stores(cluster: Cluster, backup: NewestBackup | None, catalogs: Sequen
 
     Args:
         backup: The newest one; None if the cluster file has no store.
-        catalogs: Of the stores that could be read.
+        catalogs: The catalogs of the stores that could be read.
     """
     storage = [
         newest_backup_finding(cluster, backup),

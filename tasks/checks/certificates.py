@@ -54,7 +54,7 @@ def _advise_on_client_certificate(cluster: Cluster) -> str:
         remedy = "copy the current one and its key from a member's host; if that expires, too, renew it there first"
     else:
         remedy = "replace it and its key; with the CA's key on this machine, you can remove client_certificate instead"
-    # Not as a command: only the operator knows the directory and the options of that export.
+    # This is not given as a command: only the operator knows the directory and the options of that export.
     if cluster.monitoring and scrape_tls_dir_name(cluster):
         remedy += "; if you have exported files for your own Prometheus, they contain a copy: then export them again"
     return remedy
@@ -106,7 +106,7 @@ def first_expiry_finding(
     """Report the certificate of a host that expires first.
 
     Args:
-        expiries: By file name without ``.crt``; at least one.
+        expiries: The expiries, by file name without ``.crt``; at least one.
         rotation_stage: The next stage of rotate-ca, for the remedy if the CA expires first.
     """
     # No certificate is valid longer than its CA: if both expire at the same time, report the CA.
@@ -124,7 +124,7 @@ def endpoint_expiry_findings(
     """Yield one finding about the certificate that expires first; none if there are no certificates.
 
     Args:
-        expiries: From :func:`tasks.etcd.endpoints.read_endpoint_cert_expiries`, by member.
+        expiries: The expiries from :func:`tasks.etcd.endpoints.read_endpoint_cert_expiries`, by member.
         state: Shows which tool renews them; None without SSH.
     """
     certificates = [(expiry, kind, member) for member, by_kind in expiries.items() for kind, expiry in by_kind.items()]

@@ -52,7 +52,7 @@ class HealthInspection:
 
     @property
     def state(self) -> ClusterState | None:
-        """None if the cluster file has only endpoints, and no hosts."""
+        """The cluster's state; None if the cluster file has only endpoints, and no hosts."""
         return self.evidence.state if self.evidence.has_hosts else None
 
     @property
@@ -62,12 +62,12 @@ class HealthInspection:
 
     @property
     def views(self) -> Mapping[str, ClusterView]:
-        """Of the members that have responded."""
+        """The views of the members that have responded."""
         return self.evidence.state.views
 
     @property
     def member_errors(self) -> Mapping[str, EtcdFlowsError]:
-        """Of the running members that have not responded."""
+        """The errors of the running members that have not responded."""
         return self.evidence.state.member_errors
 
     @property
@@ -77,7 +77,7 @@ class HealthInspection:
 
     @property
     def readable_cert_expiries(self) -> dict[str, dict[str, datetime]]:
-        """Like ``cert_expiries``, without the certificates that can't be read."""
+        """The expiries in ``cert_expiries``, without the certificates that can't be read."""
         return {
             member_name: {cert_name: expiry for cert_name, expiry in expiries.items() if expiry}
             for member_name, expiries in self.cert_expiries.items()

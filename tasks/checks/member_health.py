@@ -26,7 +26,7 @@ from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of,
 MAX_RAFT_LAG_ENTRIES = 5000
 #: The checks of this module that can fail, and the comparisons of the members' data and of raft's voters.
 _HEALTH_CHECKS = ("member", "leader", "database", "membership", "alarms", "access", "data", "voters")
-#: In the status of a member that has no quorum (etcd: ErrNoLeader).
+#: This error is in the status of a member that has no quorum (etcd: ErrNoLeader).
 _NO_LEADER_ERROR = "etcdserver: no leader"
 
 
@@ -39,9 +39,9 @@ def member_health_findings(
     """Return findings about responses, leader, versions, lag, database sizes, member list, alarms and access.
 
     Args:
-        views: Of the members that have responded, by their name in the cluster file.
-        errors: Of the members that have not.
-        quotas: In bytes, from the members' metrics: etcd 3.5 does not have the quota in its status.
+        views: The views of the members that have responded, by their name in the cluster file.
+        errors: The errors of the members that have not.
+        quotas: The quotas in bytes, from the members' metrics: etcd 3.5 does not have the quota in its status.
     """
     findings = [_failed_request_finding(name, error) for name, error in errors.items()]
     if not views:

@@ -15,33 +15,33 @@ from tasks.messages import Command, Message, Wording
 
 
 def see_log(cluster: Cluster, name: str) -> str:
-    """For a problem that only the log of the member with this name explains."""
+    """Return the remedy for a problem that only the log of the member with this name explains."""
     if cluster.endpoints:
         return "etcd's log on that member shows the reason"
     return see_log_remedy(cluster.host(name))
 
 
 def allow_reads(cluster: Cluster, name: str, refusal: str) -> Wording:
-    """For a member that refuses reads with this message."""
+    """Return the remedy for a member that refuses reads with this message."""
     return auth_remedy_or(refusal, see_log(cluster, name))
 
 
 def upgrade_to(cluster: Cluster, version: str) -> Wording:
-    """For a known bug that this version does not have."""
+    """Return the remedy for a known bug that this version does not have."""
     if cluster.is_externally_managed:
         return f"upgrade to etcd {version} with the tool that manages the cluster"
     return Message(f'set `version: "{version}"` below `etcd` in the cluster file, then run ', finish_upgrade(cluster))
 
 
 def finish_upgrade(cluster: Cluster) -> Wording:
-    """For members that do not all run the expected version."""
+    """Return the remedy for members that do not all run the expected version."""
     if cluster.is_externally_managed:
         return "finish the upgrade with the tool that manages the cluster"
     return Command("upgrade-cluster", cluster=cluster)
 
 
 def raise_quota(cluster: Cluster) -> Wording:
-    """For a database whose data fills its quota."""
+    """Return the remedy for a database whose data fills its quota."""
     if cluster.is_externally_managed:
         browse = Command("snapshots browse", "latest", cluster=cluster)
         return Message("raise --quota-backend-bytes on all members, or find out what fills it: ", browse)
@@ -49,7 +49,7 @@ def raise_quota(cluster: Cluster) -> Wording:
 
 
 def clear_nospace_alarm(cluster: Cluster) -> Message:
-    """For a NOSPACE alarm."""
+    """Return the remedy for a NOSPACE alarm."""
     maintain = Command("maintain-cluster", cluster=cluster)
     if cluster.is_externally_managed:
         return Message("the database is full; free up space: ", maintain)
@@ -62,7 +62,7 @@ def clear_nospace_alarm(cluster: Cluster) -> Message:
 
 
 def repair_corrupt_data(cluster: Cluster) -> Wording:
-    """For a CORRUPT alarm."""
+    """Return the remedy for a CORRUPT alarm."""
     warning = "do not clear the alarm while members have different data"
     if cluster.is_externally_managed:
         return Message(f"{warning}; this shows what to do: ", build_deep_check_command(cluster))
@@ -70,14 +70,14 @@ def repair_corrupt_data(cluster: Cluster) -> Wording:
 
 
 def add_to_cluster(cluster: Cluster, name: str) -> Wording:
-    """For a member of the cluster file that is not in the member list."""
+    """Return the remedy for a member of the cluster file that is not in the member list."""
     if cluster.endpoints:
         return "add it with the tool that manages the cluster, or delete it from `endpoints` in the cluster file"
     return build_member_command(cluster, "add-member", name)
 
 
 def add_to_cluster_file(cluster: Cluster, entry: MemberListEntry) -> str:
-    """For an entry of the member list that is not in the cluster file."""
+    """Return the remedy for an entry of the member list that is not in the cluster file."""
     if cluster.endpoints:
         return f"`endpoints` in the cluster file must include {next(iter(entry.client_urls), 'its client URL')}"
     if cluster.is_externally_managed:
@@ -86,14 +86,14 @@ def add_to_cluster_file(cluster: Cluster, entry: MemberListEntry) -> str:
 
 
 def correct_peer_url(cluster: Cluster) -> Wording:
-    """For a host whose peer URL in the member list is not that of the cluster file."""
+    """Return the remedy for a host whose peer URL in the member list is not that of the cluster file."""
     if cluster.is_externally_managed:
         return "correct peer_address or peer_port of this host in the cluster file: a restore would use them"
     return Message(Command("bootstrap-cluster", cluster=cluster).in_backticks, " updates it")
 
 
 def promote_learner(cluster: Cluster, entry: MemberListEntry) -> Wording:
-    """For a learner."""
+    """Return the remedy for a learner."""
     if cluster.endpoints:
         promote = Command("etcdctl", "--", "member", "promote", entry.member_id, cluster=cluster)
         return Message("finish adding it with the tool that manages the cluster, or promote it: ", promote)

@@ -44,7 +44,7 @@ def judge_members(
     """Return what hosts, members and this machine show about the promises; nothing about "is backed up".
 
     Args:
-        findings: Of all checks.
+        findings: The findings of all checks.
     """
     return (
         _judge_service(evidence, advice, findings),

@@ -31,7 +31,7 @@ def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Cata
     """Report what would stop a restore on this machine, on the hosts, or on a second machine.
 
     Args:
-        catalogs: Of the stores that could be read, with this cluster's snapshots.
+        catalogs: The catalogs of the stores that could be read, with this cluster's snapshots.
     """
     cluster, facts = inspection.cluster, inspection.facts
     if not cluster.snapshots.stores:
@@ -54,7 +54,10 @@ def _to_finding(level: FindingLevel, error: EtcdFlowsError) -> Finding:
 
 
 def _predict_refusals(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> list[EtcdFlowsError]:
-    """Those of a restore of the newest backup; without one, of the first. Only if the members need nothing else."""
+    """Return the errors that would refuse a restore of the newest backup, or of the first if there is none.
+
+    They are only looked for if the members need nothing else.
+    """
     state = inspection.state
     if state is None or state.quorum is None or not inspection.advice.is_healthy:
         return []

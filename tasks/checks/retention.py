@@ -22,7 +22,7 @@ def retention_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterato
     """Yield a warning for the snapshots that are dated in the future, and for each store in which retention stops.
 
     Args:
-        catalogs: Of the stores that could be read.
+        catalogs: The catalogs of the stores that could be read.
     """
     now = datetime.now(UTC)
     yield from future_dated_findings(catalogs, now, cluster)

@@ -18,7 +18,7 @@ class MemberFigures(NamedTuple):
     """What the members report; a value is None if it is unknown.
 
     Args:
-        certificate_days: Until the first certificate expires.
+        certificate_days: The days until the first certificate expires.
     """
 
     version: str | None = None

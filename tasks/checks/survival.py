@@ -138,7 +138,7 @@ def connection_findings(state: ClusterState) -> list[Finding]:
 
 
 def _wrong_peer_port_findings(state: ClusterState) -> list[Finding]:
-    """Such a member still serves, through the connections that it opens itself."""
+    """Report members that listen on the wrong peer port; they still serve, through connections that they open."""
     remedy = "correct that setting, and restart this member before any other"
     return [
         Finding("error", CONNECTIVITY_CHECK, reason, host.name, remedy)

@@ -22,7 +22,7 @@ class Verdict:
     """What all checks have found.
 
     Args:
-        findings: Of all checks, including those in ``backups``.
+        findings: The findings of all checks, including those in ``backups``.
         doubts: Promises that are unknown, whatever the findings say.
     """
 

@@ -42,7 +42,7 @@ def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = ""
     not block the restore of the data: the plan shows whether it needs the key, or creates a new CA.
 
     Args:
-        facts: Of the hosts that respond. If they have a CA, only that one is recovered.
+        facts: The facts of the hosts that respond. If they have a CA, only that one is recovered.
         store: Read only this store; empty for all.
         owner: The cluster in whose stores the backups are; by default the same one. Another cluster's CA is never
             taken: whoever has a certificate of one cluster would get into the other.

@@ -59,15 +59,16 @@ class DataDirCopy:
     """A copied data directory.
 
     Args:
-        database: With all entries of the log that could be replayed.
-        status: According to that database; of it, compare only cluster id, term, index and revision with others.
+        database: The database with all entries of the log that could be replayed.
+        status: The member's status according to that database. Compare only its cluster id, term, index and revision
+            with others.
         binaries: The programs that read it.
         keys: Number of live keys.
         read_at: When the copy was started.
         problem: Why the database may lack entries that the member knew to be committed; None if there is no sign of it.
         tail: The entries of the log that the database lacks; None if there is no log.
-        hashkv: Of its newest revision; None if etcd does not start on the database.
-        timeline: Of the data; None if unknown.
+        hashkv: The hash of its newest revision; None if etcd does not start on the database.
+        timeline: The timeline of the data; None if unknown.
     """
 
     host: Host
@@ -94,8 +95,8 @@ class DataDirReader:
 
     Args:
         scratch: Private directory for the copies.
-        reason: For the manifests of stored snapshots, like ``kubernetes_versions``.
-        earlier_copies: Those that this run still has; a directory that has not changed since is not copied again.
+        reason: The reason in the manifests of stored snapshots; ``kubernetes_versions`` is for those, too.
+        earlier_copies: The copies that this run still has; a directory that has not changed since is not copied again.
     """
 
     cluster: Cluster
@@ -309,17 +310,20 @@ class _Base:
 
     @property
     def applied_index(self) -> int:
-        """Of the last entry that it includes."""
+        """The index of the last entry that it includes."""
         return int.from_bytes(self.buckets[b"meta"].get(b"consistent_index", b""), "big")
 
     @property
     def cluster_version(self) -> str:
-        """Empty if it has none."""
+        """The cluster version in the database; empty if it has none."""
         return self.buckets[b"cluster"].get(b"clusterVersion", b"").decode(errors="replace")
 
 
 def _list_bases(database: Path, received: Path | None) -> list[_Base]:
-    """Those that can be read, the newest first; the database from the leader only if it is newer than the member's."""
+    """Return the databases that can be read, the newest first.
+
+    The one from the leader counts only if it is newer than the member's.
+    """
     own_base, received_base = _read_base(database), _read_base(received) if received else None
     bases = [own_base] if own_base else []
     if received_base and received_base.applied_index > (own_base.applied_index if own_base else 0):
@@ -328,7 +332,7 @@ def _list_bases(database: Path, received: Path | None) -> list[_Base]:
 
 
 def _read_base(database: Path) -> _Base | None:
-    """None if the database is missing or damaged."""
+    """Read the raft state of a database; None if the database is missing or damaged."""
     with suppress(FileNotFoundError, SnapshotDamaged), BoltFile(database) as file:
         return _Base(database, {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")})
     return None

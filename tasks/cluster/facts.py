@@ -120,6 +120,6 @@ def member_fact_query(cluster: Cluster, host: Host) -> FactQuery:
 
 
 def certificate_fact_query(cluster: Cluster, host: Host) -> FactQuery:
-    """Only the host's certificates; fast, since the programs' checksums are left out."""
+    """Return a query for only the host's certificates; it is fast, since it leaves out the programs' checksums."""
     _, contents = renewal.pki_fact_paths(host)
     return replace(member_fact_query(cluster, host), stat=frozenset(), contents=frozenset(contents))

@@ -42,8 +42,8 @@ def find_drift(
     bootstrap-cluster would not repair it.
 
     Args:
-        facts: Of all hosts that respond.
-        names: Of the hosts to consider.
+        facts: The facts of all hosts that respond.
+        names: The names of the hosts to consider.
     """
     cluster = with_installed_version(cluster, facts)  # only upgrade-cluster installs the cluster file's
     hosts = [host for host in cluster.with_only_hosts(names).hosts if get_host_kind(host).permits_setup_changes]

@@ -63,7 +63,7 @@ def check_old_members_fenced(cluster: Cluster, members: Iterable[ManifestMember]
     """Refuse to create or restore a cluster while its members run elsewhere, or could run there again.
 
     Args:
-        members: As the newest backup lists them.
+        members: The members as the newest backup lists them.
         fenced: Whether members that do not respond can't return with their data.
 
     Raises:

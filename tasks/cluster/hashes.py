@@ -73,7 +73,7 @@ def get_full_hashes(
     """Let each member hash all of its data; None if a compaction came in between in each of several attempts.
 
     Args:
-        statuses: Of the members, by name, if they were just read.
+        statuses: The statuses of the members, by name, if they were just read.
 
     Raises:
         EtcdFlowsError: A member does not respond.
@@ -116,7 +116,10 @@ def _hash_newest_common_revision(
 def _select_seemingly_equal_members(
     members: Sequence[Host | MemberEndpoint], statuses: Mapping[str, MemberStatus], hashes: HashesByMember
 ) -> list[Host | MemberEndpoint]:
-    """Those that have equal hashes, but different revisions: one may be slow, or lack the later ones permanently."""
+    """Return the members that have equal hashes, but different revisions.
+
+    One of them may be slow, or lack the later revisions permanently.
+    """
     revisions_by_hash = defaultdict[HashKV, set[int]](set)
     for name, member_hash in hashes.items():
         revisions_by_hash[member_hash].add(statuses[name].revision)

@@ -81,9 +81,9 @@ def inspect_members(
     """Ask the members, and combine what they and the hosts report.
 
     Args:
-        facts: Of the hosts that could be observed.
-        errors: Of the others.
-        reports: From :func:`get_member_reports`; None to query the members now.
+        facts: The facts of the hosts that could be observed.
+        errors: The errors of the others.
+        reports: The reports from :func:`get_member_reports`; None to query the members now.
         lost_hosts: Names of hosts that the operator has declared permanently lost.
 
     Raises:

@@ -61,7 +61,8 @@ class Keyspace:
     read_page: PageReader = field(repr=False)
     notes: tuple[Wording, ...] = ()  # shown before it is restored
     member: EtcdClient | None = field(default=None, repr=False)  # the temporary member that serves a snapshot
-    leases: tuple[DatabaseLease, ...] = field(default=(), repr=False)  # of a snapshot, if they were asked for
+    # The leases of a snapshot, if they were asked for.
+    leases: tuple[DatabaseLease, ...] = field(default=(), repr=False)
 
     @property
     def endpoint(self) -> str:

@@ -94,8 +94,8 @@ class MemberProbe:
     """What a host shows about its member.
 
     Args:
-        sockets: Those that listen on the member's ports.
-        addresses: Of the host's network interfaces; None if they are unknown.
+        sockets: The sockets that listen on the member's ports.
+        addresses: The addresses of the host's network interfaces; None if they are unknown.
         process: None if the member does not run.
         client_port, loopback_port: The answers at the address for clients, and at that for programs on the host.
         last_error: The most severe of the last lines in its log; empty if none reports a problem.
@@ -144,7 +144,8 @@ def probe_member(host: Host, facts: HostFacts, *, is_silent: bool) -> MemberProb
         metrics = pool.submit(_read_metrics, host)
         loopback_host = find_loopback_address(host, facts)
         loopback_port = _ask_port(loopback_host) if loopback_host else None
-        # After the loopback port: a leader may have been elected since the member was first asked.
+        # The client port is asked after the loopback port: a leader may have been elected since the member was first
+        # asked.
         client_port = _ask_port(host) if loopback_port in ("serves", None) else None
     return replace(probe, client_port=client_port, loopback_port=loopback_port, metrics=metrics.result())
 
@@ -285,7 +286,7 @@ def _request_version(source: Host, target: Host) -> Handshake:
     try:
         with open_peer_port(source, target.peer_url) as client:
             read_response(client, "GET", "/version", headers={"padding": "0" * _LARGE_REQUEST_BYTES})
-    except ssl.SSLError:  # of loading them; httpx wraps those of a connection
+    except ssl.SSLError:  # the key pair can't be loaded; httpx wraps the errors of a connection
         return Handshake(source.name, target.name, "refused", _UNUSABLE_KEY_PAIR)
     except AccessDenied:
         return Handshake(source.name, target.name, "not-forwarded")

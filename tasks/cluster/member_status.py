@@ -28,7 +28,8 @@ from tasks.run import Pending
 
 #: Columns that fit into Prefect's artifact view.
 MEMBER_SUMMARY_COLUMNS = ("member", "role", "version", "db size", "certificates until")
-#: For a member that is not expected to answer. It is asked nevertheless: it may be the only voter, and ready by now.
+#: The timeout for a member that is not expected to answer. It is asked nevertheless: it may be the only voter, and
+#: ready by now.
 _UNREADY_TIMEOUT_SECONDS = 1.0
 
 

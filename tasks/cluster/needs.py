@@ -39,7 +39,7 @@ def check_needs(
     """Check that a plan can start. Flows call this before they end for ``--plan``. No host or store is changed.
 
     Args:
-        facts: Of the hosts that respond, by name.
+        facts: The facts of the hosts that respond, by name.
         plan_only: Whether the flow ends here. The releases are then fetched here, as ``apply_plan`` would do first.
         preflight: The findings of the preflight checks, if they have run. They cover the programs, and can be waived.
         fetch_releases: Downloads what the plan installs.

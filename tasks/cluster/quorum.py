@@ -112,7 +112,7 @@ def find_quorum(
     clusters, the one with the most members counts: an emptied member may have formed a new one alone.
 
     Args:
-        views: Of the members that responded; only a member that has a quorum gives one.
+        views: The views of the members that responded; only a member that has a quorum gives one.
         alarm_hashes: See :class:`Quorum`.
     """
     groups = [_build_group(cluster, view, views) for view in views.values()]

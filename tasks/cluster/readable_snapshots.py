@@ -23,7 +23,7 @@ def plan_opening(summary: str, list_snapshot_ids: Callable[[RunContext], Iterabl
     """Plan to download, decrypt and open snapshots, before the data that they are copies of is deleted.
 
     Args:
-        summary: Of the phase's step.
+        summary: The summary of the phase's step.
         list_snapshot_ids: Called when the phase starts, since an earlier one may store the snapshots.
     """
 

@@ -88,7 +88,7 @@ def plan_final_backup(state: ClusterState, operation: str) -> Stage:
     """Take a backup, if there is a store: otherwise the newest snapshot has the data from before the operation.
 
     Args:
-        operation: For messages, such as ``the upgrade``.
+        operation: The operation's name in messages, such as ``the upgrade``.
     """
 
     def back_up(context: RunContext) -> None:

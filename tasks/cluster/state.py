@@ -39,7 +39,7 @@ class ClusterState:
     """A cluster, as its hosts and members report it.
 
     Args:
-        facts: Of the reachable hosts, by name.
+        facts: The facts of the reachable hosts, by name.
         observed: The hosts as :mod:`tasks.timelines.rules` needs them.
         quorum: The cluster according to its members; None if there is no quorum.
         views: What the members report that respond and have a quorum.
@@ -49,7 +49,8 @@ class ClusterState:
         unreachable_hosts: Hosts that do not respond.
         lost_hosts: Hosts that the operator has declared permanently lost.
         host_errors: Why there are no facts of a host, by name.
-        member_list: As running members know it without a quorum; empty if there is a quorum, or if none responds.
+        member_list: The member list as running members know it without a quorum; empty if there is a quorum, or if none
+            responds.
         drift: What differs from the cluster file on the host of each member that was started, and does not serve.
         member_errors: Why a running member has no view, by name.
         copies: The members that have a copy of another one's data, each with the name of that one.
@@ -114,7 +115,7 @@ class ClusterState:
         """Return the command that plans a restore; it gives up the hosts that do not respond, or it would be refused.
 
         Args:
-            options: Of disaster-restore, such as the source.
+            options: Options of disaster-restore, such as the source.
         """
         dead_options = dead_host_args(self.lost_hosts or self.unreachable_hosts)
         return Command("disaster-restore", *options, *dead_options, "--plan", cluster=self.cluster)
@@ -133,8 +134,8 @@ def build_cluster_state(
     """Combine what hosts and members report.
 
     Args:
-        errors: Of the hosts that could not be observed.
-        views: Of the members that have a quorum.
+        errors: The errors of the hosts that could not be observed.
+        views: The views of the members that have a quorum.
         listed: The member list, if it is known without a quorum.
         lost_hosts: Names of the hosts that the operator has declared permanently lost.
         alarm_hashes: See :class:`tasks.cluster.quorum.Quorum`.

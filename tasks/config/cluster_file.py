@@ -242,7 +242,7 @@ class ClusterResolver:
         member = next((host for host in self.file.hosts if host.name == machine), None)
         if member is not None:
             return self._resolve_host(member.model_copy(update={"ssh": _merge_ssh_sections(member.ssh, ssh)}))
-        # Not validated: an address need not be a valid member name.
+        # The section is not validated: an address need not be a valid member name.
         if machine == "local":
             local_host = HostSection.model_construct(
                 name="local", address="127.0.0.1", ssh=local_ssh, connection="local"

@@ -44,7 +44,7 @@ def load_cluster(path_or_name: str | Path, environ: Mapping[str, str] = os.envir
     """Read, validate and resolve a cluster file.
 
     Args:
-        environ: For ``${NAME}`` in the file, HOME, XDG_STATE_HOME and ETCD_FLOWS_CLUSTERS.
+        environ: The environment, for ``${NAME}`` in the file, HOME, XDG_STATE_HOME and ETCD_FLOWS_CLUSTERS.
 
     Raises:
         ClusterFileError: The file can't be used; the error contains every problem found.

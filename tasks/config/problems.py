@@ -51,7 +51,7 @@ class ClusterFileError(InputError):
     def __init__(self, problems: Sequence[ConfigProblem]) -> None:
         first = problems[0]
         remedy: Wording
-        if len(problems) == 1 and first.line is None and not first.key:  # of the file as a whole: it can't be read
+        if len(problems) == 1 and first.line is None and not first.key:  # the file as a whole can't be read
             message, remedy = f"{first.file}: {first.message}", first.hint or "correct the file"
         else:
             errors = sum(problem.severity == "error" for problem in problems)

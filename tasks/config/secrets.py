@@ -123,7 +123,7 @@ def _read_secret_file(reference: SecretRef) -> str:
         remedy = "check the path (relative paths start at the cluster file's directory) and the file's permissions"
         raise _secret_error(reference, error.strerror or "unreadable", remedy) from None
     except UnicodeDecodeError:
-        # Not chained: the decoding error contains the bytes.
+        # The error is not chained: the decoding error contains the bytes.
         raise _secret_error(reference, "the file is not UTF-8 text", "store the secret as text") from None
     if mode & stat.S_IROTH:
         remedy = f"chmod 600 {reference.name}; if Kubernetes or Docker mounts it, set defaultMode or mode to 0440 there"

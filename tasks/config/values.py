@@ -61,7 +61,7 @@ _TYPES_PARSED_FROM_ENV = (int, float, bool, int | None, int | str)
 class PathContext:
     """What relative paths and ``~`` in a cluster file refer to."""
 
-    directory: Path = field(default_factory=Path.cwd)  # of the cluster file; relative paths start there
+    directory: Path = field(default_factory=Path.cwd)  # the directory of the cluster file; relative paths start there
     environ: Mapping[str, str] = field(default_factory=lambda: os.environ)  # for HOME and XDG_STATE_HOME
 
     @property

@@ -59,7 +59,7 @@ def replace_lost_nodes(records: Mapping[str, ControlPlaneRecord]) -> list[Phase]
     """Register the new nodes, make the cluster's data refer to them, and remove their records.
 
     Args:
-        records: Of the hosts on which this is unfinished, by name.
+        records: The records of the hosts on which this is unfinished, by name.
     """
     if not records:
         return []
@@ -159,7 +159,10 @@ def _run_on_node(shell: Shell, endpoint: str, command: str, what: str) -> None:
 
 
 def _find_webhook_remedies(shell: Shell, functions: str) -> list[str]:
-    """None unless the API's endpoint works. A resumed run has no snapshot, so the API server is asked."""
+    """Return the remedies for webhooks; there are none unless the API's endpoint works.
+
+    A resumed run has no snapshot, so the API server is asked.
+    """
     script = f"{functions}admin get {','.join(WEBHOOK_RESOURCES)} -o json\n"
     output = shell.run(script, check=False, what="listing the webhooks")
     with suppress(ValueError):

@@ -85,7 +85,7 @@ def is_control_plane_lost(state: ClusterState) -> bool:
 
 
 def check_endpoint_can_be_set(state: ClusterState, endpoint: str) -> None:
-    """For a run that sets up no nodes: refuse an endpoint, unless it is that of the restore which the run resumes.
+    """Refuse an endpoint in a run that sets up no nodes, unless it is that of the restore which the run resumes.
 
     Raises:
         InputError: It would have no effect.
@@ -136,7 +136,7 @@ def fetch_lost_control_plane(
     Args:
         owner: The cluster in whose stores the backups are.
         store: Use only this store; empty for all.
-        endpoint: Of the API, as the operator has given it; empty to choose one.
+        endpoint: The endpoint of the API, as the operator has given it; empty to choose one.
 
     Raises:
         Refused: No backup has keys.
@@ -177,7 +177,7 @@ class NodeFacts:
     Args:
         kubeadm, kubelet: Their versions, such as ``v1.34.3``; empty if they are not installed.
         is_node: Whether it has the credentials of a node that no interrupted restore has written.
-        ca_sha256: Of the certificate of Kubernetes' CA; empty if there is none.
+        ca_sha256: The SHA-256 of the certificate of Kubernetes' CA; empty if there is none.
     """
 
     kubeadm: ForeignText

@@ -26,7 +26,7 @@ class ControlPlaneRecord:
 
     Args:
         endpoint: ``HOST:PORT`` of the restored API.
-        previous_endpoint: That of the lost one.
+        previous_endpoint: ``HOST:PORT`` of the lost API.
         lost_nodes: Names of the control-plane nodes to delete.
     """
 

@@ -65,7 +65,7 @@ class _State(NamedTuple):
     container: DataCopy
     revision: int
     timeline: int
-    name: str  # of the copy that has it; without the revision of stored changes
+    name: str  # the name of the copy that has it; without the revision of stored changes
 
 
 def infer_common_revision(

@@ -50,21 +50,22 @@ class DataCopy:
     """One copy of the data.
 
     Args:
-        name: Of a snapshot, as ``--snapshot`` takes it; otherwise ``HOST:PATH``, or a member's name without hosts.
+        name: The name of a snapshot, as ``--snapshot`` takes it; otherwise ``HOST:PATH``, or a member's name without
+            hosts.
         cluster_id: etcd's id of the cluster that wrote it; empty if unknown.
         timeline: Number of its timeline; 0 if unknown.
         revision: It has all writes up to this one; 0 if it was not read.
         time: Unix time at which it had that revision.
         cluster_revision: If a quorum confirmed that it was up to date: the cluster had at most this revision then.
         hash: The one that came with it, in a manifest or when its directory was read.
-        other_hashes: Those that this run has read from it, to compare it with other copies.
+        other_hashes: The hashes that this run has read from it, to compare it with other copies.
         keys: Number of live keys; None if unknown.
         supersedable_since: A restore or a confirmation after this Unix time supersedes it; infinite if it is in use.
         difference: None unless it was seen to differ from the cluster that it has the id of.
         continued_by: Ids of the other etcd clusters that were seen to have its data, after a restore by hand.
         host: Name of the member or host that has it; empty for a snapshot.
         source: For a snapshot: the name of the member, or the ``HOST:PATH``, that it was taken of.
-        taken_at: For a snapshot: Unix time at which that was done.
+        taken_at: For a snapshot, the Unix time at which it was taken.
         is_left_behind: Whether it is a directory whose member was replaced or removed.
         lacks_log: Whether it is a directory whose log can't be replayed to its end; the log may have had more.
         raft_index: It has applied at least this entry of its cluster's log; 0 if unknown. Changes of users, roles and
@@ -100,7 +101,7 @@ class DataCopy:
 
     @property
     def snapshot_id(self) -> str:
-        """For a stored copy: the id of its snapshot, without the revision of the changes that are stored after it."""
+        """The id of a stored copy's snapshot, without the revision of the changes that are stored after it."""
         return self.name.partition("@")[0]
 
     @property

@@ -33,7 +33,7 @@ def add_hashes_for(container: DataCopy, read_hash: HashReader, copy: DataCopy) -
     """Return a container with its hashes at the revisions for which another copy has one.
 
     Args:
-        read_hash: Of the container.
+        read_hash: Reads the hashes of the container.
     """
     revisions = {hashkv.revision for hashkv in copy.hashes if hashkv.revision <= container.revision}
     return container.with_hashes(*map(read_hash, revisions))
@@ -111,7 +111,7 @@ def compute_bumped_snapshot_hash(cluster: Cluster, entry: CatalogEntry, first_re
     """Return the hash that a snapshot has after a restore with ``--bump-revision`` and ``--mark-compacted``.
 
     Args:
-        first_revision: Of the restored data.
+        first_revision: The first revision of the restored data.
 
     Raises:
         EtcdFlowsError: The snapshot can't be fetched, decrypted or opened.

@@ -44,7 +44,7 @@ class RunningMembers:
     copies: Mapping[str, DataCopy] = field(default_factory=dict)
     are_hashes_required: bool = True
     do_members_agree: bool = False
-    # By name and revision, since each request makes the member read all of its data.
+    # The hashes are cached by name and revision, since each request makes the member read all of its data.
     _known_hashes: dict[tuple[str, int], HashKV | None] = field(default_factory=dict, compare=False)
 
     @property
@@ -64,7 +64,7 @@ class RunningMembers:
 
     @property
     def serving_voter_names(self) -> list[str]:
-        """Like :attr:`serving_names`, without learners."""
+        """The names in :attr:`serving_names`, without learners."""
         return [name for name in self.serving_names if not self.statuses[name].learner]
 
     def read_hash(self, name: str, revision: int) -> HashKV | None:

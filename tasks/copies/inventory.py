@@ -37,7 +37,7 @@ class Decision(NamedTuple):
 
     Args:
         time: Unix time.
-        cluster_id: Of the cluster that a restore has created, whose copies it never supersedes; empty otherwise.
+        cluster_id: The id of the cluster that a restore has created, whose copies it never supersedes; empty otherwise.
     """
 
     time: float
@@ -104,7 +104,7 @@ class Inventory:
 
     @property
     def newest_backups(self) -> list[DataCopy]:
-        """For each head, the newest snapshot in it that was read from a serving cluster, and was not given up."""
+        """The newest snapshot in each head that was read from a serving cluster, and was not given up."""
         backups = []
         for head in self.heads:
             snapshots = [copy for copy in self.contained_in(head) if copy.is_stored and copy not in self.superseded]
@@ -158,7 +158,7 @@ def build_inventory(
     Args:
         copies: Each has a cluster id, a timeline, or both.
         now: Unix time. What is dated later shows only that a clock was wrong, so nothing is concluded from its time.
-        recorded_revisions: From marks in the stores.
+        recorded_revisions: The revisions from marks in the stores.
     """
     past_decisions = {decision for decision in decisions if decision.time <= now}
     past_revisions = [revision for revision in recorded_revisions if revision.time <= now]
@@ -309,7 +309,7 @@ def _find_copies_of_earlier_logs(copies: Iterable[DataCopy]) -> set[DataCopy]:
 
 
 def _find_successors_in_other_clusters(tips: Iterable[DataCopy]) -> dict[DataCopy, DataCopy]:
-    """For each snapshot that was restored by hand, the newest copy of the cluster that has its data now."""
+    """Map each snapshot that was restored by hand to the newest copy of the cluster that has its data now."""
     successors, later_tips = dict[DataCopy, DataCopy](), list[DataCopy]()
     for tip in _most_recent_first(tips):
         candidates = [later for later in later_tips if later.cluster_id != tip.cluster_id and not later.is_left_behind]

@@ -97,7 +97,8 @@ def list_revision_marks(catalogs: Sequence[Catalog], cluster_revision: ClusterRe
     is not lost with another store.
 
     Args:
-        cluster_revision: From a linearizable read that was made after the catalogs were listed, and after its time.
+        cluster_revision: The revision from a linearizable read that was made after the catalogs were listed, and after
+            its time.
     """
     cluster_id, time, revision = cluster_revision
 

@@ -155,7 +155,7 @@ def compare_backup_with_earlier_ones(
     """Compare a new backup with all heads in the stores.
 
     Args:
-        read_hash: Of the member that was backed up.
+        read_hash: Reads the hashes of the member that was backed up.
         read_cluster_revision: Makes a linearizable read through that member.
     """
     read_hash, inventory = cache(read_hash), survey.take_inventory()

@@ -93,7 +93,8 @@ def store_rebuilt_member(
     """Compare the data of a stopped member with the cluster's, store it, and record the result.
 
     Args:
-        diverged_members: Those that were seen to differ from the majority; by now, that revision may be compacted.
+        diverged_members: The members that were seen to differ from the majority; by now, that revision may be
+            compacted.
 
     Raises:
         EtcdFlowsError: It can't be stored, and the cluster may lack its writes; or the result can't be recorded.
@@ -196,7 +197,7 @@ def find_heads_on_hosts(state: ClusterState, catalogs: Sequence[Catalog]) -> lis
     """Ask the members, and return the data directories that have writes which no other copy has, and which count.
 
     Args:
-        catalogs: With only this cluster's snapshots.
+        catalogs: The catalogs, with only this cluster's snapshots.
     """
     survey = CopySurvey(state.cluster, catalogs, read_running_members(state.cluster, state, state.views), state)
     survey.compare_members_with_stores()

@@ -238,7 +238,7 @@ class RestoreSurvey:
         inventory = self.copies.take_inventory()
         head = inventory.get(name)
         with self._open_hash_reader(head, database) as read_hash:
-            if head.kind != "backup":  # which was compared with the earlier ones when it was taken
+            if head.kind != "backup":  # a backup was compared with the earlier ones when it was taken
                 self.copies.read_hashes_of_newest_manifests(name, read_hash)
             for copy in inventory.contained_in(head):
                 if copy == head or copy.is_stored:

@@ -39,7 +39,7 @@ class RestoredState:
     """The data that other copies are compared with.
 
     Args:
-        name: As in the inventory, if that has it.
+        name: Its name as in the inventory, if that has it.
         database: A file on this machine with its history; None if there is none.
     """
 
@@ -53,7 +53,7 @@ class SourceComparer:
     """Finds out how much of a copy the restored data has.
 
     Args:
-        read_hash: Of the restored data.
+        read_hash: Reads the hashes of the restored data.
         timelines: The records on the hosts and in the stores, by number.
     """
 
@@ -170,7 +170,7 @@ def group_by_history(copies: Iterable[DataCopy], readers: Mapping[str, HashReade
     """Group the running members so that the first of each group contains the others, at least presumably.
 
     Args:
-        readers: By the name of the copy.
+        readers: The readers of hashes, by the name of the copy.
 
     Returns:
         The copies, with the hashes that were read for that.

@@ -45,7 +45,7 @@ def assess_snapshots(
     """Return the snapshots of a store, with what the inventory says of each, for ``decide_retention``.
 
     Args:
-        other_catalogs: Of the other stores that could be read.
+        other_catalogs: The catalogs of the other stores that could be read.
         named: Ids that the operator wants to remove.
     """
     views = _list_views(catalog, other_catalogs)
@@ -135,7 +135,7 @@ def _find_heads_and_evidence(
     """Return those of the snapshots without which an inventory would have other heads, or other differences.
 
     Args:
-        removable_ids: In the order in which they are given up.
+        removable_ids: The snapshots' ids, in the order in which they are given up.
     """
 
     def list_what_counts(without_ids: Collection[str]) -> list[tuple[set[str], set[str]]]:

@@ -201,7 +201,10 @@ def _kept_by_time(
 
 
 def _select_recent(regular: Sequence[RetentionCandidate]) -> list[RetentionCandidate]:
-    """Those within :data:`DEFAULT_HOURLY_RETENTION`. A pause counts as a day at most, or all would leave it at once."""
+    """Return the snapshots within :data:`DEFAULT_HOURLY_RETENTION`.
+
+    A pause counts as a day at most, or all would leave that period at once.
+    """
     recent, age = list(regular[:1]), timedelta()
     for later, earlier in pairwise(regular):
         age += min(_start_of_hour(later) - _start_of_hour(earlier), timedelta(days=1))

@@ -37,8 +37,8 @@ class StoredCopies:
 
     Args:
         entries: The best entry for each copy, by the copy's name.
-        marks: Those of all stores, by the snapshot's id.
-        recorded_revisions: From the marks; they count even if their snapshot has been damaged since.
+        marks: The marks of all stores, by the snapshot's id.
+        recorded_revisions: The revisions from the marks; they count even if their snapshot has been damaged since.
     """
 
     copies: tuple[DataCopy, ...]
@@ -76,7 +76,7 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
     """List each snapshot once, and once more with the changes after it, if a store has any.
 
     Args:
-        catalogs: In order of preference.
+        catalogs: The catalogs, in order of preference.
     """
     marks = dict[str, list[Sidecar]]()
     all_entries = [entry for catalog in catalogs for entry in catalog.entries]
@@ -105,12 +105,12 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCo
     """Describe a snapshot, or the state that the changes after it lead to.
 
     Args:
-        marks: Those of that snapshot.
+        marks: The marks of that snapshot.
     """
     manifest, timeline = entry.manifest, entry.manifest.timeline
     has_changes = entry.segment_chain is not None
     was_up_to_date = manifest.had_quorum and not has_changes
-    # Not as_of: within a catch-up, the last write may be later than that.
+    # as_of would be wrong: within a catch-up, the last write may be later than that.
     last_write = entry.recovery_target.time + SEGMENT_TIME_SLACK_SECONDS if entry.recovery_target else entry.as_of
     supersedable_since = manifest.started
     if manifest.superseded_by:

@@ -74,7 +74,8 @@ class CopySurvey:
     """What one run knows about the copies of a cluster's data.
 
     Args:
-        catalogs: Of the stores that could be read, with only this cluster's snapshots. They get the new marks.
+        catalogs: The catalogs of the stores that could be read, with only this cluster's snapshots. They get the new
+            marks.
         members: Asked after the stores were read.
         state: None if the hosts are not known, or not looked at.
 
@@ -143,7 +144,7 @@ class CopySurvey:
         """Compare a copy with a snapshot by hash, unless that revision is compacted; the snapshot may be fetched.
 
         Args:
-            read_hash: Of ``current``.
+            read_hash: Reads the hashes of ``current``.
 
         Raises:
             EtcdFlowsError: The snapshot is needed, but can't be fetched, decrypted or opened.

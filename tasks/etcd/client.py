@@ -336,7 +336,7 @@ class EtcdClient(MemberConnection):
         """Write all of these keys in one transaction if none has changed since it was read; else write nothing.
 
         Args:
-            writes: At most 128 (etcd's max-txn-ops), each for a different key.
+            writes: At most 128 writes (etcd's max-txn-ops), each for a different key.
 
         Returns:
             Whether they were written.

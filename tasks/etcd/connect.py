@@ -49,7 +49,7 @@ def connect_member(
 
     Args:
         timeout: Seconds for a request that takes the member no time.
-        guard: Of the host's lock, for requests that change something.
+        guard: The guard of the host's lock, for requests that change something.
 
     Raises:
         PkiError: The client certificate has expired, or one of its files can't be read.

@@ -88,7 +88,7 @@ _NO_USER = re.compile("(etcdserver|auth): user name is empty")
 _NO_PERMISSION = re.compile("(etcdserver|auth): (user (name )?not found|permission denied)")
 _OLD_TOKEN = re.compile("(etcdserver|auth): (invalid auth token|revision (of auth store|in header) is old)")
 
-#: For a cluster file without a login.
+#: The remedy for a cluster file without a login.
 ADD_LOGIN_REMEDY = (
     "add a user with the role root to the cluster file: `client_login: {user: root, password: env:ETCDCTL_PASSWORD}`"
 )

@@ -38,7 +38,7 @@ class Alarm(NamedTuple):
     member_id: str  # hexadecimal; ``"0"`` if etcd does not name the member
 
 
-#: As `etcdctl alarm list` prints one, and as a status has it; the id is decimal there, and left out if it is 0.
+#: An alarm as `etcdctl alarm list` prints it, and as a status has it; the id is decimal there, and left out if it is 0.
 _ALARM = re.compile(r"(?:memberID:(\d+)\s+)?alarm:(\w+)")
 
 
@@ -214,7 +214,7 @@ def parse_member_list(name: str, text: str) -> tuple[MemberListEntry, ...]:
     """Parse the output of ``etcdctl member list -w json``, or of a member's peer endpoint ``/members``.
 
     Args:
-        name: Of the member that has reported it.
+        name: The name of the member that has reported it.
 
     Raises:
         CommandFailed: The output is not in that format.

@@ -33,7 +33,7 @@ _KUBECTL = (
     f"require_root_path {_KUBECONFIG_PATH}; run_trusted kubectl --kubeconfig {_KUBECONFIG_PATH} --request-timeout=10s"
 )
 
-#: In kubeadm's ``certificatesDir``: what all nodes share (kubernetes.io, "Manual certificate distribution").
+#: The files in kubeadm's ``certificatesDir`` that all nodes share (kubernetes.io, "Manual certificate distribution").
 _SHARED_FILES = (
     *("ca.crt", "ca.key", "front-proxy-ca.crt", "front-proxy-ca.key"),
     *("etcd/ca.crt", "etcd/ca.key", "sa.key", "sa.pub"),
@@ -64,7 +64,7 @@ class ControlPlaneFiles:
     Args:
         files: Contents by path on the node.
         configuration: kubeadm's ClusterConfiguration, as YAML.
-        taints: Those that were given to the node, as in its ``spec``; None if they are unknown.
+        taints: The taints that were given to the node, as in its ``spec``; None if they are unknown.
 
     Attributes:
         settings: The parsed ClusterConfiguration.

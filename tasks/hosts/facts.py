@@ -48,10 +48,10 @@ class FileFact:
     owner: ForeignText = ""
     group: ForeignText = ""
     size: UInt64 = 0
-    sha256: str | None = None  # of a regular file's content; None if not requested, absent or unreadable
+    sha256: str | None = None  # the SHA-256 of a regular file's content; None if not requested, absent or unreadable
     # Content of a regular file; None unless it was requested. Never requested for private keys.
     content: bytes | None = None
-    public_key: bytes | None = None  # of a private key, in PEM; None if it is unknown
+    public_key: bytes | None = None  # the public key of a private key, in PEM; None if it is unknown
 
     @property
     def present(self) -> bool:
@@ -129,7 +129,8 @@ class DataDir:
     replaced: bool = False  # whether its member was rebuilt, so that its data is no longer current
     last_written: float = 0.0  # Unix time of the last write to its database or log; 0 for the one in use, or if unknown
     record: str = ""  # content of its timeline.json or prepared.json; see tasks.timelines.record
-    # Instead of ``record``, if root has no copy of it: etcd's user may have written it, or the disk is from elsewhere.
+    # This is set instead of ``record`` if root has no copy of it: etcd's user may have written it, or the disk is from
+    # elsewhere.
     unconfirmed_record: str = ""
 
     @property

@@ -139,7 +139,7 @@ def read_data_facts(shell: Shell, query: FactQuery) -> HostFacts:
     """Collect only the state file and the data directories, which is much faster; all other facts are empty.
 
     Args:
-        query: Without paths. For the errors, see :func:`read_host_facts`.
+        query: A query without paths. For the errors, see :func:`read_host_facts`.
     """
     script = _join_calls(query.kind, _list_data_calls(query))
     return parse_host_facts(query, shell.run(script, what="checking the data directory").stdout)

@@ -23,9 +23,9 @@ class NeededFile:
     """A file or a directory that a start opens.
 
     Args:
-        path: As the member sees it.
+        path: The path as the member sees it.
         problem: Why the member's user can't use it; None if it can.
-        certificates: Those in a file of that kind, in PEM.
+        certificates: The certificates in it, if it is a file for those, in PEM.
     """
 
     kind: Literal["program", "certificate", "file", "data"]
@@ -39,10 +39,11 @@ class NextStart:
     """The next start of a running member.
 
     Args:
-        settings: By the names of their variables.
-        used_settings: Those of the running process.
+        settings: Its settings, by the names of their variables.
+        used_settings: The settings of the running process.
         missing_unit_files: The unit's own file, and the files with variables and the programs that it requires first.
-        changed_unit_files: Those that were changed after the process had started, if the settings don't show how.
+        changed_unit_files: The unit's files that were changed after the process had started, if the settings don't show
+            how.
         missing_user: The unit's user, if the host no longer has it.
         settings_files: The unit's files with variables.
         replaced_volumes: The host's directories that are no longer those which the running pod has mounted.

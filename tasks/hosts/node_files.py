@@ -108,7 +108,7 @@ def _render_kubeadm_config(stored: ControlPlaneFiles, host: Host, endpoint: str)
         "nodeRegistration": {"name": host.name, "taints": stored.taints},
     }
     kubelet = _parse_for_host(stored, stored.files[KUBELET_CONFIG_PATH], host)
-    kubelet.pop("providerID", None)  # of the lost machine
+    kubelet.pop("providerID", None)  # it names the lost machine
     settings = stored.settings | {"controlPlaneEndpoint": endpoint, "kubernetesVersion": f"v{stored.version}"}
     return yaml.safe_dump_all([node, settings, kubelet]).encode()
 

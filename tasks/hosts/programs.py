@@ -18,7 +18,7 @@ _PROGRAMS_BY_PACKAGE = {
     "tar": "tar",
     "util-linux": "flock setpriv",
 }
-#: Those that every host needs, separated by spaces.
+#: The programs that every host needs, separated by spaces.
 REQUIRED_PROGRAMS = " ".join(_PROGRAMS_BY_PACKAGE.values())
 _PACKAGE_BY_PROGRAM = {
     **{program: package for package, programs in _PROGRAMS_BY_PACKAGE.items() for program in programs.split()},

@@ -169,7 +169,7 @@ def has_rejected_data(report: str) -> bool:
     A message that is not known here makes the cause unknown; it is never taken for damage.
 
     Args:
-        report: As for :func:`explain_service_failure`.
+        report: The report that :func:`explain_service_failure` takes.
     """
     _, _, log = report.partition("\n\n")
     for line in _select_last_start(log):

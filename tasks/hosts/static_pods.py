@@ -31,11 +31,11 @@ class StaticPod:
     """A manifest, and the first container in it.
 
     Args:
-        path: Of the manifest on the host.
+        path: The path of the manifest on the host.
         stopped: Whether etcd-flows has moved it out of the kubelet's directory.
         flags: The container's, by their names without dashes: ``data-dir``.
         mounts: Path on the host, by path in the container; empty for a volume that is not a ``hostPath``.
-        version: According to the tag of its image, such as ``1.34.3``; empty if the image has no such tag.
+        version: The version according to the tag of its image, such as ``1.34.3``; empty if the image has no such tag.
     """
 
     path: AbsolutePathOrEmpty

@@ -34,7 +34,7 @@ from tasks.ssh.scripts import load_script, shell_assignments, shell_function
 from tasks.ssh.shell import FileWrite, ScriptOutput, Shell, open_shell
 from tasks.untrusted_input import defuse_foreign_text
 
-#: To stop a member and change the owner of its files (some dozens, even with much data).
+#: The time to stop a member and change the owner of its files (some dozens, even with much data).
 CHOWN_TIMEOUT_SECONDS = 300.0
 
 # useradd writes the list of users, then the list of groups: a power failure in between leaves a user without a group
@@ -107,7 +107,8 @@ class StartMember(PlainAction):
         """Start (or restart) the member; the gate waits until it is ready."""
         kind = get_host_kind(host)
         if self.new_owner:
-            # Only while it is stopped: if that is interrupted, the next run starts it this way again.
+            # The owner is changed only while etcd is stopped: if that is interrupted, the next run starts it this way
+            # again.
             chown = chown_script(self.data_dir, self.new_owner)
             script = kind.reload_script() + kind.stop_script() + chown + kind.start_script()
             shell.run(script, timeout=CHOWN_TIMEOUT_SECONDS, what="changing the owner of the data")
@@ -222,7 +223,7 @@ SERVICE_LOG_SEPARATOR = "==log=="
 EXIT_MEMBER_FAILS = 71  # exit codes of wait_for_member.sh
 _EXIT_TIMED_OUT = 72
 _EXIT_STILL_LOADING = 73
-_EXIT_CORRUPT_ALARM = 74  # of check_readiness.sh
+_EXIT_CORRUPT_ALARM = 74  # check_readiness.sh exits with it
 
 #: A shell function: the work that process $1 has done, in seconds of CPU time plus MiB read from and written to disks.
 PROCESS_WORK_SCRIPT = """

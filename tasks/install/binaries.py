@@ -109,7 +109,7 @@ def resolve_etcd_version(cluster: Cluster, facts: Mapping[str, HostFacts], other
     member is too old to run, a newer minor version than its own is preferred.
 
     Args:
-        facts: Of all reachable hosts, with the paths of :func:`install_fact_paths`.
+        facts: The facts of all reachable hosts, with the paths of :func:`install_fact_paths`.
         otherwise: Version for hosts on which nothing is installed yet; if empty, the version is not changed.
     """
     if cluster.is_externally_managed and (owners := [host_facts.data_dir.base_owner for host_facts in facts.values()]):
@@ -244,7 +244,7 @@ def plan_install_etcd(
     """Plan the installation of the release.
 
     Args:
-        facts: Of the host, with the paths of :func:`install_fact_paths`.
+        facts: The facts of the host, with the paths of :func:`install_fact_paths`.
         replaces_data: Whether the member gets new data, so that it can get the same version as the others. If the
             cluster file sets another version, that must be a direct upgrade, except on a member that is too old to
             run. The plan also needs the step of :func:`plan_version_switch`.

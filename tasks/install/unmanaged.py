@@ -240,7 +240,8 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
             restore = Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster)
             remedy += Message(". If all nodes are lost, do not run kubeadm, but: ", restore)
         return (Refused(message, host=host.name, remedy=remedy),)
-    # Not the kind of host, which an adoption changes, too: its cluster file can't have the keys for the schemes.
+    # This asks the cluster file, not the kind of host: during an adoption, another tool's unit runs the member too, but
+    # the file can't have the keys for the schemes.
     if cluster.etcd.existing and (scheme_errors := tuple(_scheme_errors(host, facts))):
         return scheme_errors
     is_other_unit = not kind.permits_setup_changes and not host.is_kubeadm_node  # a pod has static_pod_errors
@@ -250,7 +251,7 @@ def unmanageable_data_errors(cluster: Cluster, host: Host, facts: HostFacts) -> 
     if kind.permits_shared_machine or has_managed_etcd(facts):
         return ()
     if (data_dir := _effective_data_dir(host, facts)) != _strip_slash(host.paths.data_dir):
-        # Also of a stopped member: with our settings, it would start with an empty directory.
+        # This applies to a stopped member too: with our settings, it would start with an empty directory.
         return (_other_data_dir_error(host, data_dir),)
     problems = (*_data_location_problems(host, facts), *_wal_location_problems(host, facts))
     return tuple(Refused(message, host=host.name, remedy=remedy) for message, remedy in problems)

@@ -40,7 +40,7 @@ class AllocationConflict(NamedTuple):
 
     key: bytes
     value: AllocatedValue
-    holder: Holder  # according to the restored object
+    holder: Holder  # its holder according to the restored object
     other_holder: Holder | None  # None if the value is outside Kubernetes' ranges, or is a volume that is missing
 
     @property
@@ -112,7 +112,8 @@ class LeftOutObjects:
     """The objects that ``--accept leave-out-taken`` leaves out of a plan."""
 
     conflicts: tuple[AllocationConflict, ...] = ()
-    keys: frozenset[bytes] = frozenset()  # of the objects with these conflicts, and of those that depend on them
+    # The keys of the objects with these conflicts, and of those that depend on them.
+    keys: frozenset[bytes] = frozenset()
 
     def with_conflicts(
         self, conflicts: Sequence[AllocationConflict], old: Keyspace, current: Keyspace, registry: str
@@ -193,7 +194,10 @@ def _find_values_out_of_range(
 
 
 def _is_in_range(value: AllocatedValue, ranges: AllocationsByKey) -> bool:
-    """Also true if no range is known. ServiceCIDRs take precedence: an upgrade leaves the bitmaps behind."""
+    """Whether the value is in a range of the cluster, or no range is known.
+
+    ServiceCIDRs take precedence: an upgrade leaves the bitmaps behind.
+    """
     own_ranges = [entry for key, entry in ranges.items() if key.startswith(value.registry)]
     networks = [network for entry in own_ranges for network in entry.service_cidrs]
     if networks and value.kind == "cluster IP":

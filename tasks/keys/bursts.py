@@ -39,7 +39,8 @@ class Burst:
     hints: set[Hashable] = field(default_factory=set)
     cluster_wide_hints: set[Hashable] = field(default_factory=set)
     is_cluster_wide: bool = False  # whether all of its objects are
-    encrypted_keys: set[bytes] = field(default_factory=set)  # of written objects, which join the nearest writer
+    # The keys of written objects, which join the nearest writer.
+    encrypted_keys: set[bytes] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.keys = {change.key for change in self.changes}

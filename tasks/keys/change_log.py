@@ -35,7 +35,7 @@ _get_revision = attrgetter("revision")
 class ChangeLog:
     """The known changes since the last restore."""
 
-    history: KeyHistory  # of the selected keys
+    history: KeyHistory  # the history of the selected keys
     versions: Sequence[KeyVersion] = field(repr=False)  # oldest first; for Kubernetes, also of other keys
     changes: Sequence[Change] = field(repr=False)  # oldest first; see :class:`tasks.keys.changes.ChangeClassifier`
     newest: Keyspace
@@ -127,7 +127,7 @@ def _is_needed(selection: KeySelection, until: int, revision: int, item: KeyValu
 def _find_plan_writes(
     cluster: Cluster, cluster_id: str, history: KeyHistory, versions: Sequence[KeyVersion]
 ) -> dict[tuple[int, bytes], str]:
-    """For the versions that a plan on this machine has written, its name; by revision and key."""
+    """Return the name of the plan on this machine that has written a version, by revision and key."""
     versions_by_key, plan_names = _group_by_key(versions), dict[tuple[int, bytes], str]()
     for plan in iter_started_plans(key_plans_dir(cluster.pki), cluster_id):
         _, compared_revision = plan.revisions

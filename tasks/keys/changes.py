@@ -49,7 +49,7 @@ class Change:
     writer: str = ""  # the program; empty if it is unknown, as for all deletions
     time: TimeSpan | None = None
     cause: int | None = None  # the revision of the deletion that has caused this one; 0 if that is not known any more
-    plan: str = ""  # of restore-keys, if that has made the change
+    plan: str = ""  # the plan of restore-keys that has made the change, if any
 
     @property
     def key(self) -> bytes:
@@ -88,7 +88,8 @@ class ChangeClassifier:
     """Classifies the changes of the selected keys, and those that may belong to the same incidents.
 
     Args:
-        versions: Since the last restore, oldest first. For Kubernetes, also those of the keys that are not selected.
+        versions: The versions since the last restore, oldest first. For Kubernetes, also those of the keys that are not
+            selected.
         selection: The keys that were asked for.
         newest: The current state.
         read_previous: See :data:`PreviousVersionReader`.
@@ -144,7 +145,7 @@ class ChangeClassifier:
         return is_restored or parse_record_key(version.key, self._registry) is not None
 
     def _list_versions(self, keys: KeySelection) -> Iterator[KeyVersion]:
-        """For the tracer; each key starts with its version from before the known changes."""
+        """Yield the versions for the tracer; each key starts with its version from before the known changes."""
         if keys.among is None:
             selected_keys = [key for key in self._versions_by_key if key in keys]
         else:
@@ -205,8 +206,8 @@ def estimate_times(changes: Sequence[Change], versions: Iterable[KeyVersion], re
     """Place each change of an object that has no time between the times of its neighbors.
 
     Args:
-        changes: Of a range of revisions without a gap.
-        versions: Of the same range; the Leases of the control plane among them serve as a clock.
+        changes: The changes of a range of revisions without a gap.
+        versions: The versions of the same range; the Leases of the control plane among them serve as a clock.
         registry: kube-apiserver's --etcd-prefix.
 
     Returns:

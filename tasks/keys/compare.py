@@ -117,7 +117,7 @@ def compare_keyspaces(
         undo: The changes to undo. Then the snapshot is the state before them, and only their keys are selected.
         show: How many changed keys to list, and how many that are left unchanged.
         left_out: Objects that are not restored, because an earlier pass has found that their values are taken.
-        limits: Of the transactions with which the plan will be applied.
+        limits: The limits of the transactions with which the plan will be applied.
 
     Raises:
         Refused: If the plan was applied, Kubernetes would delete objects again, or they would share allocated

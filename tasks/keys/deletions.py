@@ -47,7 +47,7 @@ def find_deletions(versions: Iterable[KeyVersion], registry: str) -> list[Deleti
     """Find all deletions of Kubernetes objects since the last restore, newest first. Pure.
 
     Args:
-        versions: Of any keys, in any order.
+        versions: The versions of any keys, in any order.
         registry: kube-apiserver's --etcd-prefix.
     """
     deletions_by_key = defaultdict[bytes, list[Deletion]](list)
@@ -108,7 +108,7 @@ class DeletionTracer:
         self._versions |= versions_by_key
 
     def find_origins(self, objects: Sequence[tuple[bytes, int]]) -> list[Deletion | None]:
-        """For each key and revision, the first deletion because of which the object was gone, or about to be, by then.
+        """Return, for each key and revision, the first deletion that had removed the object by then, or was about to.
 
         That may be its own deletion. It is None if there is none, or if its start is unknown.
 

@@ -36,7 +36,7 @@ class Prerequisite:
     """An object that another one needs."""
 
     key: bytes
-    uid: str = ""  # of an owner; empty for a namespace or definition, which count by their names
+    uid: str = ""  # the UID of an owner; empty for a namespace or definition, which count by their names
 
 
 @dataclass(frozen=True)

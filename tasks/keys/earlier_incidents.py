@@ -26,7 +26,7 @@ def find_earlier_incidents(incidents: Iterable[Incident], registry: str) -> dict
     The objects of a deleted namespace or CRD, and those of a release, include the ones that were already missing.
 
     Args:
-        incidents: Those that are not undone, in any order.
+        incidents: The incidents that are not undone, in any order.
         registry: kube-apiserver's --etcd-prefix.
 
     Returns:

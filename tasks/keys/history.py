@@ -84,7 +84,8 @@ class _CollectedChanges:
     marks: list[tuple[float | None, int]] = field(default_factory=list)
     unwatched: list[tuple[float, float]] = field(default_factory=list)
     ranges: list[tuple[int, int]] = field(default_factory=list)  # known changes: after a revision, until another one
-    start_times: dict[int, float] = field(default_factory=dict)  # of stored ranges, by the revision before them
+    # When each stored range starts, by the revision before it.
+    start_times: dict[int, float] = field(default_factory=dict)
 
     def add(self, changes: SegmentContents, end: int, selection: KeySelection, is_needed: VersionFilter) -> None:
         """Add the changes of the selected keys up to a revision."""

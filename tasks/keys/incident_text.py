@@ -15,7 +15,7 @@ _MAX_NAMED_KEYS, MAX_LISTED_KEYS = 4, 10
 
 
 def summarize_incident(incident: Incident, registry: str) -> str:
-    """Such as ``16 objects deleted by helm (release shop/app): 3 Deployments, 2 Services``."""
+    """Return a line such as ``16 objects deleted by helm (release shop/app): 3 Deployments, 2 Services``."""
     last_changes = {change.key: change for change in incident.changes}
     changes = [change for key, change in last_changes.items() if key in incident.effects]
     has_objects = any(parse_kubernetes_key(change.key, registry) for change in changes)

@@ -85,7 +85,7 @@ def sort_namespace_volumes(
     """Decide what happens to each volume that a namespace had before its deletion.
 
     Args:
-        volumes: From :func:`iter_volumes`.
+        volumes: The volumes from :func:`iter_volumes`.
         get_old, get_current: Return the value of a key before the deletion, and now; None if there is no such key.
         overwrite: Whether claims that were created again are replaced by the old ones.
     """

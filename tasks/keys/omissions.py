@@ -27,10 +27,11 @@ class RelatedKeys:
     """The keys of the incidents that a plan undoes, and the cluster-wide ones that may belong to them."""
 
     keys: frozenset[bytes] = frozenset()
-    earlier_keys: frozenset[bytes] = frozenset()  # those of them that were already changed in the plan's old state
+    # The keys among them that were already changed in the plan's old state.
+    earlier_keys: frozenset[bytes] = frozenset()
 
     def list_omitted(self, selection: KeySelection) -> list[bytes]:
-        """Those that a plan with this selection does not restore."""
+        """Return the keys that a plan with this selection does not restore."""
         return sorted(key for key in self.keys if key in self.earlier_keys or key not in selection)
 
 

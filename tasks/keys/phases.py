@@ -39,7 +39,7 @@ from tasks.plans.model import Step
 from tasks.plans.phases import ClusterPhase
 from tasks.run import task
 
-#: For ``--undo``: reads which keys were changed in a range of revisions.
+#: This task reads which keys were changed in a range of revisions, for ``--undo``.
 find_changes = task("find-changes")(read_changes_to_undo)
 
 

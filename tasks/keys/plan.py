@@ -53,10 +53,12 @@ class PlannedWrite:
 
     key: bytes
     what: KeyWriteKind
-    mod_revision: int  # of its last change, 0 if it did not exist; if that has changed, the key is not written
-    sha256: str  # of the new value; empty if the key is deleted
+    # The revision of its last change, 0 if it did not exist; if that has changed, the key is not written.
+    mod_revision: int
+    sha256: str  # the SHA-256 of the new value; empty if the key is deleted
     size: int  # bytes of the new value; of the current one if the key is deleted
-    # Of an object, see hash_desired_state: as long as this stays the same, a later change was only a status report.
+    # The hash of an object's desired state (hash_desired_state). As long as it stays the same, a later change was only
+    # a status report.
     current_state: str = ""
 
     def follow_status_report(self, current_item: KeyValue | None) -> PlannedWrite | None:
@@ -279,7 +281,7 @@ def load_key_plan(directory: Path, digest: str) -> SavedKeyPlan:
     """Find the plan that the operator confirmed.
 
     Args:
-        digest: At least its first twelve characters.
+        digest: The plan's digest, or at least its first twelve characters.
 
     Raises:
         InputError: The plan is not on this machine, its file was changed, or another version created it.

@@ -133,7 +133,7 @@ class PrerequisiteResolver:
         self._before = DependencyGraph.of_values(self._catalog, old.get)
         self._now = DependencyGraph.of_values(self._catalog, get)
         self._after = DependencyGraph(self._catalog, self._read_planned_metadata)
-        # Of the prerequisites that were looked up: what the plan does to them, or would do if they were needed.
+        # What the plan does to the prerequisites that were looked up, or would do if they were needed.
         self._outcomes = dict[bytes, KeyOutcome]()
         self._left_out_prerequisites = dict[bytes, LeftOutObject]()
         self._definitions = dict[bytes, ResourceDefinition | None]()

@@ -46,7 +46,7 @@ class Reservations:
 
     planned: PlannedAllocations
     live: MemberClients
-    max_operations: int  # of one transaction
+    max_operations: int  # the limit of one transaction
     initial: AllocationsByKey  # the cluster before the first write
     latest: AllocationsByKey
     has_written_ip_address: bool = False
@@ -112,7 +112,8 @@ class Reservations:
             time.sleep(pause)
         for _ in poll_for(_RETRY_SECONDS, interval=0.1):
             current = self._read(keys)
-            # As they were written: a claim whose volume is taken is soon marked as lost, and then has no volume.
+            # The objects count as they were written: a claim whose volume is taken is soon marked as lost, and then has
+            # no volume.
             written = {key: self.planned.by_key[key] for key in keys}
             conflicts = list(find_duplicate_values(keys, {**current, **written}))
             values = {*_collect_service_values(self.initial, keys), *_collect_service_values(current, keys)}

@@ -29,7 +29,8 @@ def resolve_resources(words: Sequence[str], states: Iterable[Keyspace], registry
     """Replace the names of resources with those that their keys have.
 
     Args:
-        words: As kubectl takes them: ``cm``, ``Deployment``, ``cert``, ``widgets.example.com``, ``svc,ep``.
+        words: The resources as kubectl takes them: ``cm``, ``Deployment``, ``cert``, ``widgets.example.com``,
+            ``svc,ep``.
         states: The first one that knows a resource that is not built in decides.
         registry: kube-apiserver's --etcd-prefix.
 

@@ -32,7 +32,7 @@ class KeySelection:
     everything: bool = False
     among: frozenset[bytes] | None = field(default=None, repr=False)  # only these are selected; None for no limit
 
-    named_keys: frozenset[bytes] = frozenset()  # those that an option selects one by one
+    named_keys: frozenset[bytes] = frozenset()  # the keys that an option selects one by one
     added: frozenset[bytes] = field(default=frozenset(), repr=False)  # selected because selected objects need them
     options: tuple[tuple[str, str], ...] = ()  # each option that selects keys, with its value
 
@@ -72,7 +72,7 @@ class KeySelection:
         return replace(self, added=self.added.union(keys))
 
     def with_only_leased(self, leases: Iterable[DatabaseLease], max_ttl: int) -> KeySelection:
-        """Those of the selected keys that have one of these leases, with a TTL of up to ``max_ttl`` seconds."""
+        """Narrow the selection to the keys that have one of these leases, with a TTL of up to ``max_ttl`` seconds."""
         keys = frozenset(key for lease in leases if lease.ttl <= max_ttl for key in lease.keys)
         return replace(self, among=keys, words=(*self.words, "--leased-up-to", str(max_ttl)))
 
@@ -126,8 +126,8 @@ def build_key_selection(
     Args:
         prefixes: Prefixes of keys; an empty one selects all keys.
         resources: Kinds of objects; all if empty.
-        namespaces: Only objects in these namespaces; all if empty.
-        names: Only objects with these names; requires ``resources``.
+        namespaces: Only objects in these namespaces are selected; all if it is empty.
+        names: Only objects with these names are selected; this requires ``resources``.
         registry: kube-apiserver's --etcd-prefix.
 
     Raises:

@@ -192,7 +192,7 @@ def suggest_restores(differences: Differences, backup: str, selection: KeySelect
     """Say how to undo each incident among the differences from a backup. Pure.
 
     Args:
-        differences: Of the selected keys.
+        differences: The differences of the selected keys.
         backup: Its name for ``--from``.
         selection: The keys that were asked for.
 
@@ -235,7 +235,7 @@ def compare_with_backups(
 
     Args:
         cluster: Its stores have the backups.
-        backups: From :func:`tasks.keys.source.find_older_backups`.
+        backups: The backups from :func:`tasks.keys.source.find_older_backups`.
         log: What its changes explain is left out.
         selection: The keys that were asked for.
         warn: Called with a message for each backup that can't be compared; its incidents then belong to the next.

@@ -48,7 +48,7 @@ class Blocker:
     """What a deletion is waiting for."""
 
     description: str
-    command: str  # with which it stops waiting
+    command: str  # the command that ends the wait
 
 
 def find_blockers(current: Keyspace, key: bytes, registry: str) -> list[Blocker]:

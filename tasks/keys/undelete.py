@@ -50,7 +50,7 @@ class DeletedNamespace(NamedTuple):
 
     @property
     def selection(self) -> KeySelection:
-        """Only the Namespace object."""
+        """The selection of only the Namespace object."""
         return KeySelection((single_key_range(self.key),), registry=self.registry)
 
 

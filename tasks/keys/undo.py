@@ -34,8 +34,8 @@ class ChangesToUndo:
 
     first: int  # revision
     last: int
-    keys: frozenset[bytes] = field(repr=False)  # that were changed in these revisions
-    changed_again: frozenset[bytes] = field(repr=False)  # those of them that were changed again since
+    keys: frozenset[bytes] = field(repr=False)  # the keys that were changed in these revisions
+    changed_again: frozenset[bytes] = field(repr=False)  # the keys among them that were changed again since
     cluster_id: str = ""  # etcd's: other clusters, from before a restore, may have the same revisions
     notes: tuple[Wording, ...] = ()  # what is unknown about these changes
     # The Kubernetes objects whose deletion has started in these revisions, and those of them that were deleted with
@@ -103,7 +103,7 @@ def resolve_undo_resources(cluster: Cluster, selection: KeySelection, text: str)
 
     Args:
         cluster: The running cluster, and its stores.
-        selection: With the names that the operator has given.
+        selection: The selection, with the names that the operator has given.
         text: See :func:`parse_undo_range`.
 
     Returns:
@@ -166,7 +166,7 @@ def find_changes_to_undo(
     """Find what was changed from one revision or time to another, both included.
 
     Args:
-        history: Of the selected keys, at least since then.
+        history: The history of the selected keys, at least since then.
 
     Raises:
         InputError: Nothing was changed, a time can't be assigned to a revision, or not all of these changes are known.

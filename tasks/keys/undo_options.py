@@ -39,8 +39,8 @@ def build_undo_options(
     """The options that undo an incident whose revisions are known.
 
     Args:
-        incident: Of the selected keys.
-        other_keys: Those that were changed in its revisions too, and that an undo of all keys would write.
+        incident: An incident of the selected keys.
+        other_keys: The keys that were changed in its revisions too, and that an undo of all keys would write.
         last_deletions: The revision in which the newest deletion of each key has started.
         selection: If it has no objects, nothing is known about the keys outside it.
 
@@ -67,8 +67,8 @@ def build_restore_options(
     Args:
         incident: Some of the differences between the backup and the cluster.
         backup: Its name for ``--from``.
-        other_keys: Those that differ too, and that these options would write if they were selected.
-        selection: As for :func:`build_undo_options`.
+        other_keys: The keys that differ too, and that these options would write if they were selected.
+        selection: See :func:`build_undo_options`.
 
     Returns:
         ``--from``, the options that select keys, and the rules that are needed.

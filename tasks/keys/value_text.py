@@ -68,7 +68,7 @@ class ValueFormatter:
         """Format an object as ``kubectl get -o yaml`` does, or else the value as text.
 
         Args:
-            revision: Of the value's last change; 0 to leave out ``resourceVersion``.
+            revision: The revision of the value's last change; 0 to leave out ``resourceVersion``.
 
         Raises:
             ValueNotShown: It is encrypted, is neither an object nor text, or is a Secret that can't be decoded.
@@ -135,7 +135,7 @@ def _hide_secret_values(secret: KubernetesObject) -> KubernetesObject:
 
 
 def _hide(value: Any) -> Any:
-    """Of a map, the names stay visible."""
+    """Hide a value; the names in a map stay visible."""
     return {name: _HiddenValue(item) for name, item in value.items()} if type(value) is dict else _HiddenValue(value)
 
 

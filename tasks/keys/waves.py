@@ -98,9 +98,9 @@ class WavePlanner:
     def _assign_levels(
         self, volumes: Mapping[bytes, VolumeClaimRef], fixed_levels: Mapping[bytes, int]
     ) -> dict[bytes, int]:
-        """For each object, the length of the longest chain of objects that it follows."""
+        """Return, for each object, the length of the longest chain of objects that it follows."""
         encrypted = [key for key, item in self._objects.items() if item.metadata.encrypted]
-        unknown_level = 1 if encrypted else 0  # of a predecessor that exists, or is encrypted
+        unknown_level = 1 if encrypted else 0  # the level of a predecessor that exists, or is encrypted
         keys_by_uid = {item.metadata.uid: key for key, item in self._objects.items()}
         predecessors = dict[bytes, list[bytes]]()
         for key, item in self._objects.items():

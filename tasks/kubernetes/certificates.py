@@ -35,8 +35,8 @@ class NodeCertificates:
     """The certificates of one node.
 
     Args:
-        expiries: By the name of the file, such as ``scheduler.conf``.
-        outdated_programs: Those that were started before their file was last written.
+        expiries: The expiries, by the name of the file, such as ``scheduler.conf``.
+        outdated_programs: The programs that were started before their file was last written.
     """
 
     expiries: dict[ForeignText, datetime]

@@ -21,8 +21,8 @@ class ResourceDefinition:
     is_namespaced: bool
     # An API server can't list any object of the resource if one is stored in another version (seen on 1.34.3).
     versions: frozenset[str]
-    stored_versions: frozenset[str]  # in which objects may have been stored
-    names: frozenset[str]  # by which kubectl knows it, in lower case
+    stored_versions: frozenset[str]  # the versions in which objects may have been stored
+    names: frozenset[str]  # the names by which kubectl knows it, in lower case
 
 
 def definition_key(resource: str, registry: str) -> bytes:

@@ -31,10 +31,10 @@ from tasks.untrusted_input import to_printable_text
 #: The provider that stores values without encryption.
 IDENTITY = "identity"
 _MAX_CONFIG_BYTES = 256 << 10
-_MAX_ALIASES = 16  # of YAML; each can repeat all that is before it
+_MAX_ALIASES = 16  # each alias in YAML can repeat all that is before it
 _MAX_SAMPLED_KINDS = 1000
 _SECRETS_PREFIX = b"/registry/secrets/"
-_KEY_FIELD, _REVISION_FIELD, _VALUE_FIELD = 1, 3, 5  # of mvccpb.KeyValue
+_KEY_FIELD, _REVISION_FIELD, _VALUE_FIELD = 1, 3, 5  # fields of mvccpb.KeyValue
 _OBJECT_PREFIXES = (b"k8s\0", b'{"', b"\xd9\xd9\xf7")  # protobuf, JSON, CBOR
 _AES_BLOCK_BYTES, _GCM_NONCE_BYTES = 16, 12
 
@@ -86,7 +86,7 @@ class StoredValue:
 
     Args:
         resource: The directory of its key: ``secrets``.
-        label: That of the key with which it was encrypted; :data:`IDENTITY` if it was not.
+        label: The label of the key with which it was encrypted; :data:`IDENTITY` if it was not.
     """
 
     resource: str
@@ -207,7 +207,7 @@ def find_unreadable_values(config: EncryptionConfig | None, values: Iterable[Sto
 def _can_read(key: EncryptionKey, stored: StoredValue) -> bool:
     if key.provider == IDENTITY:
         return stored.label == IDENTITY
-    # Not by the label: that has only the start of a name with a colon, such as one that ends with a time.
+    # The label is not compared: it has only the start of a name with a colon, such as one that ends with a time.
     prefixes = tuple(f"k8s:enc:{key.provider}:{version}:{key.name}:".encode() for version in ("v1", "v2"))
     if not stored.value.startswith(prefixes):
         return False

@@ -142,10 +142,10 @@ def normalize_registry_prefix(registry: str) -> bytes:
 KUBERNETES_PROTOBUF_MAGIC = b"k8s\0"
 _ENCRYPTED = re.compile(K8S_ENCRYPTED_PREFIX_REGEX)
 
-_RAW = 2  # of runtime.Unknown
-_METADATA = 1  # of every object
-_UID, _DELETION, _GRACE, _ANNOTATIONS, _OWNERS, _FINALIZERS = 5, 9, 10, 12, 13, 14  # of ObjectMeta
-_OWNER = (1, 3, 4, 5)  # of OwnerReference: kind, name, UID, apiVersion
+_RAW = 2  # a field of runtime.Unknown
+_METADATA = 1  # a field of every object
+_UID, _DELETION, _GRACE, _ANNOTATIONS, _OWNERS, _FINALIZERS = 5, 9, 10, 12, 13, 14  # fields of ObjectMeta
+_OWNER = (1, 3, 4, 5)  # fields of OwnerReference: kind, name, UID, apiVersion
 _CONTROLLER = b"\x30\x01"  # in OwnerReference: field 6 is true
 _ACCOUNT = "kubernetes.io/service-account."  # prefix of the annotations of a token's Secret
 

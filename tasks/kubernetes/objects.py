@@ -47,7 +47,8 @@ def decode_kubernetes_object(value: bytes, revision: int = 0) -> KubernetesObjec
     Unlike the API server, it neither converts the object to another version nor adds the defaults of newer releases.
 
     Args:
-        revision: Of the value's last change, which the API shows as ``resourceVersion``; 0 to leave that out.
+        revision: The revision of the value's last change, which the API shows as ``resourceVersion``; 0 to leave that
+            out.
 
     Returns:
         None if the value is not an object, is encrypted or damaged, or exceeds the limits.
@@ -199,7 +200,7 @@ def _load_table() -> Any:
 
 @cache
 def _get_message_fields(message_type: str) -> Mapping[int, _Field]:
-    """Of a kind that is not in the table, only the metadata is known."""
+    """Return the fields of a message; for a kind that is not in the table, only the metadata is known."""
     fields = _load_table()["messages"].get(message_type, {"1": f"metadata,{_OBJECT_META}"})
     return {int(number): _Field(*text.split(",")) for number, text in fields.items()}
 

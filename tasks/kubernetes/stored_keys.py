@@ -28,7 +28,7 @@ class StoredKeys(NamedTuple):
     """The files of a control plane that can read a snapshot.
 
     Args:
-        snapshot_id: Of the backup whose bundle has them.
+        snapshot_id: The id of the backup whose bundle has them.
         evidence: What was verified, as a sentence.
     """
 
@@ -90,7 +90,10 @@ def find_stored_keys(repository: SnapshotRepository, as_of: float, samples: Sequ
 
 
 def verify_stored_keys(repository: SnapshotRepository, as_of: float, database: Path) -> str:
-    """For a drill: as :func:`find_stored_keys`, but there have to be keys. Returns what was verified."""
+    """Find the keys for a drill, as :func:`find_stored_keys` does, and return what was verified.
+
+    There have to be keys.
+    """
     keys = find_stored_keys(repository, as_of, sample_stored_values(database))
     if keys is None:
         raise SnapshotError(
@@ -102,7 +105,7 @@ def verify_stored_keys(repository: SnapshotRepository, as_of: float, database: P
 
 
 def _parse_stored_config(files: ControlPlaneFiles) -> EncryptionConfig | None:
-    """None also for an invalid one: it has no usable keys."""
+    """Parse the stored encryption configuration; None if it is missing or invalid, and so has no usable keys."""
     path = files.encryption_config_path
     try:
         return parse_encryption_config(files.files[path], path)

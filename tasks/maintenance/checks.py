@@ -20,7 +20,7 @@ from tasks.run import task
 
 
 def skipped_defragmentation_notes(state: ClusterState) -> list[Wording]:
-    """For each unreachable host, a note that no member is defragmented because of it."""
+    """Return, for each unreachable host, a note that no member is defragmented because of it."""
     return [
         Message("no member is defragmented: ", error.message, "; ", error.remedy or "")
         for error in host_errors_with_remedies(state).values()

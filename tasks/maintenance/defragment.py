@@ -53,8 +53,8 @@ def plan_defragmentation(
     """Restart the members whose databases are mostly free space, one at a time, the leader last.
 
     Args:
-        statuses: Of all members, by name.
-        every: Also defragment the members for which that frees little space.
+        statuses: The statuses of all members, by name.
+        every: Whether to also defragment the members for which that frees little space.
 
     Returns:
         The phases, and notes for the plan, such as why a member is skipped.

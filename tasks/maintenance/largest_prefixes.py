@@ -26,7 +26,7 @@ class PrefixUsage(ReportPart):
     prefix: str
     key_count: NamedKeys[int]
     bytes: int
-    """Of the keys and their current values."""
+    """The size of the keys and their current values."""
     writes: int
     """How often the keys were written since they were created."""
 

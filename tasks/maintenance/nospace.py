@@ -57,7 +57,7 @@ def plan_nospace_recovery(
     """Free up database space unless there is enough, and let the cluster accept writes again; a quorum is enough.
 
     Args:
-        facts: Of the hosts that respond; none with ``endpoints``.
+        facts: The facts of the hosts that respond; none with ``endpoints``.
         accept: The safety checks that the operator overrides; ``no-safety-snapshot`` matters here.
     """
     disarm = Step(next(iter(survey.statuses)), "disarm", "accept writes again, and verify that on each member")

@@ -85,7 +85,7 @@ def survey_databases(cluster: Cluster) -> DatabaseSurvey:
     """
     members = find_reachable_members(cluster)
     names = {choice.name for choice in members.choices}
-    # By id, since two endpoints may lead to one member.
+    # Members are told apart by id, since two endpoints may lead to one member.
     serving = {status.member_id: status for status in members.statuses if status.name in names and status.has_leader}
     statuses = _sort_leader_last(serving.values())
     alarm_kinds = {alarm.kind for status in statuses.values() for alarm in status.alarms}
@@ -105,7 +105,10 @@ def _sort_leader_last(statuses: Iterable[MemberStatus]) -> dict[str, MemberStatu
 
 
 def _read_quota(cluster: Cluster, status: MemberStatus) -> int:
-    """In bytes; 0 if unknown. etcd 3.5 has it only in its metrics, which k3s does not serve on the client port."""
+    """Return the member's quota in bytes; 0 if it is unknown.
+
+    etcd 3.5 has it only in its metrics, which k3s does not serve on the client port.
+    """
     with suppress(EtcdFlowsError):
         return status.quota_bytes or get_member_metrics(cluster.member(status.name)).quota or 0
     return 0
@@ -124,8 +127,8 @@ def plan_online_defragmentation(
     """Defragment the members whose databases are mostly free space.
 
     Args:
-        facts: Of the hosts that respond; none with ``endpoints``.
-        every: Also defragment the members for which that frees little space.
+        facts: The facts of the hosts that respond; none with ``endpoints``.
+        every: Whether to also defragment the members for which that frees little space.
 
     Returns:
         The phases, and notes for the plan.

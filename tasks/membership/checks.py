@@ -138,7 +138,7 @@ def foreign_host_reason(cluster: Cluster, host: Host, facts: Mapping[str, HostFa
     The address may be mistyped, or may have been given to another machine since the member's host was lost.
 
     Args:
-        facts: Of all reachable hosts, by name.
+        facts: The facts of all reachable hosts, by name.
 
     Raises:
         Refused: It is another member of this cluster, so it is unclear which one to remove.

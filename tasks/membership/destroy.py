@@ -103,7 +103,7 @@ def open_last_snapshot(state: ClusterState, *, is_stored_now: bool) -> Phase:
 def _list_newest_snapshot(context: RunContext) -> list[str]:
     with open_repository(context.cluster) as repository:
         raise_if_errors(list(repository.failed.values()), "a store that may have the newest snapshot can't be read")
-    # Also one that is damaged or not trusted: an older one lacks the last writes.
+    # A snapshot counts even if it is damaged or not trusted: an older one lacks the last writes.
     snapshot_ids = [entry.id for catalog in repository.catalogs for entry in catalog.entries]
     snapshot_ids += [manifest.id for catalog in repository.catalogs for manifest in catalog.ignored]
     return sorted(filter(None, snapshot_ids))[-1:]

@@ -258,7 +258,7 @@ def run_join_preflight(
     """Run the preflight checks before a member is added, and log and return their findings.
 
     Args:
-        cluster: With only the reachable hosts.
+        cluster: The cluster with only the reachable hosts.
         waived: Names of the checks whose errors are ignored.
     """
     findings = run_preflight_checks(cluster, facts, {}, waived)
@@ -271,7 +271,7 @@ def check_member_network(cluster: Cluster, host: Host, facts: Mapping[str, HostF
     """Check that a new member could write, listen, and reach the others, before the old one is stopped.
 
     Args:
-        cluster: With only the reachable hosts.
+        cluster: The cluster with only the reachable hosts.
         accept: With ``blocked-peers``, the connections to the other members are not checked.
 
     Raises:

@@ -190,7 +190,7 @@ def verify_kubernetes(join: MemberJoin) -> Phase:
 
 
 def check_api_server_works(state: ClusterState, host: Host) -> None:
-    """For a member that needs nothing: with kubeadm, check that its API server needs nothing either.
+    """With kubeadm, check that the API server of a member that needs nothing works, too.
 
     Raises:
         Refused: It does not work.

@@ -102,7 +102,7 @@ def has_learner_caught_up(progress: LearnerProgress, peer_status: MemberStatus) 
     """Whether the new member is at most :data:`MAX_LEARNER_LAG_ENTRIES` behind another one of the same cluster.
 
     Args:
-        peer_status: Of that other member, read before ``progress``.
+        peer_status: The status of that other member, read before ``progress``.
     """
     if progress.refuses_login:
         # A member serves clients once it has applied the log up to its own start. etcd checks the rest: it refuses to

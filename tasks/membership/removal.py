@@ -36,7 +36,8 @@ class MemberRemoval:
     """A member that may be removed, and all that is needed to plan that.
 
     Args:
-        state: Without the facts of the member's host if that is unreachable, or belongs to something else.
+        state: The cluster's state, without the facts of the member's host if that is unreachable, or belongs to
+            something else.
         foreign_reason: Why the host at the member's address is left unchanged; empty if it is the member's own. See
             :func:`tasks.membership.checks.foreign_host_reason`.
     """

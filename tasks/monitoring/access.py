@@ -27,7 +27,7 @@ class MonitoringAccess:
     """The web pages of a monitoring host.
 
     Args:
-        urls: By the name of the program.
+        urls: The URLs, by the name of the program.
         tunnel: The command that makes the URLs on loopback work on another machine; empty if none is needed.
         grafana_user: Empty without Grafana.
         grafana_password_source: Reference to the secret with the password, such as ``file:PATH``; never the password.

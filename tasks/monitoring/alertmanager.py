@@ -190,6 +190,6 @@ def _build_inhibit_rules() -> list[dict[str, Any]]:
 
 
 def render_inhibit_rules() -> str:
-    """Only the inhibit rules, for your own Alertmanager."""
+    """Render only the inhibit rules, for your own Alertmanager."""
     comment = "Add these to inhibit_rules in the configuration of your Alertmanager."
     return render_managed_yaml({"inhibit_rules": _build_inhibit_rules()}, comment)

@@ -447,7 +447,7 @@ def edit_local_file(path: Path, edit: Callable[[str], str]) -> None:
 
 
 def _wait_for_lock(lock: BinaryIO) -> None:
-    """Not forever: the owner of the directory could hold it, and so stop all flows."""
+    """Wait for the lock, but not forever: the owner of the directory could hold it, and so stop all flows."""
     for _ in poll_for(_LOCK_SECONDS, interval=0.05):
         with suppress(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

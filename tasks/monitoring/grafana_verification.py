@@ -49,7 +49,7 @@ class VerifyGrafana(PlainAction):
     """Verify that Grafana accepts the password, has the data source and the dashboards, and gets the cluster's data.
 
     Args:
-        url: At which the monitoring host reaches Grafana.
+        url: The URL at which the monitoring host reaches Grafana.
         cli: The command that runs Grafana's command line there.
     """
 

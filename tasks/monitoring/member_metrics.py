@@ -65,7 +65,7 @@ def plan_member_metrics(state: ClusterState, flow: str, authority: CertificateAu
 
 @contextmanager
 def reporting_changed_members(plan: Plan) -> Iterator[None]:
-    """For a block after this plan was applied: its refusals must not claim that nothing was changed."""
+    """Wrap a block after this plan was applied, whose refusals must not claim that nothing was changed."""
     try:
         yield
     except Refused as error:

@@ -76,9 +76,9 @@ class MonitoringChanges:
     """The steps that a monitoring host needs, by purpose; empty or None where it needs none.
 
     Args:
-        cluster: With the versions of the programs that run on the host afterwards.
+        cluster: The cluster with the versions of the programs that run on the host afterwards.
         starts: Start, reload or restart the programs.
-        grafana_removal: Once no cluster on the host asks for Grafana any more.
+        grafana_removal: Removes Grafana, once no cluster on the host asks for it any more.
     """
 
     cluster: Cluster
@@ -305,7 +305,7 @@ def start_or_reload_action(monitor: MonitoringHost, program: MonitoringProgram, 
     """Create the action that makes a program run with its current configuration.
 
     Args:
-        marker: Of the unit from which the program must have been started; otherwise it is restarted.
+        marker: The marker of the unit from which the program must have been started; otherwise it is restarted.
     """
     if program is PROMETHEUS:
         cli = get_program_cli(monitor, program)

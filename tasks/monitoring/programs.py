@@ -124,7 +124,7 @@ NODE_EXPORTER = MonitoringProgram(
     _define_product("node_exporter", ("node_exporter",)), "node_exporter", "node_exporter"
 )
 GRAFANA = MonitoringProgram(_GRAFANA_PRODUCT, "grafana", "Grafana", "ini")
-#: In the order of their setup.
+#: The programs, in the order of their setup.
 MONITORING_PROGRAMS = (NODE_EXPORTER, ALERTMANAGER, PROMETHEUS, GRAFANA)
 
 #: Command-line tools that check a configuration and query the running program.

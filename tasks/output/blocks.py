@@ -133,7 +133,7 @@ class Verbatim:
     """Lines that are shown exactly as they are, such as settings to copy, a diff or a log.
 
     Args:
-        language: For the code block in Markdown; Prefect and GitHub draw ``mermaid`` as a diagram.
+        language: The language for the code block in Markdown; Prefect and GitHub draw ``mermaid`` as a diagram.
     """
 
     text: str

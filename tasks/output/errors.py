@@ -93,7 +93,7 @@ class ErrorReport(Report):
 
     @property
     def exit_code(self) -> int:
-        """That of the error."""
+        """The exit code of the error."""
         return self.exception.exit_code
 
     def render(self) -> Iterator[Block]:

@@ -23,12 +23,12 @@ class LinePart(BaseModel, frozen=True, defer_build=True):
     observed: datetime
     """When it began to read this."""
     state: str
-    """In a few words."""
+    """The state in a few words."""
     attention: str
     """What needs attention, and what to do, in Markdown; may be empty."""
     cells: dict[str, str]
     """Further texts, by heading."""
     headline: str = ""
-    """Of the diagnosis, unless the cluster is healthy."""
+    """The headline of the diagnosis, unless the cluster is healthy."""
     promises: tuple[tuple[PromiseName, PromiseState], ...] = ()
     """How the run has judged them; both parts have a say in "can be restored"."""

@@ -11,9 +11,9 @@ from typing import Literal, get_args
 
 from tasks.messages import Wording
 
-#: In the order of their urgency.
+#: The promises, in the order of their urgency.
 PromiseName = Literal["serves", "survives a failure", "has its data", "is backed up", "can be restored"]
-#: From the worst to the best.
+#: The states of a promise, from the worst to the best.
 PromiseState = Literal["broken", "unknown", "not made", "kept"]
 ClusterHealth = Literal["healthy", "backups degraded", "degraded", "no quorum", "unknown"]
 

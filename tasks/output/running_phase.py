@@ -16,7 +16,7 @@ class RunningPhase:
     """A phase that has started.
 
     Args:
-        started: In seconds of the monotonic clock.
+        started: The time of its start, in seconds of the monotonic clock.
         activity: The step or the detail that it has reported last, on one line.
         has_failed_step: A phase may outlast a failure, such as that of one of its stores.
     """

@@ -31,7 +31,7 @@ _COMMAND_STYLE = "cyan"
 _WORD = re.compile(r"""( *)((?:(?<!\w)(?:'[^']*'|"[^"]*"|`[^`]*`)|[^ ])+)""")
 #: Additional indentation of the further rows of a sentence.
 _HANGING_INDENT = 4
-#: Only a line below the headings.
+#: Tables have only a line below the headings.
 _TABLE_BOX = box.Box("    \n    \n ─  \n    \n    \n    \n    \n    \n")
 #: A cell up to this width is a value, such as a time or a size, and is never wrapped. Longer ones are sentences, which
 #: get rows of at least this width.

@@ -29,7 +29,7 @@ class _KeyPair(NamedTuple):
     expiry: datetime
 
 
-#: By the path of the expired copy.
+#: The members' key pairs, by the path of the expired copy.
 _key_pairs: dict[Path | None, _KeyPair] = {}
 
 
@@ -45,7 +45,10 @@ def replace_with_member_key_pair(cluster: Cluster, copy: ClientCertificate) -> C
 
 
 def _fetch_key_pair(host: Host, ca: Path) -> _KeyPair | None:
-    """None if the host or its member is down, or if the other members would refuse its certificate."""
+    """Fetch a member's key pair.
+
+    It is None if the host or its member is down, or if the other members would refuse its certificate.
+    """
     script = get_host_kind(host).read_key_pair_script("client")
     with suppress(EtcdFlowsError, OSError, ValueError, TypeError, UnsupportedAlgorithm):
         pem = Shell(host).run(script, what="reading the member's certificate").stdout

@@ -64,7 +64,7 @@ class PkiPlan:
 #: Smallest value of ``renew_at``: the checks are as strict as for renewals, but nothing is renewed early.
 RENEW_AT_STRICT_CHECK_ONLY = 1e-9
 
-#: For plans that don't change certificates.
+#: The part for certificates of a plan that changes none.
 EMPTY_PKI_PLAN = PkiPlan(NO_AUTHORITY_CHANGE, ())
 
 
@@ -80,7 +80,7 @@ def plan_certificates(
 
     Args:
         facts: Facts of all hosts, with the paths of :func:`tasks.pki.renewal.pki_fact_paths`.
-        authority: From :func:`tasks.pki.authority.load_ca`; its key need not be loaded.
+        authority: The CA from :func:`tasks.pki.authority.load_ca`; its key need not be loaded.
         renew_at: Renew certificates with at most this share (0 to 1) of their lifetime left; 0: only those about to
             expire.
 

@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 _PREFIX = b"\x01etcd-flows:"
-_VERSION_TAG = 0xA0  # of the only field before the serial number; version 1 lacks it
+_VERSION_TAG = 0xA0  # the tag of the only field before the serial number; version 1 lacks it
 
 
 def parse_der_certificate(der: bytes) -> x509.Certificate:

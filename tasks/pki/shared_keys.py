@@ -50,7 +50,7 @@ class SharedKeys:
 
     Args:
         directory: The state directory.
-        name: Of the shared store, for messages.
+        name: The name of the shared store, for messages.
         read: Returns the shared files, or None if there are none. Raises an InputError if the store is unavailable.
         write: Replaces them.
     """

@@ -112,7 +112,7 @@ class Phase(ABC):
     Args:
         task: Name of its task in Prefect, after what it does: ``stop-member``.
         name: Its heading in the plan and in the log: ``stop all members``.
-        undo: For a phase on hosts: steps that restore a healthy member's previous settings if it fails.
+        undo: For a phase on hosts, the steps that restore a healthy member's previous settings if it fails.
         meanwhile: Another phase that this one runs at the same time. The next phase starts when both have ended.
         milestone: A name under which reports find the times of this phase in the :class:`Outcome`.
         role: What it does, if recoveries, checks or reports have to find it; else None.
@@ -159,7 +159,7 @@ class Recovery(NamedTuple):
     """What to do if a phase of a stage fails.
 
     Args:
-        summary: For the plan; it follows the words "if this fails:".
+        summary: Its text in the plan, which follows the words "if this fails:".
         run: If it returns, the rest of the stage is skipped, and the next stage starts. Otherwise it raises the error
             that ends the run, which says in which state the cluster is.
         changes_nothing: Whether it only warns, or adds to the error. Only such a recovery is used after the lock was
@@ -210,7 +210,7 @@ class AuthorityChange(NamedTuple):
     adopt: bytes | None = None
 
 
-#: For plans that issue no certificates, or only with the CA that is there.
+#: This is for plans that issue no certificates, or only with the CA that is there.
 NO_AUTHORITY_CHANGE = AuthorityChange()
 
 
@@ -304,7 +304,7 @@ def make_plan(
     """Build a plan, without the phases that have no steps.
 
     Args:
-        parts: In order. If a phase outside of a stage fails, the run ends with its error.
+        parts: The phases and stages, in order. If a phase outside of a stage fails, the run ends with its error.
     """
     stages = (part if isinstance(part, Stage) else Stage(part) for part in parts)
     return Plan(flow, cluster, tuple(stage for stage in stages if stage.phases), tuple(notes), authority, summary)
@@ -339,9 +339,9 @@ class StoredDataDir:
 
     Args:
         snapshot: Id of its snapshot; empty if it was not stored.
-        verdict: Of the comparison with the cluster's data at the same revision.
+        verdict: The verdict of the comparison with the cluster's data at the same revision.
         is_outvoted: Whether it differs from that of a majority of the members.
-        revision: Of the snapshot, if its member went on accepting writes; otherwise 0.
+        revision: The revision of the snapshot, if its member went on accepting writes; otherwise 0.
     """
 
     snapshot: str = ""
@@ -356,12 +356,12 @@ class Outcome:
 
     Args:
         plan: The plan as it was computed under the lock.
-        records: Of all phases that have run, those of recoveries included, in order.
+        records: The records of all phases that have run, those of recoveries included, in order.
         safety_snapshot: Id of the verified snapshot of the members' previous data; empty if this run has stored none.
         stored_data_dirs: What has become of single members' data directories, by the member's name.
         data_dir_snapshots: Ids of the snapshots of all data directories that were stored; a host may have several.
         source_snapshot: Id of the snapshot in which a restore has stored the member's data that it restores.
-        comparison: Of a restore's data with the previous data directories; None until these were read.
+        comparison: The comparison of a restore's data with the previous data directories; None until these were read.
         storage_error: Why these directories are not all stored; empty if they are.
         failed_hooks: Why hooks failed that did not end the run, by name.
         failed_api_servers: Why API servers do not work after a restore, by the name of their host.
@@ -410,13 +410,16 @@ class Outcome:
 
 
 class NoLock(ClusterLock):
-    """For plans that change only stores. It has no hosts, and is never lost; the caller may hold its own lock."""
+    """The lock of plans that change only stores.
+
+    It has no hosts, and is never lost; the caller may hold its own lock.
+    """
 
     def __init__(self, plan: Plan) -> None:
         super().__init__((), new_lock_owner("", plan.flow, plan.cluster))
 
     def check_held(self) -> None:
-        """Never raises."""
+        """Do nothing, since this lock can't be lost."""
 
 
 @dataclass(frozen=True, repr=False)

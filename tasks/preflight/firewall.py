@@ -19,11 +19,13 @@ from tasks.untrusted_input import ForeignText
 FirewallProgram = Literal["firewalld", "ufw"]
 
 _ALL_PORTS = "1-65535"
-# In the output of `firewall-cmd --list-all` and `--info-service`. A rich rule is on a line of its own.
+# These patterns match the output of `firewall-cmd --list-all` and `--info-service`. A rich rule is on a line of its
+# own.
 _FIREWALLD_ACCEPTS_ALL = re.compile(r"^\s*target: ACCEPT$", re.MULTILINE)
 _FIREWALLD_PORT_LIST = re.compile(r"^\s*ports:(.*)$", re.MULTILINE)
 _FIREWALLD_RICH_RULE = re.compile(r'^\s*rule .* port port="([\d-]+)" protocol="tcp".* accept\b', re.MULTILINE)
-# In the output of `ufw status verbose`; the first column is the destination: `10.0.0.11 2379:2381/tcp on eth0`.
+# These patterns match the output of `ufw status verbose`; the first column is the destination: `10.0.0.11 2379:2381/tcp
+# on eth0`.
 _UFW_ACCEPTS_ALL = re.compile(r"^Default: allow \(incoming\)", re.MULTILINE)
 _UFW_PORTS = r"\d+(?::\d+)?"  # not an IPv6 address
 _UFW_RULE = re.compile(rf"^(?:\S+ )?({_UFW_PORTS}(?:,{_UFW_PORTS})*)(?:/tcp)? .*\b(?:ALLOW|LIMIT) IN\b", re.MULTILINE)
@@ -101,7 +103,7 @@ def firewall_findings(host: Host, firewalls: Mapping[str, Firewall], is_peer_por
     A port without a rule is only a warning, since a rule for a whole network may let it through.
 
     Args:
-        firewalls: By address of the host.
+        firewalls: The firewalls, by the host's address.
         is_peer_port_blocked: Whether another host has tried to reach the peer port, and failed; that makes it an error.
     """
     ports_by_firewall: dict[Firewall, list[ExposedPort]] = {}

@@ -33,7 +33,7 @@ class ProbeQuery:
     names: tuple[str, ...]  # names to resolve
     measure_fsync: bool  # whether to measure the disk: only if no etcd is running and there is no data
     big_endian: bool  # byte order of the host's CPU
-    exposed_addresses: tuple[str, ...] = ()  # those that other machines connect to, for which the firewall is read
+    exposed_addresses: tuple[str, ...] = ()  # the addresses that others connect to, for which the firewall is read
 
     @classmethod
     def for_host(cls, cluster: Cluster, host: Host, facts: HostFacts) -> ProbeQuery:
@@ -81,7 +81,7 @@ def host_probe_script(query: ProbeQuery) -> str:
     calls = [
         f"look_ports {' '.join(_format_hex_port(port) for port in query.ports)}",
         "look_addresses",
-        # Not in parallel: their lines are long, and would mix with others.
+        # These do not run in parallel: their lines are long, and would mix with others.
         *(f"look_firewall {n} {shlex.quote(address)}" for n, address in enumerate(query.exposed_addresses)),
     ]
     root_dirs = [*(path for path in query.paths if path != query.host.paths.data_dir), query.host.paths.timelines_dir]
@@ -234,7 +234,7 @@ class ListeningSocket:
 
     address: str
     port: int
-    pid: int = 0  # of the process that holds it; 0 if unknown
+    pid: int = 0  # the id of the process that holds it; 0 if unknown
     program: ForeignText = ""  # its name; the kernel keeps only 15 characters
     unit: ForeignText = ""
 
@@ -280,7 +280,7 @@ class HostProbe:
     host: str
     root: bool
     sockets: tuple[ListeningSocket, ...] | None  # on etcd's ports
-    addresses: frozenset[str] | None  # of its network interfaces
+    addresses: frozenset[str] | None  # the addresses of its network interfaces
     firewalls: Mapping[str, Firewall]  # by address; empty if neither firewalld nor ufw is active
     paths: Mapping[str, PathProbe]
     names: Mapping[str, NameLookup]

@@ -36,8 +36,8 @@ def run_preflight_checks(
     There are none if another tool has set up etcd.
 
     Args:
-        facts: Of the hosts that respond, by name.
-        errors: Of the other hosts; each becomes a finding.
+        facts: The facts of the hosts that respond, by name.
+        errors: The errors of the other hosts; each becomes a finding.
         waive: Names of the checks whose errors are accepted.
 
     Raises:

@@ -46,7 +46,7 @@ def unpack_debian_packages(work: Path, suite: str, packages: Sequence[str], *, w
     for name in ("bin", "sbin", "lib", "lib64"):
         (root / "usr" / name).mkdir(parents=True)
         (root / name).symlink_to(f"usr/{name}")
-    # Not `dpkg-deb --extract`, which would replace these links by directories.
+    # `dpkg-deb --extract` would replace these links by directories.
     extract = 'dpkg-deb --fsys-tarfile "$1" | tar -x --keep-directory-symlink --no-same-owner'
     for package in sorted(archives.glob("*.deb")):
         _run_program(root, "bash", "-o", "pipefail", "-c", extract, "bash", str(package))

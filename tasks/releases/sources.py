@@ -153,7 +153,7 @@ def download_release_file(
     Args:
         location: URL or path.
         product_key: The product's key in the cluster file, for error messages.
-        probe: Only check that the file can be read.
+        probe: Whether to only check that the file can be read.
         retry: Whether to try again after a temporary error.
 
     Raises:

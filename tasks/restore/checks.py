@@ -199,8 +199,8 @@ def predict_restore_errors(state: ClusterState, name: str, etcd_version: str, db
     """Return why a restore of a backup would be refused, as far as the facts and its manifest show that. Pure.
 
     Args:
-        state: Of a cluster whose hosts all respond.
-        name: Of the backup; ``etcd_version`` and ``db_bytes`` are as in its manifest.
+        state: The state of a cluster whose hosts all respond.
+        name: The name of the backup; ``etcd_version`` and ``db_bytes`` are as in its manifest.
     """
     release = release_for_snapshot(state.cluster.release, etcd_version)
     cluster = resolve_etcd_version(state.cluster, state.facts, release.version)

@@ -43,7 +43,8 @@ _KUBERNETES_NOTES = (
     "Kubernetes, afterwards: set status.lastScheduleTime of all CronJobs to the current time, then start "
     "kube-controller-manager; restart the schedulers, and the kubelets of missing nodes",
 )
-#: Instead, if the restore itself verifies the keys of the API servers, and starts them and the controllers.
+#: These notes are shown instead if the restore itself verifies the keys of the API servers, and starts them and the
+#: controllers.
 _CONTROL_PLANE_NOTES = (
     "Kubernetes, BEFORE the restore: take away Karpenter's permission to delete machines, or it deletes the nodes that "
     "joined since the snapshot. CronJobs that have run since the snapshot will run again",
@@ -70,7 +71,7 @@ def plan_database_changes(
         revoked_ttl: Seconds: leases up to this TTL are revoked.
         names: Members of the restored cluster, which need users if authentication is enabled.
         compacted: Whether to keep only the newest record of each key.
-        login: Of the cluster file; with it, no certificate needs a user.
+        login: The login of the cluster file; with it, no certificate needs a user.
     """
     users = admin_common_names(tuple(names)) if contents.auth_enabled and login is None else ()
     return DatabaseEdits(
@@ -133,7 +134,7 @@ def snapshot_contents_notes(
     """Notes on the snapshot's leases, alarms and users, shown before approval.
 
     Args:
-        views: Of the members whose data is replaced.
+        views: The views of the members whose data is replaced.
         starts_kubernetes: Whether the restore starts or restarts kubeadm's control plane.
     """
     contents = data.source.contents

@@ -170,7 +170,7 @@ def find_fallback(error: EtcdFlowsError, catalogs: Sequence[Catalog], entry: Cat
 
     Args:
         error: Why the entry could not be read.
-        catalogs: With only the snapshots of its cluster.
+        catalogs: The catalogs, with only the snapshots of its cluster.
     """
     if isinstance(error, ChangesUnreadable):
         return error.before

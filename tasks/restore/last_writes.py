@@ -116,7 +116,7 @@ def apply_last_writes(
     """Apply the end of a log to a copy of the source, by the rules in the module's docstring.
 
     Args:
-        tails: Of all logs of the source's etcd cluster that could be read.
+        tails: The tails of all logs of the source's etcd cluster that could be read.
         obstacle: What the other copies hold against all of them; None for nothing.
 
     Returns:

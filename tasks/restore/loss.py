@@ -46,7 +46,7 @@ class UnknownCopy(NamedTuple):
     """A copy that may have had further writes.
 
     Args:
-        name: Of a host or a store, or ``HOST:PATH``.
+        name: The name of a host or a store, or ``HOST:PATH``.
         missing_backup: A backup whose writes it may lack, as after a reset; empty for none.
     """
 
@@ -59,10 +59,10 @@ class RestoredOrigin(NamedTuple):
     """What the loss depends on, of the restored data.
 
     Args:
-        name: Of the snapshot, the file, or ``HOST:PATH``.
+        name: The name of the snapshot, the file, or ``HOST:PATH``.
         snapshot: Name of the snapshot that has it; empty if there is none.
         time: Unix time of its state; None if that is unknown.
-        dropped_leases: Those that are not restored.
+        dropped_leases: The leases that are not restored.
     """
 
     name: str = ""
@@ -157,7 +157,7 @@ def _group_by_history(copies: Iterable[ComparedCopy], comparison: DataComparison
 
 
 def _list_unknown_copies(comparison: DataComparison) -> list[UnknownCopy]:
-    """Those that were not read, and those that no longer exist."""
+    """Return the copies that were not read, and those that no longer exist."""
     missing_backups = _find_missing_backups(comparison)
     unread_hosts = {copy.host for copy in comparison.unread if copy.reason != "log-not-read"}
     hosts_with_data = _list_compared_hosts(comparison)
@@ -177,7 +177,7 @@ def _list_unknown_copies(comparison: DataComparison) -> list[UnknownCopy]:
 
 
 def _find_missing_backups(comparison: DataComparison) -> dict[str, str]:
-    """For each member that may have been reset to before a backup, the name of that backup."""
+    """Map each member that may have been reset to before a backup to the name of that backup."""
     not_read_hosts = {copy.host for copy in comparison.unread if copy.reason == "not-read"}
     read_hosts = _list_compared_hosts(comparison) - not_read_hosts
     missing_backups = dict[str, str]()

@@ -178,8 +178,8 @@ def _describe_uncompared_copies(history: PreviousHistory, loss: Loss) -> str:
 
 def _explain_unknown_copy(copy: UnknownCopy, loss: Loss) -> str:
     if copy.missing_backup:
-        # Not certain: members that crash may not know yet that the backup's last write was committed, and data that
-        # was restored by hand may have no hash to compare.
+        # This is not certain: members that crash may not know yet that the backup's last write was committed, and data
+        # that was restored by hand may have no hash to compare.
         explanation = "the data may lack writes of a backup, as after a reset"
         return f"{explanation}; nothing shows what was written after snapshot {copy.missing_backup}"
     if copy.reason == "not-read" and copy.name in (loss.to_store or ()):

@@ -41,7 +41,8 @@ class RestoredData:
 
     Args:
         source: The data, as it was found.
-        sha256: Of the file that is copied to the hosts: the source, or a copy without what must not be restored.
+        sha256: The SHA-256 of the file that is copied to the hosts: the source, or a copy without what must not be
+            restored.
         bytes: Size of that file.
         has_checksum: Whether it ends with etcd's own checksum.
         revision: Its newest revision.
@@ -184,7 +185,7 @@ class Restore:
         file: The database that every host gets, on the worker.
         authority: The operator's CA, without its key; None if there is none on this machine.
         source_notes: Notes for the plan about the source and its contents.
-        source_comparison: Of the source with the other copies, before the restore.
+        source_comparison: The comparison of the source with the other copies, before the restore.
         current_keys: How many keys the cluster has now; None if they could not be counted.
         planned_at: Unix time.
     """

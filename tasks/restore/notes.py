@@ -70,7 +70,7 @@ def describe_version_difference(data_versions: Sequence[str], node_versions: Seq
     (kubernetes.io, "Deprecation Policy", rule 4b), and kubeadm supports no downgrades.
 
     Args:
-        data_versions, node_versions: Of the API servers, the oldest first; empty if unknown.
+        data_versions, node_versions: The versions of the API servers, the oldest first; empty if unknown.
     """
     if not node_versions or data_versions == node_versions:
         return

@@ -27,7 +27,8 @@ _UPLOAD_SECONDS = 60.0
 def open_repository_with_pending_changes(cluster: Cluster, only: str = "") -> Iterator[SnapshotRepository]:
     """Like :func:`~tasks.snapshots.catalog.repository.open_repository`, as if each store had got its backlog."""
     store_names, trusted_keys = [store.name for store in cluster.snapshots.stores], load_trusted_public_keys(cluster)
-    # Before the stores: a segment that is uploaded meanwhile is then in at least one of the two lists.
+    # The backlog is listed before the stores: a segment that is uploaded meanwhile is then in at least one of the two
+    # lists.
     backlog = list_backlog_segments(prepare_segment_backlog_dir(cluster), store_names, trusted_keys)
     with open_repository(cluster, only) as repository:
         catalogs = []

@@ -77,8 +77,8 @@ class Replacement:
     """The restore that has replaced directories.
 
     Args:
-        timeline_number: Of the timeline that it has created.
-        comparison: Of its data with the other copies, as far as they were compared before it.
+        timeline_number: The number of the timeline that it has created.
+        comparison: The comparison of its data with the other copies, as far as they were compared before it.
         was_interrupted: Whether another run has made that comparison, so that its result is unknown.
         read_dirs: The directories that were copied to this machine before it.
     """
@@ -268,7 +268,7 @@ class _PreviousDataRun:
         return followers
 
     def _read_revisions(self, group: Sequence[PreviousDataDir]) -> dict[PreviousDataDir, int]:
-        """Those that can't be read are left out."""
+        """Read the revisions of the directories; those that can't be read are left out."""
         paths = {directory.host: directory.path for directory in group}
 
         def read_revision(host: Host) -> int:
@@ -279,7 +279,11 @@ class _PreviousDataRun:
         return {directory: revisions[directory.host] for directory in group if directory.host in revisions}
 
     def _copy(self, directory: PreviousDataDir) -> DataDirCopy | None:
-        """None if it can't be read, or if its member was stored before it was stopped, and it has nothing later."""
+        """Copy a directory to this machine.
+
+        The result is None if it can't be read, or if its member was stored before it was stopped, and it has nothing
+        later.
+        """
         host, earlier_copy = self.state.cluster.host(directory.host), self.earlier.find(directory.name)
         stored_revision = earlier_copy.revision if earlier_copy and earlier_copy.snapshot else 0
         try:

@@ -129,7 +129,7 @@ def _check_no_work_remains(state: ClusterState, timeline: Timeline, command: Com
 
 
 def _advise_on_remaining_work(state: ClusterState) -> Advice | None:
-    """None if nothing remains to be done, or if starting members can't bring back a quorum."""
+    """Return advice on what remains; None if nothing does, or if starting members can't bring back a quorum."""
     if rules.next_start_step(usable_timelines(state)):
         return diagnose_cluster(state)
     if state.quorum is None:

@@ -1,4 +1,4 @@
-"""By how much a restore raises revisions. Pure.
+"""Decides by how much a restore raises revisions. Pure.
 
 Clients cache revisions (Kubernetes' informers do). If a restored cluster used revisions again that they have seen
 with other data, their caches would be wrong without an error. So the restored data gets a revision above all that the

@@ -190,7 +190,7 @@ def _add_last_writes(
 
     Args:
         data: The source, as a copy.
-        copies: Those that count against it, if they are later.
+        copies: The copies that count against it, if they are later.
     """
     tails, unread_logs = survey.read_log_tails(data.cluster_id, source.contents.consistent_index)
     position = replace(data, revision=max(data.revision, source.revision))

@@ -14,7 +14,7 @@ from tasks.snapshots.download.rebuild import write_edited_snapshot
 
 
 class SnapshotFile(NamedTuple):
-    """That file on the worker; :class:`tasks.restore.model.RestoredData` explains the fields."""
+    """The file that every host gets, on the worker; :class:`tasks.restore.model.RestoredData` explains the fields."""
 
     path: Path
     sha256: str

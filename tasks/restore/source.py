@@ -22,12 +22,12 @@ class OtherCopies:
     """What was seen of the other copies while the source was fetched.
 
     Args:
-        catalogs: Of the stores that could be read.
+        catalogs: The catalogs of the stores that could be read.
         unread_stores: Names of the others.
-        members: Of the cluster when the newest backup was taken.
+        members: The members of the cluster when the newest backup was taken.
         unusable_data: What the stores have beyond that backup, and can't be used here.
         read_dirs: The data directories that were copied to this machine.
-        comparison: With the source, if that was needed to choose it; otherwise None.
+        comparison: The comparison with the source, if that was needed to choose it; otherwise None.
         logged: The writes at the ends of the members' logs; None if these were not read.
         unread_logs: The members that run without their logs.
     """
@@ -52,18 +52,18 @@ class RestoreSource:
     """The data to restore.
 
     Args:
-        name: Of its snapshot; ``HOST:PATH`` or a path for a member's data; ``file:NAME`` for a file.
+        name: The name of its snapshot; ``HOST:PATH`` or a path for a member's data; ``file:NAME`` for a file.
         path: The database, with the last writes of a member's log if they are restored. ``bytes``, ``sha256`` and
             ``contents`` are those of this file.
         has_checksum: Whether the file ends with etcd's own checksum, which was verified.
         revision: The newest one that is known to be committed; other copies are compared up to it.
         taken_at: Unix time of its state; for a file, when it was written.
-        version: Of etcd; empty if unknown.
+        version: The version of etcd; empty if unknown.
         cluster: Name of its cluster; empty if unknown.
-        uuid: Of that cluster, which etcd-flows has assigned; empty if unknown.
+        uuid: The UUID that etcd-flows has assigned to that cluster; empty if unknown.
         timeline: Number of its timeline; 0 if unknown.
-        kubernetes_versions: As in a manifest; empty if unknown.
-        notes: For the plan.
+        kubernetes_versions: The versions of Kubernetes, as in a manifest; empty if unknown.
+        notes: Notes for the plan.
         unstored: A member's data as it was read, which the restore stores; None for a snapshot or a file.
     """
 

@@ -44,7 +44,7 @@ def describe_restored_data(restore: Restore, age: str = "") -> str:
 
 
 def _describe_planned_data(restore: Restore) -> str:
-    # Not "ago": Prefect stores the plan, and it may be approved an hour later.
+    # "Ago" would be wrong: Prefect stores the plan, and it may be approved an hour later.
     seconds = restore.planned_at - restore.data.source.taken_at
     age = f", {format_age(seconds)} earlier" if seconds >= _MIN_SHOWN_AGE_SECONDS else ""
     return describe_restored_data(restore, age)

@@ -78,7 +78,7 @@ class UnpackSnapshot:
     """Create the new data directory with etcdutl, which compares the snapshot's checksum.
 
     Args:
-        version: Of the etcdutl to use, if that is not the host's current version yet.
+        version: The version of the etcdutl to use, if that is not the host's current version yet.
     """
 
     local: Path

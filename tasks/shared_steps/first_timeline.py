@@ -63,7 +63,7 @@ def plan_data_dir_assignment(state: ClusterState, identity: ClusterIdentity) -> 
     """Plan which data each member uses: empty directories for a new cluster, otherwise the current timeline's.
 
     Args:
-        identity: For the cluster, if it has to be created or adopted.
+        identity: The identity for the cluster, if it has to be created or adopted.
 
     Raises:
         Refused: A pod that runs on previous data could not be stopped.

@@ -156,7 +156,7 @@ def move_leadership(connection: MemberConnection, successor_ids: Iterable[str]) 
     """Move the leadership to the first of these members that takes it; it is not an error if none does.
 
     Args:
-        connection: To the leader.
+        connection: A connection to the leader.
         successor_ids: Hexadecimal ids of other voters.
     """
     for successor_id in successor_ids:

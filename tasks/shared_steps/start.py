@@ -30,7 +30,8 @@ def start_members_with_current_data(state: ClusterState, milestone: str = "") ->
     """Start the stopped members that have current data, with their current settings.
 
     Args:
-        milestone: Of the phase that waits until they are ready; there is none if they have no quorum afterwards.
+        milestone: The milestone of the phase that waits until they are ready; there is none if they have no quorum
+            afterwards.
     """
     cluster = state.cluster
     assignment, after_start = plan_data_dir_assignment(state, ClusterIdentity(0, "", ""))

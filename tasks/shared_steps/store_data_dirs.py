@@ -83,7 +83,7 @@ def _store_data_dir(
             )
             return StoredDataDir()
         remedy: Wording = Message("only if that data is not needed: ", Options("--accept", Override.NO_SAFETY_SNAPSHOT))
-        if not isinstance(error, SnapshotDamaged):  # whose remedy is to restore other data
+        if not isinstance(error, SnapshotDamaged):  # the remedy for damage is to restore other data
             remedy = Message(error.remedy or "run it again", "; ", remedy)
         raise Refused(
             f"{location} could not be stored as a snapshot", state="no data was removed or replaced", remedy=remedy
@@ -111,7 +111,8 @@ def store_data_of_member(
     :mod:`tasks.copies.old_directories` has the rules. Damaged data can't be stored, and stays where it is.
 
     Args:
-        diverged_members: Those that were seen to differ from the majority; by now, that revision may be compacted.
+        diverged_members: The members that were seen to differ from the majority; by now, that revision may be
+            compacted.
     """
     cluster = state.cluster
     try:

@@ -2,5 +2,5 @@
 
 from tasks.ssh.memory import share_heap_among_threads
 
-# On import, since Prefect starts its threads before it calls a flow.
+# This is done on import, since Prefect starts its threads before it calls a flow.
 share_heap_among_threads()

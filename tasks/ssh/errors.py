@@ -58,7 +58,7 @@ def classify_ssh_error(error: BaseException, target: SshTarget, *, running: bool
     """Convert any exception from a connection to a host, or from a command on it, to an :class:`EtcdFlowsError`.
 
     Args:
-        error: From paramiko, a socket or the runner; an :class:`EtcdFlowsError` is returned unchanged.
+        error: An error from paramiko, a socket or the runner; an :class:`EtcdFlowsError` is returned unchanged.
         running: Whether a command may already have started.
     """
     if isinstance(error, EtcdFlowsError):

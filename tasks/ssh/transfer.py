@@ -55,7 +55,7 @@ def push_file(shell: Shell, local: Path, remote: str, *, sha256: str, pack: bool
 
     Args:
         remote: Absolute path on the host; a missing directory is created with mode 0755.
-        sha256: Of the file, in hex.
+        sha256: The SHA-256 of the file, in hex.
         pack: Whether the data may be compressed for the transfer.
         verify: Whether to compare the SHA-256 before the rename; false if the reader of the file checks its content.
 
@@ -101,7 +101,7 @@ def pull_open_file(shell: Shell, name: str, open_script: str) -> Iterator[bytes]
     """Like :func:`pull_file`, for a file that has no path; its SHA-256 is not compared.
 
     Args:
-        name: Of the file, for messages.
+        name: The name of the file, for messages.
         open_script: Opens the file as descriptor 3; it is run before each read.
     """
     read_script = f"{open_script}dd bs={_DD_BLOCK_BYTES} iflag=skip_bytes,count_bytes status=none <&3"
@@ -185,7 +185,7 @@ class _Download:
         return (data[start : start + PULL_CHUNK_BYTES] for start in range(0, count, PULL_CHUNK_BYTES))
 
     def _read_compressed_range(self, codec: TransferCodec) -> Iterator[bytes] | None:
-        """None if the host has failed to read or to compress the data.
+        """Read the next range with compression; None if the host has failed to read or to compress the data.
 
         The range is large, since each costs round trips. If it compresses badly, it ends where the output is cut off.
         """

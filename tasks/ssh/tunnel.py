@@ -80,7 +80,7 @@ def open_ssh_tunnel(host: Host, address: str, port: int) -> Iterator[Path]:
     It is a unix socket in a private directory: any user of this machine could connect to a port.
 
     Args:
-        address: As seen from the host.
+        address: The address to connect to, as the host sees it.
 
     Raises:
         HostUnreachable: No connection to the host, or from the host to that port.

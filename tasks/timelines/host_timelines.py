@@ -29,7 +29,7 @@ def confirm_records(facts: Mapping[str, HostFacts], quorum: int) -> dict[str, Ho
     (:mod:`tasks.cluster.member_ids`).
 
     Args:
-        facts: By host name.
+        facts: The facts, by host name.
         quorum: Number of hosts that are a majority.
     """
     votes = Counter[Timeline]()

@@ -67,7 +67,7 @@ class UnreadCopy:
     """A copy that could not be compared.
 
     Args:
-        name: Of a host or a store, or ``HOST:PATH``.
+        name: The name of a host or a store, or ``HOST:PATH``.
     """
 
     name: str
@@ -99,7 +99,7 @@ class LoggedWrites:
         entries: Index and term of each.
         changes: Each once, in order. A transaction counts with both of its branches.
         obstacle: None if they are applied to the restored data.
-        obstacle_name: Of the copy that stands against them; empty if there is none.
+        obstacle_name: The name of the copy that stands against them; empty if there is none.
     """
 
     name: str

@@ -87,7 +87,7 @@ class RestoreAttempt(NamedTuple):
 
 
 TimelineAction = Literal[
-    "write the state file",  # of a reinstalled host
+    "write the state file",  # a reinstalled host lacks it
     "switch",  # to the prepared directory of the current timeline
     "lift the hold",
     "stop",

@@ -40,7 +40,7 @@ def plan_rehearsal(state: ClusterState, changes: Sequence[VersionChange], accept
     """Upgrade copies of the members' data. It has a step only before a new minor version that no member runs yet.
 
     Args:
-        changes: At least one.
+        changes: The changes of the version; there is at least one.
         accept: The safety checks that the operator overrides; ``no-rehearsal`` matters here.
     """
     versions = list_versions(changes)

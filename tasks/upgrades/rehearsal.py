@@ -93,7 +93,7 @@ def rehearse_upgrade(
     """Upgrade copies of all members. The members themselves are only read.
 
     Args:
-        facts: Of all hosts.
+        facts: The facts of all hosts.
         versions: The version that the members run, then each one to pass through.
         drill_host: The machine; None for this one. Root access is not needed there.
 

@@ -103,7 +103,7 @@ class SandboxState:
     """What an upgrade must not change."""
 
     revision: int
-    hashes: Mapping[str, HashKV]  # of the data at that revision, by member
+    hashes: Mapping[str, HashKV]  # the hashes of the data at that revision, by member
     members: frozenset[MemberListEntry]
 
     def describe_differences(self, before: SandboxState) -> str:
@@ -120,7 +120,7 @@ class SandboxCluster:
     """The copies. Each one's data is below the scratch directory, in `data` in a directory with the member's name.
 
     Args:
-        cluster: With the copies to run, in the order of their first start: only the first one may lead.
+        cluster: The cluster with the copies to run, in the order of their first start: only the first one may lead.
         addresses: See :func:`create_sandbox_network`.
         enter: :data:`ENTER_SANDBOX_COMMAND` to run them in that network.
     """
@@ -204,7 +204,7 @@ class SandboxCluster:
         """Wait until the upgrade to a version is complete, then read the member list and the hash of each copy's data.
 
         Args:
-            revision: For the hashes; 0 for the newest.
+            revision: The revision of the hashes; 0 for the newest.
 
         Raises:
             SandboxMemberFailed: A copy does not respond, or does not complete the upgrade.

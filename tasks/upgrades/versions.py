@@ -38,7 +38,7 @@ class VersionChange:
     """The move of all members to one version, and the situation at its start.
 
     Args:
-        cluster: With the version to move to.
+        cluster: The cluster with the version to move to.
         running_versions: The version that each member runs, by name.
         leader: Name of the leader; empty if there is none.
         enabled_downgrade: The minor version to which a downgrade is already enabled; empty if none is.

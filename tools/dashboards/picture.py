@@ -31,9 +31,9 @@ PANELS = (
     ("etcd-cluster", "In use"),
 )
 _COLUMNS = 3
-_WIDTH, _HEIGHT = 320, 210  # of a panel
+_WIDTH, _HEIGHT = 320, 210  # the size of a panel
 _LEFT, _RIGHT, _TOP, _BOTTOM = 52, 14, 30, 48
-_POINTS = 120  # of a series
+_POINTS = 120  # the length of a series
 _MAX_NAME_LENGTH = 14  # characters of a name in a legend
 _INK, _FAINT = "#1f2937", "#e5e7eb"
 _COLOURS = ("#0f766e", "#b45309", "#1d4ed8", "#dc2626", "#7c3aed", "#0891b2")

@@ -23,7 +23,7 @@ class DemoServer:
     """A running ``serve``.
 
     Args:
-        url: Of the UI.
+        url: The URL of the UI.
         log: File with all that ``serve`` prints.
     """
 

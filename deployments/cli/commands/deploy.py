@@ -42,7 +42,7 @@ class DeployReport(Report):
     deployments: list[DeploymentChange]
     automations: dict[str, RegistrationChange]
     left: dict[str, str]
-    """For each skipped cluster, the schedules that registering it would remove."""
+    """The schedules that registering a skipped cluster would remove, for each such cluster."""
 
     def render(self) -> Iterator[Block]:
         """Yield the changes to automations, and what comes next. The plan for the deployments was shown before."""

@@ -58,7 +58,7 @@ class DoctorReport(Report):
     """Output of ``doctor``."""
 
     cluster: str | None
-    """As given on the command line; null for all cluster files."""
+    """The cluster as it was given on the command line; null if all cluster files were checked."""
     verdict: FindingLevel
     """The most severe level of all findings."""
     findings: list[Finding]
@@ -310,7 +310,7 @@ class DoctorCheck:
     Args:
         subject: The cluster or host that it is about; None for this machine.
         run: Returns the findings. An error of ours that it raises becomes a finding, too.
-        level: Of the finding for an error or a timeout.
+        level: The level of the finding for an error or a timeout.
         time_factor: How many times as long as the others it may take, since it transfers data.
         cluster: The cluster that it works on; None for this machine.
     """

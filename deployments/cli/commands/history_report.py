@@ -47,11 +47,11 @@ class IncidentEntry(ReportPart):
     """Changes that one command has made."""
 
     revisions: str
-    """As --undo and --diff take them; empty if they are compacted."""
+    """The range of revisions, as --undo and --diff take it; empty if they are compacted."""
     at: str | None
     """When it started, ISO 8601, UTC; null if that is unknown."""
     is_time_exact: bool
-    """False if the time comes from Kubernetes objects, and may be off by some seconds."""
+    """Whether the time is exact. One that comes from Kubernetes objects may be off by some seconds."""
     writer: str
     """The program; empty if it is unknown."""
     summary: str

@@ -263,7 +263,10 @@ def _init_from_etcdctl_variables(name: str, file: Path, backups: str, server_nam
 
 
 def _has_kubernetes_objects(cluster: Cluster) -> bool:
-    """False if that can't be read: it only decides about a recommendation, and the next command reports the error."""
+    """Whether etcd has objects of Kubernetes.
+
+    An error counts as no: this only decides about a recommendation, and the next command reports the error.
+    """
     registry = prefix_key_range(normalize_registry_prefix(DEFAULT_KUBERNETES_PREFIX))
     with suppress(EtcdFlowsError), use_cluster(cluster), connect_to_members(cluster) as members:
         return bool(members.page(registry.start, registry.end, limit=1, revision=0, keys_only=True).items)

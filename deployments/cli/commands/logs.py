@@ -40,7 +40,7 @@ class LogLine(ReportPart):
     """ISO 8601, UTC."""
     member: str
     level: str
-    """As etcd writes it: debug, info, warn, error, panic or fatal; empty for other lines."""
+    """The level as etcd writes it: debug, info, warn, error, panic or fatal; empty for other lines."""
     text: str
 
 

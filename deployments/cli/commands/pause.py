@@ -36,7 +36,9 @@ class PauseReport(Report):
     until: str | None
     """ISO 8601; null if the cluster is not paused any more."""
     alerts_silenced: bool
-    """False if the cluster file names no monitoring host, or if Alertmanager is not installed there."""
+    """Whether alerts were silenced. They can't be if the cluster file names no monitoring host, or if Alertmanager is
+    not installed there.
+    """
     has_alertmanager: RenderOnly[bool]
 
     def render(self) -> Iterator[Block]:

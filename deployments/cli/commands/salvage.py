@@ -88,7 +88,7 @@ class DoubtfulGroup(ReportPart):
     """The keys that may be wrong, of one kind of Kubernetes objects in one namespace."""
 
     resource: str
-    """Empty for keys that are not Kubernetes objects."""
+    """The Kubernetes resource; empty for keys that are not Kubernetes objects."""
     namespace: str
     counts: dict[Doubt, int]
     """Number of keys for each reason."""
@@ -117,7 +117,7 @@ class SalvageReport(Report):
     auth_turned_off: bool
     """Whether authentication was enabled, but is off in the snapshot, since no user with the role root is left."""
     has_history: bool
-    """If false, all revisions before the newest are marked as compacted."""
+    """Whether the history is kept. If it is not, all revisions before the newest are marked as compacted."""
     damage: list[str]
     unread_revisions: list[UnreadRevisions]
     doubtful_keys: list[DoubtfulGroup]

@@ -88,7 +88,7 @@ def run_snapshots_copy(
     with open_repository(cluster) as repository:
         source_catalog = _get_catalog(repository, source)
         source_store, target_store = repository.stores[source], select_stores(repository.stores, target)[target]
-        # Not from the repository, which treats an empty directory as belonging to another machine.
+        # The target is read directly: the repository treats an empty directory as belonging to another machine.
         target_catalog = read_catalog(target_store, cluster.name, source_catalog.trusted_keys)
         key = ensure_signing_key(cluster)
         entries = [find_snapshot([source_catalog], snapshot) for snapshot in snapshots]

@@ -131,9 +131,10 @@ class SnapshotListReport(Report):
     newest: dict[str, str | None]
     """The newest valid backup of each store that could be read."""
     state: dict[str, CatalogState]
-    """Of each store: deleted = snapshots or changes were deleted or damaged, and can be recovered; missing = the store
-    has neither the newest snapshot that this machine has seen in it, nor a newer one; unknown = there are none, and
-    deleted ones can't be listed; empty = there have never been any."""
+    """The state of each store: deleted = snapshots or changes were deleted or damaged, and can be recovered; missing =
+    the store has neither the newest snapshot that this machine has seen in it, nor a newer one; unknown = there are
+    none, and deleted ones can't be listed; empty = there have never been any.
+    """
     deleted: dict[str, list[str]]
     """Ids of deleted or damaged snapshots that can be recovered."""
     failed: dict[str, Wording]

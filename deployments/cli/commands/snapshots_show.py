@@ -69,7 +69,7 @@ class SnapshotDetailsReport(Report):
 
     snapshot: str
     manifest: Annotated[Manifest, PlainSerializer(lambda manifest: manifest_to_json(manifest))]
-    """As it is stored and signed."""
+    """The manifest as it is stored and signed."""
     stores: list[CopyWithRecords]
     now: RenderOnly[datetime]
 

@@ -42,9 +42,9 @@ class ClusterStatus(ReportPart):
     cluster: str
     state: ClusterHealth
     promises: tuple[Promise, ...]
-    """As in `check-cluster`."""
+    """The cluster's promises, as `check-cluster` reports them."""
     diagnosis: str | None = None
-    """As in `check-cluster`."""
+    """The name of the diagnosis, as `check-cluster` reports it."""
     members: int = 0
     responding: int = 0
     version: str | None = None
@@ -55,7 +55,7 @@ class ClusterStatus(ReportPart):
     backup_level: VerificationLevel | None = None
     """How far that backup was verified."""
     verified_seconds_ago: Seconds | None = None
-    """Since that backup was last found valid; null unless it was opened or restored."""
+    """The time since that backup was last found valid; null unless it was opened or restored."""
     lost_seconds: Seconds | None = None
     """Changes that would be lost if all members were lost now."""
     drill_seconds_ago: Seconds | None = None

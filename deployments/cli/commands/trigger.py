@@ -52,7 +52,7 @@ class TriggerReport(Report):
 
     @property
     def exit_code(self) -> int:
-        """That of the run; 0 if it was only started."""
+        """The exit code of the run; 0 if it was only started."""
         from flows.runtime.prefect.flow import STATE_NAMES_BY_EXIT_CODE
 
         if self.is_detached or self.is_completed:
@@ -241,7 +241,7 @@ def _follow_run(client: SyncPrefectClient, run_id: UUID, *, quiet: bool) -> Flow
                 is_report = line.name.endswith(f".{RESULT_LOGGER_NAME}") and line.level == logging.INFO
                 if (is_step or is_report) and not quiet:
                     print_message(line.message, stderr=True)
-        # Once more after the end: the last lines arrive later, and an automation may change the final state.
+        # This asks once more after the end: the last lines arrive later, and an automation may change the final state.
         if had_ended and has_ended and offset == previous_offset:
             break
         had_ended = has_ended

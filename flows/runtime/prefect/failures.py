@@ -51,7 +51,10 @@ def _can_load_cluster_file(cluster: str) -> bool:
 
 
 def _publish_unusable_input(cluster: str, error: InputError) -> None:
-    """As for a typo in the cluster file. All flows then fail in the same way, so they send the same event."""
+    """Publish that flows can't start, as after a typo in the cluster file.
+
+    All flows then fail in the same way, so they send the same event.
+    """
     run = current_run()
     why = Message(f"its flows can't run on worker {platform.node()}: ", error.message)
     removal = Command("deploy", "--remove", cluster, cluster=NO_CLUSTER)

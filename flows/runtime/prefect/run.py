@@ -67,7 +67,7 @@ class PrefectRun(Run):
         self.has_ui = bool(ui_url)
         self.url = format_ui_link(ui_url, f"runs/flow-run/{self.id}") if ui_url and flow_run.id else ""
         self._deployed_cluster = deployed_cluster
-        # Not prefect.runtime.deployment: in a subflow, that is the deployment of the caller.
+        # prefect.runtime.deployment would be wrong: in a subflow, that is the deployment of the caller.
         context = FlowRunContext.get()
         self.deployed = bool(context and context.flow_run and context.flow_run.deployment_id)
         self.attempt = flow_run.run_count or 1

@@ -45,13 +45,16 @@ def read_pause_end(client: SyncPrefectClient, cluster: str) -> datetime | None:
 
 
 def format_late_start(due: datetime, started: datetime) -> str:
-    """By how much a run started late, if it may no longer be wanted; otherwise empty."""
+    """Say by how much a run started late, if it may no longer be wanted; otherwise return nothing."""
     late = started - due
     return format_duration(late.total_seconds()) if late > MAX_START_DELAY else ""
 
 
 def describe_run_lateness() -> str:
-    """By how much this run of a deployment started late; empty if in time. Uses only the clock of Prefect's server."""
+    """Say by how much this run of a deployment started late; empty if it was in time.
+
+    Only the clock of Prefect's server is used.
+    """
     context = FlowRunContext.get()
     run = context.flow_run if context else None
     if run is None or run.created is None or run.expected_start_time is None or run.state is None:

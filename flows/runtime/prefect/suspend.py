@@ -90,7 +90,8 @@ def _suspended(client: SyncPrefectClient, needed: ApprovalNeeded, deadline: date
         pause_key=needed.question,
     )
     state.state_details.run_input_keyset = {str(name): key for name, key in keys.items()}
-    # By force: in an ordinary transition the server removes the form (since 3.9; source: HandlePausingFlows).
+    # The state is forced: in an ordinary transition the server removes the form (since 3.9; source:
+    # HandlePausingFlows).
     return client.set_flow_run_state(run, state, force=True).state
 
 

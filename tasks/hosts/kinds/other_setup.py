@@ -72,11 +72,11 @@ class OtherSetupHost(HostKind):
         return shlex.quote(path)
 
     def report_version_script(self, program: str, user: str) -> str:
-        """That of the other tool's program, wherever it is."""
+        """Report the version of the other tool's program, wherever it is."""
         return 'blob etcd "$(etcd_version)"'
 
     def get_settings(self, facts: HostFacts) -> dict[str, str]:
-        """Those of the running process; none if the member is stopped."""
+        """Return the settings of the running process; none if the member is stopped."""
         return facts.service.environ or {}
 
     def etcdctl_words(self) -> tuple[str, ...]:
@@ -109,11 +109,11 @@ class OtherSetupHost(HostKind):
         """Have the other tool's setup start etcd, now and at every boot."""
 
     def render_service_file(self, cluster: Cluster) -> FileWrite:
-        """Not permitted."""
+        """Refuse: the other tool owns the service's file."""
         raise self._setup_change_error()
 
     def restart_and_defragment_script(self, setting: str) -> str:
-        """Not permitted: it would need another setting."""
+        """Refuse: this would need another setting, and the other tool owns those."""
         raise self._setup_change_error()
 
     def _setup_change_error(self) -> Refused:

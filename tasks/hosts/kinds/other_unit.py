@@ -28,7 +28,7 @@ class OtherUnitHost(SystemdHost, OtherSetupHost):
         return UNIT_SETTINGS_FUNCTIONS + _FUNCTIONS
 
     def report_service_script(self) -> str:
-        """Also where its next start would keep the data: the other tool may have changed that."""
+        """Also report where its next start would keep the data: the other tool may have changed that."""
         return f"{super().report_service_script()}\nreport_next_data_dir"
 
     def report_next_start_script(self, facts: HostFacts) -> str:
@@ -36,7 +36,7 @@ class OtherUnitHost(SystemdHost, OtherSetupHost):
         return "etcd_find\nreport_unit_start ''\n"
 
     def _shows_removal(self, exit_status: str) -> bool:
-        """Never: the unit may run a wrapper, which also exits when etcd is stopped."""
+        """No status shows that: the unit may run a wrapper, which also exits when etcd is stopped."""
         return False
 
     def _hold_script(self) -> str:

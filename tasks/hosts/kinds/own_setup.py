@@ -40,7 +40,7 @@ class OwnSetupHost(HostKind):
         return shlex.quote(path)
 
     def get_settings(self, facts: HostFacts) -> dict[str, str]:
-        """Those of the env file."""
+        """Return the settings of the env file."""
         return parse_env_file(facts.file(self.host.paths.env_file).text)
 
     def etcdctl_words(self) -> tuple[str, ...]:
@@ -55,7 +55,7 @@ class OwnSetupHost(HostKind):
         )
 
     def read_key_pair_script(self, port: MemberPort) -> str:
-        """That of etcdctl for the client port, the member's own for the peer port."""
+        """Print etcdctl's key pair for the client port, and the member's own for the peer port."""
         name = ETCDCTL_CERT_NAME if port == "client" else "peer"
         path = f"{self.host.paths.pki_dir}/{name}"
         return shlex.join(["cat", "--", f"{path}.crt", f"{path}.key"])

@@ -42,11 +42,11 @@ class OwnUnitHost(SystemdHost, OwnSetupHost):
 
     @property
     def unit(self) -> str:
-        """Always the same name."""
+        """The name of our unit, which is the same on all hosts."""
         return SYSTEMD_UNIT
 
     def report_version_script(self, program: str, user: str) -> str:
-        """That of the installed program, and whether the unit's user may execute it."""
+        """Report the version of the installed program, and whether the unit's user may execute it."""
         return f"report_etcd {shlex.join([program, user])}"
 
     def report_next_start_script(self, facts: HostFacts) -> str:

@@ -79,7 +79,7 @@ up() {{ ctl pid >/dev/null 2>&1; }}
 """
 
     def report_version_script(self, program: str, user: str) -> str:
-        """That of the installed program; no other user has to execute it."""
+        """Report the version of the installed program; no other user has to execute it."""
         return f"report_etcd {shlex.join([program, ''])}"
 
     def report_service_script(self) -> str:
@@ -119,7 +119,7 @@ case $line in *RUNNING*) echo "active $pid 0" ;; *STARTING* | *BACKOFF*) echo "a
 """
 
     def has_start_failed(self, pid: int, restarts: int) -> bool:
-        """Always: supervisor reports a loading etcd as active."""
+        """The start has always failed then, since supervisor reports a loading etcd as active."""
         return True
 
     def _hold_script(self) -> str:

@@ -20,7 +20,7 @@ _REPORT_UNIT_FUNCTIONS = load_script(__file__, "systemd.sh")
 #: Shell functions that read what a unit would start.
 UNIT_SETTINGS_FUNCTIONS = load_script(__file__, "unit_settings.sh")
 
-#: By systemd's ExecMainCode, which is si_code of waitid(2).
+#: How a process has ended, by systemd's ExecMainCode, which is si_code of waitid(2).
 _PROCESS_ENDINGS = {"1": "exited", "2": "killed", "3": "exited"}
 
 
@@ -99,7 +99,7 @@ echo "$active $pid $restarts"
         return '[ "$1" = active ]'
 
     def _forget_failure_script(self) -> str:
-        """For systemd, a unit whose process was killed has failed."""
+        """Reset the unit's failure: for systemd, a unit whose process was killed has failed."""
         return f"systemctl reset-failed {self.unit} 2>/dev/null || :\n"
 
     def stop_script(self) -> str:
@@ -121,7 +121,7 @@ if [ "$remaining_pid" != 0 ]; then echo "etcd is still running: $remaining_pid" 
 
     def _start_unit_script(self) -> str:
         """A unit that failed too often is started as well."""
-        # Also resets the restart counter, which gates use to detect a unit that does not stay up.
+        # This also resets the restart counter, which gates use to detect a unit that does not stay up.
         reset = f"systemctl reset-failed {self.unit} 2>/dev/null || true\n"
         return f"{reset}systemctl --no-block start {self.unit}\n"
 

@@ -22,8 +22,8 @@ class ControlPlaneBackup(NamedTuple):
     """What a backup has of a control plane.
 
     Args:
-        versions: Of the nodes' API servers, the oldest first; empty if unknown.
-        files: For the bundle.
+        versions: The versions of the nodes' API servers, the oldest first; empty if unknown.
+        files: Its files, for the bundle.
         problem: Why there are no files although they are wanted.
     """
 
@@ -64,7 +64,7 @@ def read_control_plane_backup(cluster: Cluster, kind: SnapshotKind, sources: Rea
 
 
 def _read_api_server_version(host: Host) -> str:
-    """According to its manifest, which can be read while the API is down; empty if unknown."""
+    """Read the API server's version from its manifest, which works while the API is down; empty if it is unknown."""
     with open_shell(host) as shell:
         pod = find_static_pod(read_static_pods(shell), API_SERVER_POD)
     return pod.version if pod else ""

@@ -146,7 +146,7 @@ def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) ->
 
     Args:
         target: Private directory that is empty, or does not exist yet.
-        shell: Of its host; None for this machine.
+        shell: A shell on the directory's host; None for this machine.
 
     Raises:
         SnapshotError: The data changed meanwhile: etcd is still running on it.
@@ -287,9 +287,10 @@ def capture_replayed_database(
     """Start reading the database of a copy as a snapshot.
 
     Args:
-        database: With the whole log replayed onto it, and a checksum at its end.
-        status: According to that database; without a cluster id if the snapshot is to be kept out of the inventory.
-        hashkv: Of its newest revision.
+        database: The database with the whole log replayed onto it, and a checksum at its end.
+        status: The member's status according to that database; without a cluster id if the snapshot is to be kept out
+            of the inventory.
+        hashkv: The hash of its newest revision.
         keys: Number of its live keys.
     """
     note = f"from a copy of the data directory {listing.where}: writes that this member had not committed are missing"

@@ -92,7 +92,7 @@ def import_database(
     """Store a database, and record that it was opened.
 
     Args:
-        request: With the kind of the database, unless the cluster is known.
+        request: What the manifest says about the import, such as its kind.
 
     Raises:
         InputError: The file could not be read.

@@ -52,7 +52,7 @@ class SnapshotSourceFacts:
     raft_term: int
     raft_index: int
     revision_min: int  # the member had this revision before the snapshot started
-    revision_max: int  # and this one when it had started
+    revision_max: int  # the member had this revision when the snapshot had started
     hashkv: HashKV | None  # from the member, before the snapshot; None if unknown, or if its clients were spared
     notes: tuple[str, ...] = ()
     written: float = 0.0
@@ -164,7 +164,8 @@ class MemberSnapshotCapture(SnapshotCapture):
     """A snapshot of a member; it can be read until the connection is closed.
 
     Args:
-        host_connection: To the same member on its host. If it can, it provides the snapshot's bytes instead.
+        host_connection: A connection to the same member on its host. If it can, it provides the snapshot's bytes
+            instead.
 
     Raises:
         EtcdFlowsError: The member does not respond, or can't start a snapshot.

@@ -135,7 +135,7 @@ def stream_snapshot_to_stores(
 
     Args:
         pieces: The snapshot, in pieces of any size; read in this thread.
-        uploads: By the store's name; each is committed or aborted at the end.
+        uploads: The uploads, by the store's name; each is committed or aborted at the end.
         on_progress: Called in this thread, often: after each block, and while it waits.
         on_stored: Called in this thread while slow stores are still busy, with the results of the others.
         expected_bytes: Bytes to expect, for the progress only.

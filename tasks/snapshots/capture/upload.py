@@ -68,7 +68,7 @@ class BackupRequest:
     """The snapshot to take, and who requested it."""
 
     cluster: Cluster
-    timeline: Timeline | None  # of the members; None if no host could report it
+    timeline: Timeline | None  # the timeline of the members; None if no host could report it
     kind: SnapshotKind
     run_id: str
     requested_by: str = ""
@@ -88,7 +88,7 @@ class StoredSnapshot:
     """A snapshot in one or more stores.
 
     Args:
-        manifests: By the name of each store that has it.
+        manifests: The manifests, by the name of each store that has it.
         failed: The errors of the stores that did not get it, by name.
     """
 
@@ -121,7 +121,7 @@ class UploadTarget:
     """The stores of a backup, and its keys. Not a dataclass: Prefect inspects those, and this has secrets.
 
     Args:
-        stores: By name.
+        stores: The stores, by name.
         encryption_keys: None to store the snapshot without encryption.
 
     Attributes:
@@ -159,7 +159,7 @@ def open_upload_target(cluster: Cluster, kubernetes_versions: tuple[str, ...] = 
     """Open all stores for a snapshot that is a file on this machine, and report the progress of its upload.
 
     Args:
-        kubernetes_versions: For its manifest.
+        kubernetes_versions: The versions of Kubernetes for the snapshot's manifest.
     """
     progress = BackupProgressReporter(cluster.name)
     with open_cluster_stores(cluster) as stores:
@@ -263,7 +263,7 @@ class _RecoveryBundle(NamedTuple):
 
     content: bytes = b""
     notes: tuple[Wording, ...] = ()
-    ca_fingerprint: str = ""  # of the CA whose key it has
+    ca_fingerprint: str = ""  # the fingerprint of the CA whose key it has
 
 
 @dataclass(repr=False)

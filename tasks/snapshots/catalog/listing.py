@@ -240,7 +240,7 @@ def _read_snapshots(store: SnapshotStore | VersionHistory, cluster_name: str, tr
 
 
 def _snapshot_id_of(key: str) -> str:
-    """Empty unless it is exactly the key of a snapshot's manifest."""
+    """Return the snapshot's id if the key is exactly that of a manifest; otherwise nothing."""
     snapshot_id = key.removeprefix("manifests/").removesuffix(".json")
     return snapshot_id if is_snapshot_id(snapshot_id) and key == manifest_key(snapshot_id) else ""
 

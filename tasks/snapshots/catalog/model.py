@@ -196,7 +196,7 @@ class Catalog:
     missing: LastSeenSnapshot | None = field(default=None, compare=False)
     # Changes after the newest snapshot that were deleted, and can be recovered
     deleted_changes: tuple[ChangeSegment, ...] = field(default=(), repr=False)
-    # Those whose names are believed, see tasks.snapshots.catalog.segment_listing
+    # The segments whose names are believed; see tasks.snapshots.catalog.segment_listing.
     segments: tuple[ChangeSegment, ...] = field(default=(), repr=False)
     ignored_segments: tuple[IgnoredSegment, ...] = field(default=(), repr=False)
     has_all_segments: bool = True  # False if the store has too many to list them
@@ -240,7 +240,8 @@ class Catalog:
         Otherwise, no backup would end the warning about a name from the future.
 
         Args:
-            stored_at: By the store's clock, in whole seconds. The newest backup shows whether that clock is behind.
+            stored_at: The time of its upload by the store's clock, in whole seconds. The newest backup shows whether
+                that clock is behind.
         """
         lag, newest = 0.0, self.newest_backup
         for info in self.objects.get(newest.id, ()) if newest else ():

@@ -228,7 +228,7 @@ def _recovery_steps(snapshot_id: str, has_ca_key: bool) -> str:
 
 
 def _recovery_steps_for_external_cluster(snapshot_id: str) -> str:
-    """For a cluster that another tool manages."""
+    """Return the steps for a cluster that another tool manages."""
     fetch = Command("snapshots fetch", snapshot_id, "snapshot.db", cluster="cluster.yaml")
     return f"""\
  1. Install etcd-flows on a machine that can reach the store, and put cluster.yaml there.
@@ -325,7 +325,7 @@ def open_intact_bundle(
     """Open the first of these snapshots' bundles that can be opened, and warn of those before it.
 
     Args:
-        entries: At least one. The caller has made sure that each of their bundles will do.
+        entries: At least one snapshot. The caller has made sure that each of their bundles will do.
 
     Raises:
         SnapshotError: None can be opened.

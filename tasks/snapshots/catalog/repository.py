@@ -80,7 +80,7 @@ class SnapshotRepository:
 
     cluster: Cluster
     stores: Mapping[str, SnapshotStore]  # the requested stores by name, in the order of the cluster file
-    catalogs: tuple[Catalog, ...]  # of the stores that could be read, in that order
+    catalogs: tuple[Catalog, ...]  # the catalogs of the stores that could be read, in that order
     failed: Mapping[str, StoreError]
 
     def filter_by_cluster_uuid(self, uuid: str) -> SnapshotRepository:

@@ -39,7 +39,7 @@ class SegmentChain:
     """Segments of one lineage without a gap. Lookups use binary search, since there may be many.
 
     Args:
-        segments: In order of their first revision; they may overlap.
+        segments: The segments, in order of their first revision; they may overlap.
     """
 
     def __init__(self, segments: Sequence[ChangeSegment]) -> None:

@@ -51,7 +51,7 @@ class SegmentListing:
     """The stored changes of a store.
 
     Args:
-        segments: Those whose names are believed, in the order of the store's listing.
+        segments: The segments whose names are believed, in the order of the store's listing.
         has_vanished_segments: Whether some were removed after they were listed.
         is_complete: False if the store has too many; the listing then has only the first ones, by their keys.
     """

@@ -69,7 +69,7 @@ class ChangeSegment:
     bytes: int = 0
     # Public keys, one of which must have signed it; None if none is known
     trusted: str | None = field(default=None, repr=False)
-    fingerprint: str = ""  # of its last record, see fingerprint_record; empty if it has none
+    fingerprint: str = ""  # the fingerprint of its last record, see fingerprint_record; empty if it has none
     signer: str = ""  # short name of the key that signed it, see short_signer_id
     # If it is a part of a catch-up, but not the last: Unix time since which changes may still be missing; otherwise 0
     behind_since: float = 0.0

@@ -90,31 +90,32 @@ class Sidecar:
     id: str  # unique; the last part of its key
     kind: SidecarKind
     snapshot: str
-    object_sha256: str  # of the snapshot's stored bytes, from its manifest
+    object_sha256: str  # the SHA-256 of the snapshot's stored bytes, from its manifest
     at: Annotated[float, Field(allow_inf_nan=False)]  # Unix time
     by: str  # who made it, not authenticated: `ops@bastion`
     reason: str = ""  # free text; for a failed verification: what is wrong
-    level: VerificationLevel = "stream"  # of a verification: how far it went
+    level: VerificationLevel = "stream"  # how far a verification went
     ok: bool = True
     contents: VerifiedContents | None = None
     seconds: float = 0.0
-    is_for_copy: bool = False  # of a verification: whether it only passes on the level of the original
-    reader: str = ""  # of a verification that has passed in verify-snapshots: the public key that signs it
-    has_key: bool = False  # of such a verification: whether that machine could decrypt the snapshot
+    is_for_copy: bool = False  # whether a verification only passes on the level of the original
+    reader: str = ""  # the public key that signs a verification that has passed in verify-snapshots
+    has_key: bool = False  # whether the machine of such a verification could decrypt the snapshot
     # Ids of what it ends. Of an unpin: pins and warnings; of an `equal`: `split`s; of a verification: repaired damage.
     ends: tuple[str, ...] = ()
-    is_for_lost_keys: bool = False  # of a pin: whether a backup has set it, see tasks.snapshots.catalog.lost_keys
-    is_for_uncompared_data: bool = False  # of a pin: whether it is that of a rebuilt member whose writes may be lost
-    cluster_id: str = ""  # of an `equal`: the etcd cluster that has the data
+    is_for_lost_keys: bool = False  # whether a backup has set this pin, see tasks.snapshots.catalog.lost_keys
+    is_for_uncompared_data: bool = False  # whether this pin is for a rebuilt member whose writes may be lost
+    cluster_id: str = ""  # the etcd cluster that has the data, according to an `equal`
     # The cluster has the data up to this revision; changes may be stored after the snapshot. 0 if hashes differ.
     revision: int = 0
-    difference: RecordedDifferenceKind = "hash"  # of a `split`
-    since: Annotated[float, Field(allow_inf_nan=False)] = 0.0  # of a `split`: earlier copies may contain the snapshot
+    difference: RecordedDifferenceKind = "hash"  # what differs, according to a `split`
+    # Copies from before this time of a `split` may contain the snapshot.
+    since: Annotated[float, Field(allow_inf_nan=False)] = 0.0
     tool_version: str = ""
 
     @property
     def is_opening(self) -> bool:
-        """Of a verification: whether it has decrypted the snapshot, and opened its database."""
+        """Whether this verification has decrypted the snapshot, and opened its database."""
         return self.level in ("opened", "restored")
 
 

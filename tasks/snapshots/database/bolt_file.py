@@ -324,7 +324,7 @@ class BoltEditor:
         """Replace the contents of a bucket, or create it.
 
         Args:
-            items: In the order of their keys.
+            items: The items, in the order of their keys.
         """
         self._set_root(bucket, self._write_tree([_LeafItem(0, *item) for item in items]))
 
@@ -332,7 +332,7 @@ class BoltEditor:
         """Add items at the end of a bucket; only once per edit. Writes only the right edge of the bucket's tree.
 
         Args:
-            items: In the order of their keys, which are greater than all keys in the bucket.
+            items: The items, in the order of their keys, which are greater than all keys in the bucket.
         """
         added = [_LeafItem(0, *item) for item in items]
         page, _ = BUCKET_HEADER.unpack_from(self._bucket_values.get(bucket, bytes(BUCKET_HEADER.size)))

@@ -44,7 +44,7 @@ class DatabaseDigest:
     """Size and checksums of a database file."""
 
     bytes: int  # size, trailer included
-    sha256: str  # of the whole file, trailer included, in hex
+    sha256: str  # the SHA-256 of the whole file, trailer included, in hex
     has_trailer: bool  # whether its size is that of a snapshot with trailer
     trailer_matches: bool  # whether the trailer exists and is the hash of the data before it
 
@@ -136,8 +136,8 @@ class DatabaseContents:
     users: tuple[str, ...]
     root_users: tuple[str, ...]
     storage_version: str  # `3.6` and the like; empty before etcd 3.6
-    consistent_index: int  # of the last raft entry that it includes
-    term: int  # of that entry; 0 before etcd 3.5
+    consistent_index: int  # the index of the last raft entry that it includes
+    term: int  # the term of that entry; 0 before etcd 3.5
     members: tuple[str, ...]  # ids, hexadecimal, and peer URLs of the cluster's members
     auth_revision: int = 0  # raised by each change of users, roles and permissions
     encrypted: tuple[str, ...] = ()  # providers and names of the keys with which Kubernetes has encrypted live values

@@ -109,7 +109,8 @@ def download_snapshot(
     if existing:
         return existing
     partial = _partial_path(destination)
-    leftover_bytes = partial.stat().st_size if partial.is_file() else 0  # by an interrupted fetch; it is overwritten
+    # An interrupted fetch has left it; it is overwritten.
+    leftover_bytes = partial.stat().st_size if partial.is_file() else 0
     try:
         check_local_disk_space(destination.parent, manifest.db_bytes + _SPARE_DISK_BYTES - leftover_bytes)
     except OSError as error:

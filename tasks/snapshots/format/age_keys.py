@@ -67,7 +67,7 @@ class DecryptionKeys:
                 raise pyrage.IdentityError
             return tuple(pyrage.x25519.Identity.from_str(line) for line in key_lines)
         except pyrage.IdentityError:
-            # Not chained: the error's message may contain the key.
+            # The error is not chained: the error's message may contain the key.
             pass
         raise InputError(
             "the identity is not a secret age key (X25519)",

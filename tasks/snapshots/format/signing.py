@@ -195,7 +195,7 @@ def load_signing_key(cluster: Cluster) -> SigningKey | None:
 
 
 def check_signing_secret(cluster: Cluster) -> None:
-    """For regular backups: check the secret that the cluster file refers to. A container loses any other key.
+    """Check the secret that the cluster file refers to, before a regular backup: a container loses any other key.
 
     Raises:
         InputError: It is not available.
@@ -261,7 +261,7 @@ def _parse_private_key(pem: bytes, key_source: str) -> SigningKey:
     try:
         key = load_pem_private_key(pem, None)
     except (ValueError, TypeError):
-        # Not chained: the parser's message may contain the key.
+        # The error is not chained: the parser's message may contain the key.
         key = None
     if not isinstance(key, Ed25519PrivateKey):
         raise InputError(

@@ -23,7 +23,7 @@ def update_checksum(checksum: int, data: bytes) -> int:
     """Continue a checksum with more data.
 
     Args:
-        checksum: Of all data before; 0 if there is none.
+        checksum: The checksum of all data before; 0 if there is none.
 
     Returns:
         The checksum of all data, including this.

@@ -12,7 +12,7 @@ from tasks.timelines.previous_copies import LoggedChange
 
 #: Fields of ``InternalRaftRequest`` (etcd's api/etcdserverpb).
 PUT, DELETE, TRANSACTION, REVOKE = 4, 5, 6, 9
-#: Those that change leases, users, roles, or whether authentication is enabled.
+#: The requests that change leases, users, roles, or whether authentication is enabled.
 OTHER_CHANGES = frozenset({8, REVOKE, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204})
 #: Fields of ``RequestOp``, and the same requests in ``InternalRaftRequest``.
 _REQUEST_BY_OPERATION = {2: PUT, 3: DELETE, 4: TRANSACTION}
@@ -27,8 +27,8 @@ class LogTail:
 
     Args:
         where: ``HOST:PATH`` of its data directory.
-        log: With the entries from the applied index on; its files are on this machine.
-        applied_index: Of the last entry that the member's data includes; 0 if its database is lost.
+        log: The log, with the entries from the applied index on; its files are on this machine.
+        applied_index: The index of the last entry that the member's data includes; 0 if its database is lost.
     """
 
     where: str
@@ -59,9 +59,9 @@ class Operation(NamedTuple):
 
     Args:
         kind: :data:`PUT`, :data:`DELETE` or :data:`REVOKE`.
-        range_end: Of a deletion; empty for a single key.
-        lease: Of a put or a revocation; 0 for none.
-        value: Of a put; None if it changes only the lease.
+        range_end: The end of the range of a deletion; empty for a single key.
+        lease: The lease of a put or a revocation; 0 for none.
+        value: The value of a put; None if it changes only the lease.
         condition: None if there is none, or it is unknown.
     """
 
@@ -106,7 +106,7 @@ def parse_operations(kind: int, content: bytes) -> list[Operation]:
         None of them if a part is malformed, although its checksum matches: etcd can't have applied such a request.
     """
     operations = list[Operation]()
-    # Not recursive: each level would keep its own copy of all that is nested in it.
+    # This is not recursive: each level would keep its own copy of all that is nested in it.
     pending = [_Request(kind, content, None, 0)]
     try:
         while pending:
@@ -148,7 +148,10 @@ def _parse_operation(request: _Request) -> Operation:
 
 
 def _parse_condition(transaction: bytes) -> Condition | None:
-    """None unless the transaction only compares the revision of one key, as all writes of Kubernetes do."""
+    """Parse a transaction's condition.
+
+    It is None unless the transaction only compares the revision of one key, as all writes of Kubernetes do.
+    """
     comparisons = list(iter_protobuf_fields(transaction, 1))
     if len(comparisons) != 1:
         return None

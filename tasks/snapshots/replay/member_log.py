@@ -23,8 +23,8 @@ from tasks.snapshots.database.protobuf import get_varint_field, parse_protobuf_f
 from tasks.snapshots.replay import records
 from tasks.snapshots.replay.records import Interruption, LogRecord
 
-#: Of a file of the log: its number, and the index of its first entry. Of a raft snapshot: its term and its index.
-#: etcd ignores files with other names.
+#: The name of a file of the log has its number, and the index of its first entry. That of a raft snapshot has its term
+#: and its index. etcd ignores files with other names.
 _FILE_NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.(wal|snap)")
 #: The term before the first election. A restore starts the log with a raft snapshot of this term.
 _BOOTSTRAP_TERM = 1
@@ -59,11 +59,11 @@ class MemberLog:
 
     Args:
         member_id: 0 if it can't be read, like ``cluster_id``.
-        entries: By index, in order. All match their checksums, but any number may be missing between them, so no loop
-            may count from one index to another without ending at the first that is missing.
+        entries: The entries by index, in order. All match their checksums, but any number may be missing between them,
+            so no loop may count from one index to another without ending at the first that is missing.
         uncommitted: The indexes of the entries of which the log does not say that they are committed.
         last_index: The highest index that the log, or the name of a raft snapshot, mentions.
-        snapshot_index: Of the newest raft snapshot; etcd does not start on a database that is older.
+        snapshot_index: The index of the newest raft snapshot; etcd does not start on a database that is older.
         may_follow_restore: Whether the cluster may have had data before the first entry.
         cluster_version: The last one that an entry sets, such as ``3.6.0``; empty if none does.
         end: ``torn`` if a power cut may have interrupted the last write, which was then not acknowledged.
@@ -124,7 +124,8 @@ def select_log_files(paths: Iterable[Path], applied_index: int | None) -> list[P
 
     Args:
         paths: All files of the data directory.
-        applied_index: Of the oldest database that it may be replayed onto; None if there is none.
+        applied_index: The applied index of the oldest database that the log may be replayed onto; None if there is
+            none.
     """
     files, snapshots = _parse_file_names(paths)
     has_first_entry = any(file.first_index <= 1 for file in files)
@@ -322,7 +323,10 @@ class _LogReader:
             self.log.uncommitted.discard(replaced_index)
 
     def _resume_in_term(self, term: int) -> None:
-        """Only a new leader replaces entries, so damage within one term hides no such replacement."""
+        """Give up the pending entries if the term has changed during damage.
+
+        Only a new leader replaces entries, so damage within one term hides no such replacement.
+        """
         if self._is_after_damage and term != self._last_entry_term:
             self._give_up_pending()
 

@@ -191,7 +191,7 @@ def _get_frame_end(content: bytes | _FileContent, offset: int) -> int:
 
 
 def _parse_frame(content: bytes | _FileContent, offset: int) -> _Frame | None:
-    """None if there is no frame at this offset."""
+    """Parse the frame at this offset; None if there is none."""
     start, end = offset + _HEADER_BYTES, _get_frame_end(content, offset)
     if end > len(content):
         return None

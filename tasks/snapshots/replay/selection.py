@@ -21,8 +21,8 @@ class Replay:
 
     Args:
         indexes: Consecutive, from the first that the database lacks; there may be none.
-        term: Of the last entry; 0 if it is unknown.
-        members: For the bucket ``members``.
+        term: The term of the last entry; 0 if it is unknown.
+        members: The contents for the bucket ``members``.
         is_complete: Whether the member can't have known of a later committed entry.
     """
 
@@ -34,7 +34,7 @@ class Replay:
 
     @property
     def last_index(self) -> int:
-        """Of the last entry that the database includes after the replay."""
+        """The index of the last entry that the database includes after the replay."""
         return self.indexes.stop - 1
 
     @property
@@ -66,7 +66,7 @@ def select_all_entries(log: MemberLog, applied_index: int) -> Replay | None:
     """Select the entries to replay onto nothing.
 
     Args:
-        applied_index: Of the last entry that the member's database included; 0 if it is unknown.
+        applied_index: The index of the last entry that the member's database included; 0 if it is unknown.
 
     Returns:
         The selection; None unless the log starts with an empty cluster. It does not after etcd has removed its oldest
@@ -94,7 +94,10 @@ def _select_after(log: MemberLog, start_index: int, term: int, members: _Members
 
 
 def _is_log_of_database(log: MemberLog, buckets: Buckets, index: int, term: int) -> bool:
-    """False if someone has put another cluster's database, or one from before a restore, next to the log."""
+    """Whether the log belongs to the database.
+
+    Someone may have put another cluster's database, or one from before a restore, next to the log.
+    """
     if index in log.entries and log.entries[index].term != term:
         return False
     member_keys = {*buckets[b"members"], *buckets[b"members_removed"]}

@@ -30,10 +30,10 @@ class Record(NamedTuple):
     Args:
         position: Its key in the bucket ``key``, which starts with its revision.
         key: Empty in the record with which a restore has raised the revisions.
-        offset: Of the whole ``KeyValue`` in the file; ``size`` is its number of bytes.
+        offset: The offset of the whole ``KeyValue`` in the file; ``size`` is its number of bytes.
         version: 0 for a deletion.
         lease: The key of its lease in the bucket ``lease``; empty for none.
-        digest: Of the key and the value; None for a deletion.
+        digest: The digest of the key and the value; None for a deletion.
         has_zeros: Whether the value looks as if a sector or page in it was zeroed; it may really be like that.
     """
 

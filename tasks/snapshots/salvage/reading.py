@@ -25,7 +25,7 @@ class Reading:
 
     @property
     def consistent_index(self) -> int:
-        """Of the last entry of the write-ahead log that it includes; 0 if that is unknown."""
+        """The index of the last entry of the write-ahead log that it includes; 0 if that is unknown."""
         return self.roots.all[0].consistent_index if self.roots.all else 0
 
     @property

@@ -56,7 +56,7 @@ def replay_if_better(
     Args:
         received: A database from the leader that etcd has not renamed to ``db``, if there is one.
         release: The source of etcd, which is only fetched if there is something to replay.
-        directory: In which a scratch directory is created until the block ends.
+        directory: The directory in which a scratch directory is created until the block ends.
 
     Yields:
         The outcome, which can be used until the block ends.

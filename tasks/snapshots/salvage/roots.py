@@ -30,8 +30,8 @@ class Root:
     """The state of the database after one transaction.
 
     Args:
-        buckets: By name.
-        consistent_index: Of the last entry of the write-ahead log that it includes.
+        buckets: The buckets, by name.
+        consistent_index: The index of the last entry of the write-ahead log that it includes.
         transaction: Its number if a meta page refers to this root; otherwise None.
     """
 

@@ -47,8 +47,8 @@ def compare_with_log(
     """Find out for each key in the log whether its last write there agrees with the table of keys.
 
     Args:
-        consistent_index: Of the last entry that the database includes.
-        replayed_indexes: Of the entries that etcd has applied to the database during this salvage.
+        consistent_index: The index of the last entry that the database includes.
+        replayed_indexes: The indexes of the entries that etcd has applied to the database during this salvage.
 
     Returns:
         What the log has after the database's last entry.

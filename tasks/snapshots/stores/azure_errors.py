@@ -19,7 +19,7 @@ class ResponseTooLarge(OSError):
     """The server has sent more than any request asks for."""
 
 
-#: By the codes of error responses.
+#: The explanations, by the codes of error responses.
 _RESPONSE_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
     ("BlobNotFound", StoreMissing, "there is no such blob in container {container}", ""),
     (

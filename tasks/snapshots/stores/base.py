@@ -191,7 +191,7 @@ class LastSeenSnapshot:
 
     where: str  # the store's location at that time
     id: str  # the snapshot's id; only the time of the upload if the id has a later time than that
-    mount: str = ""  # of a directory: its mount point; empty if that is / or unknown
+    mount: str = ""  # a directory's mount point; empty if that is / or unknown
 
 
 class LastSeenRecord:
@@ -353,7 +353,8 @@ class SnapshotStore(Protocol):
     """
 
     name: str
-    #: For messages: ``/srv/backups/prod-a``, ``s3://etcd-backups/prod-a`` or ``azure://acme/etcd-backups/prod-a``.
+    #: The store's location in messages: ``/srv/backups/prod-a``, ``s3://etcd-backups/prod-a`` or
+    #: ``azure://acme/etcd-backups/prod-a``.
     where: str
     record: LastSeenRecord
 

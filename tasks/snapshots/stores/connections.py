@@ -19,7 +19,7 @@ _SYSTEM_CA_BUNDLES = (
 #: Codes or a pattern of an error, its class, its meaning, and the remedy. The last two may have placeholders in braces.
 ErrorExplanation = tuple[str, type[StoreError], str, str]
 
-#: By patterns in the messages and class names of the exceptions; the first match applies.
+#: The explanations, by patterns in the messages and class names of the exceptions; the first match applies.
 CONNECTION_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
     (
         "Hostname mismatch|IP address mismatch|doesn't match",

@@ -28,7 +28,7 @@ class StoreResults:
 
     Args:
         changed: What was changed, such as the ids of removed snapshots, by the store's name.
-        errors: By the store's name. A store that has failed is left out of all later phases.
+        errors: The errors, by the store's name. A store that has failed is left out of all later phases.
     """
 
     changed: dict[str, list[str]] = field(default_factory=dict)

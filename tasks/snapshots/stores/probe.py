@@ -14,9 +14,10 @@ from typing import Literal
 from tasks.errors import StoreCorrupt, StoreError
 from tasks.snapshots.stores.base import SnapshotStore
 
-#: Below ``data/``, so that the objects get the tags and the storage class of snapshots. Catalogs ignore this folder.
+#: The folder is below ``data/``, so that the objects get the tags and the storage class of snapshots. Catalogs ignore
+#: this folder.
 _PROBE_FOLDER = "data/probe/"
-#: So large that it is uploaded, and recovered, in several parts.
+#: An object of this size is so large that it is uploaded, and recovered, in several parts.
 _LARGE_OBJECT_BYTES = (8 << 20) + 1
 
 StoreUse = Literal["backups", "restores", "retention", "undelete"]
@@ -27,7 +28,8 @@ class StoreProbe:
     """What works with a store. What depends on something that has failed is in neither field.
 
     Args:
-        working: In the order in which they were tried. ``undelete`` only if the store keeps deleted objects.
+        working: The uses that work, in the order in which they were tried. ``undelete`` is among them only if the store
+            keeps deleted objects.
     """
 
     working: list[StoreUse] = field(default_factory=list)

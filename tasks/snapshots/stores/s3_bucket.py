@@ -168,7 +168,7 @@ class S3Bucket:
         A rejected request is repeated if the credentials have changed: temporary ones expire during a run.
 
         Args:
-            operation: As boto3 calls it (``put_object``).
+            operation: The operation as boto3 calls it (``put_object``).
         """
         from botocore.exceptions import ClientError
 

@@ -41,13 +41,14 @@ _NOT_AN_S3_SERVER = (
 )
 _RUN_AGAIN_REMEDY = "run again; if it persists, the data is damaged, or a proxy modifies it"
 
-#: For a response with status 413, which S3 servers don't use: parts of a snapshot have 5 MiB, stored changes up to 16.
+#: The explanation for a response with status 413, which S3 servers don't use: parts of a snapshot have 5 MiB, stored
+#: changes up to 16.
 _REQUEST_TOO_LARGE = (
     "a proxy in front of {endpoint} limits the size of requests (HTTP 413)",
     "raise that limit to 32 MiB or more (nginx: client_max_body_size)",
 )
 
-#: By the codes of error responses. Words in braces: see :func:`_response_placeholders`.
+#: The explanations, by the codes of error responses. :func:`_response_placeholders` fills in the words in braces.
 _RESPONSE_EXPLANATIONS: tuple[ErrorExplanation, ...] = (
     (
         "AccessDenied AllAccessDisabled 403",

@@ -74,7 +74,7 @@ class VerificationResult:
     level: VerificationLevel  # how far the copy was verified; if that failed: the level that failed
     damage: str  # what is wrong; empty if the copy is valid
     remedy: Wording
-    contents: VerifiedContents | None  # of the database; None if it was not opened
+    contents: VerifiedContents | None  # the contents of the database; None if it was not opened
     seconds: float
 
 

@@ -39,9 +39,9 @@ class VerificationQueue:
     """The copies that a run reads, in order.
 
     Args:
-        to_open: Those to open as databases.
-        to_compare: Those whose bytes are only compared with their manifests.
-        reserve: Those that are compared too if another copy in their store fails.
+        to_open: The copies to open as databases.
+        to_compare: The copies whose bytes are only compared with their manifests.
+        reserve: The copies that are compared too if another copy in their store fails.
         undecryptable: All that no available key decrypts, the newest first.
         lacks_newest_key: Whether this machine has keys, but none for the newest snapshot; or none for a named one.
     """

@@ -121,7 +121,7 @@ def record_intact_snapshot(
     for record in new_records:  # first, so that no interruption leaves only the good news
         if all(earlier.kind != record.kind for earlier in lasting):
             write_sidecar(store, record, key)
-    # Also those that were ended before: the record that has ended them is removed below.
+    # This includes records that were ended before: the record that has ended them is removed below.
     ended_ids = tuple(record.id for record in list_damage_records(entry) if record not in lasting)
     reader = format_public_key(key)
     passed = make_verification_sidecar(
@@ -129,7 +129,7 @@ def record_intact_snapshot(
     )
     write_sidecar(store, replace(passed, ends=ended_ids, reader=reader, has_key=has_key), key)
     for record in entry.passed_verifications:
-        # Those of other machines stay: they may not trust this one.
+        # The verifications of other machines stay: they may not trust this one.
         if (record.reader, record.level) == (reader, result.level):
             with suppress(StoreError):  # it is locked; the next verification tries again
                 store.delete(sidecar_key(entry.id, record.id))

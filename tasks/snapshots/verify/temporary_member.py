@@ -176,7 +176,8 @@ def restore_temporary_data_dir(
 
     Args:
         data_dir: Must not exist.
-        skip_hash_check: For a file that is verified otherwise, or has no checksum (a copy of ``member/snap/db``).
+        skip_hash_check: Whether to skip etcd's checksum, for a file that is verified otherwise, or has none (a copy of
+            ``member/snap/db``).
         bump: Added to the revision, before which everything is then marked as compacted.
 
     Raises:
@@ -400,7 +401,7 @@ class SnapshotInspection:
     hashkv: HashKV  # hash over all keys, at that revision
     hashkv_at: HashKV | None  # hash at the requested revision, None if it lacks that (compacted, or newer)
     keys: int
-    storage_version: str  # of the data; empty before etcd 3.6
+    storage_version: str  # the storage version of the data; empty before etcd 3.6
     seconds: float = 0.0
 
     @property
