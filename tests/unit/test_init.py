@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from deployments.cli.commands.init import render_cluster_file
+from deployments.cli.cluster_file_text import render_cluster_file
 from deployments.cli.discover import parse_discovered_etcd
 from deployments.cli.etcdctl_variables import read_endpoint_urls, render_certificate_section, render_login_section
 from deployments.cli.ssh_config import SshConfigEntry

@@ -2,15 +2,16 @@
 
 If etcd runs there already, set up by another tool, the file describes that cluster. Without hosts, it
 describes the cluster that etcdctl reaches through its ``ETCDCTL_*`` variables.
+
+The text of the file is in :mod:`deployments.cli.cluster_file_text`.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import shlex
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +21,13 @@ import click
 import pyrage
 from pydantic import TypeAdapter, ValidationError
 
+from deployments.cli.cluster_file_text import (
+    CERTIFICATE_FILES,
+    is_kubeadm_cluster,
+    render_cluster_file,
+    render_endpoints_file,
+    render_signing_section,
+)
 from deployments.cli.command_builder import CommandWithProgress
 from deployments.cli.discover import DiscoveredEtcd, discover_etcd, fetch_existing_client_cert
 from deployments.cli.etcdctl_variables import (
@@ -28,30 +36,28 @@ from deployments.cli.etcdctl_variables import (
     render_login_section,
     verify_endpoints,
 )
+from deployments.cli.known_hosts import trust_host_key
 from deployments.cli.output import print_message, print_report
-from deployments.cli.ssh_config import SshConfigEntry, run_openssh, split_destination
+from deployments.cli.ssh_config import SshConfigEntry
 from tasks.cluster.keyspace import prefix_key_range
-from tasks.config.cluster import Cluster, Host, is_loopback_address
+from tasks.config.cluster import Cluster, Host
 from tasks.config.current_cluster import use_cluster
 from tasks.config.load import parse_cluster
 from tasks.config.ownership import describe_foreign_control
 from tasks.config.secrets import SecretRef, resolve_secret
 from tasks.config.snapshots import parse_store_location
 from tasks.config.values import ClusterName
-from tasks.config.yaml_reader import format_yaml_value
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
 from tasks.etcd.connect import connect_to_members
-from tasks.install.identity import choose_second_cluster_prefix
 from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
 from tasks.local.state_dir import may_create_files_in, write_file_atomically
-from tasks.messages import NO_CLUSTER, Command, join_messages
+from tasks.messages import Command, join_messages
 from tasks.output.blocks import Block, CommandLine, Headline, Text
 from tasks.output.report import Report
 from tasks.snapshots.catalog.sidecars import current_user_at_host
 from tasks.snapshots.format.age_keys import DecryptionKeys
 from tasks.snapshots.format.signing import format_public_key, load_or_create_signing_key
 from tasks.ssh.connection import read_verified_host_keys
-from tasks.untrusted_input import to_printable_text
 
 
 class InitReport(Report):
@@ -160,12 +166,13 @@ def _init_from_hosts(
     """Write the file for a new cluster on these hosts, or for the etcd that runs there."""
     cluster = parse_cluster(render_cluster_file(name, logins, backups).encode(), file, os.environ).cluster
     for login in dict.fromkeys(logins.values()):
-        _trust_host_key(login)
+        trust_host_key(login)
     _ensure_backup_directory(backups)
     client_port = _choose_client_port(cluster.hosts[0], os.environ)
     cluster_hosts = [replace(host, client_port=client_port) for host in cluster.hosts]
     running = {
-        host: _discover(cluster_host, host, file) for host, cluster_host in zip(logins, cluster_hosts, strict=True)
+        host: _discover_etcd_or_refuse(cluster_host, host, file)
+        for host, cluster_host in zip(logins, cluster_hosts, strict=True)
     }
     # With the keys in the file, another machine needs no known_hosts.
     logins = {
@@ -173,13 +180,13 @@ def _init_from_hosts(
         for (host, login), cluster_host in zip(logins.items(), cluster_hosts, strict=True)
     }
     existing = {host: etcd for host, etcd in running.items() if etcd}
-    if kubernetes_keys and not _is_kubeadm(existing):
+    if kubernetes_keys and not is_kubeadm_cluster(existing):
         raise InputError("these hosts are not control-plane nodes of kubeadm", remedy="omit --kubernetes-keys")
     if not existing:
         _write_cluster_file(cluster, file, render_cluster_file(name, logins, backups))
         return InitReport(file=file, is_existing_cluster=False, state_dir=cluster.pki.state_dir)
-    if lacking := [host for host in logins if host not in existing]:
-        message = f"etcd was found on {', '.join(existing)}, but not on {', '.join(lacking)}"
+    if hosts_without_etcd := [host for host in logins if host not in existing]:
+        message = f"etcd was found on {', '.join(existing)}, but not on {', '.join(hosts_without_etcd)}"
         raise InputError(message, remedy="start it there, or name only the hosts of its members")
     pems = fetch_existing_client_cert(cluster_hosts[0])
     age_key_file = Path(f"{name}-age.key")
@@ -192,20 +199,20 @@ def _init_from_hosts(
     )
     described_cluster = parse_cluster(text.encode(), file, os.environ).cluster
     client_login = described_cluster.client_login
-    for part, pem in zip(_CERTIFICATE_FILES.values(), pems, strict=False):
+    for part, pem in zip(CERTIFICATE_FILES.values(), pems, strict=False):
         write_file_atomically(Path(f"{name}-{part}"), pem.encode(), 0o600)
     _write_cluster_file(cluster, file, text)
     return InitReport(
         file=file,
         is_existing_cluster=True,
         age_key=age_key_file if recipient else None,
-        is_for_kubernetes=_is_kubeadm(existing) or _has_kubernetes_objects(described_cluster),
+        is_for_kubernetes=is_kubeadm_cluster(existing) or _has_kubernetes_objects(described_cluster),
         password_reference=str(client_login.password) if client_login else "",
     )
 
 
 def _choose_client_port(host: Host, environ: Mapping[str, str]) -> int:
-    """The port that etcdctl uses, if an etcd has it on the host: that may run two, as with kubespray's etcd-events."""
+    """Return etcdctl's port if an etcd has it on the host, which may run two, as with kubespray's etcd-events."""
     with suppress(ValueError, HostError):  # a failed login is reported next
         port = urlsplit(environ.get("ETCDCTL_ENDPOINTS", "").partition(",")[0]).port
         if port and port != host.client_port and discover_etcd(replace(host, client_port=port)):
@@ -216,18 +223,14 @@ def _choose_client_port(host: Host, environ: Mapping[str, str]) -> int:
 def _write_cluster_file(cluster: Cluster, file: Path, text: str) -> None:
     """Write a file that ends with the section ``snapshots``, and list this machine's signing key there."""
     public_key = format_public_key(load_or_create_signing_key(cluster))
-    lines = (
-        "  signing:",
-        "    trusted_keys:".ljust(41) + "# the machines whose backups are trusted; others print their line",
-        f"      - {public_key}   # {to_printable_text(current_user_at_host())}",
-    )
-    write_file_atomically(file, (text + "\n".join((*lines, ""))).encode(), 0o644)
+    signing_section = render_signing_section(public_key, current_user_at_host())
+    write_file_atomically(file, (text + signing_section).encode(), 0o644)
 
 
 def _init_from_etcdctl_variables(name: str, file: Path, backups: str, server_name: str) -> InitReport:
     """Write the file for the cluster that etcdctl reaches, if a backup of it is allowed."""
     urls = read_endpoint_urls(os.environ, server_name)
-    cluster = parse_cluster(_render_endpoints_file(name, urls, backups, server_name).encode(), file, os.environ).cluster
+    cluster = parse_cluster(render_endpoints_file(name, urls, backups, server_name).encode(), file, os.environ).cluster
     try:
         with use_cluster(cluster):
             urls, unreachable_members = verify_endpoints(cluster)
@@ -251,7 +254,7 @@ def _init_from_etcdctl_variables(name: str, file: Path, backups: str, server_nam
             stderr=True,
         )
     _ensure_backup_directory(backups)
-    _write_cluster_file(cluster, file, _render_endpoints_file(name, urls, backups, server_name))
+    _write_cluster_file(cluster, file, render_endpoints_file(name, urls, backups, server_name))
     reference = str(cluster.client_login.password) if cluster.client_login else ""
     return InitReport(
         file=file,
@@ -271,18 +274,6 @@ def _has_kubernetes_objects(cluster: Cluster) -> bool:
     with suppress(EtcdFlowsError), use_cluster(cluster), connect_to_members(cluster) as members:
         return bool(members.page(registry.start, registry.end, limit=1, revision=0, keys_only=True).items)
     return False
-
-
-def _render_endpoints_file(name: str, urls: list[str], backups: str, server_name: str) -> str:
-    lines = (
-        f"name: {name}",
-        f"endpoints: {format_yaml_value(urls)}",
-        *render_certificate_section(os.environ, urls, server_name),
-        *render_login_section(os.environ),
-        *_render_snapshots_section(backups),
-        *_render_encryption(name, "", is_kubeadm=False),
-    )
-    return "\n".join((*lines, ""))
 
 
 def _ensure_backup_directory(backups: str) -> None:
@@ -311,7 +302,7 @@ def _ensure_backup_directory(backups: str) -> None:
 
 def _ask_to_store_kubernetes_keys(existing: Mapping[str, DiscoveredEtcd], answer: bool | None) -> bool:
     """Whether backups get the keys of a kubeadm control plane; without an answer or a terminal, they don't."""
-    if not _is_kubeadm(existing):
+    if not is_kubeadm_cluster(existing):
         return False
     if answer is None and sys.stdin.isatty():
         print_message(
@@ -336,12 +327,8 @@ def _ensure_age_key(file: Path) -> str:
     return DecryptionKeys(resolve_secret(SecretRef("file", str(file)))).public_keys[0]
 
 
-#: Files of a client certificate: keys in the cluster file, and ends of their names.
-_CERTIFICATE_FILES = {"ca": "ca.crt", "cert": "client.crt", "key": "client.key"}
-
-
-def _discover(host: Host, destination: str, file: Path) -> DiscoveredEtcd | None:
-    """The etcd that another tool has set up on a host. Without a login, the file could be for the wrong cluster."""
+def _discover_etcd_or_refuse(host: Host, destination: str, file: Path) -> DiscoveredEtcd | None:
+    """Find the etcd that another tool has set up on a host. Without a login, the file could be for the wrong one."""
     try:
         return discover_etcd(host)
     except HostError as error:
@@ -352,168 +339,3 @@ def _discover(host: Host, destination: str, file: Path) -> DiscoveredEtcd | None
             error.remedy = f"change your SSH configuration or the host until `{test}` works, then run this again"
         error.remedy = join_messages("; or ", filter(None, (error.remedy, "write the cluster file yourself")))
         raise
-
-
-def render_cluster_file(
-    name: str,
-    logins: Mapping[str, SshConfigEntry],
-    backups: str,
-    existing: Mapping[str, DiscoveredEtcd] | None = None,
-    *,
-    certificate: bool = False,
-    credentials: Sequence[str] = (),
-    recipient: str = "",
-) -> str:
-    """Return the text of the cluster file.
-
-    Args:
-        existing: The etcd that another tool has set up, by host.
-        certificate: Whether a client certificate of it is next to the file.
-        credentials: Further lines about the login to etcd.
-        recipient: Public key of ``NAME-age.key``, to encrypt backups and store Kubernetes' keys; empty for neither.
-
-    Raises:
-        InputError: An existing etcd can't be reached from this machine.
-    """
-    for host, etcd in (existing or {}).items():
-        _check_client_url_is_unambiguous(logins[host], etcd)
-    lines = [f"name: {name}"]
-    if existing and not all(etcd.is_manageable for etcd in existing.values()):
-        lines.append(f"endpoints: {format_yaml_value([etcd.client_url for etcd in existing.values()])}")
-    else:
-        lines += _render_host_sections(logins, existing)
-    if certificate:
-        lines.append(
-            f"client_certificate: {{{', '.join(f'{key}: {name}-{part}' for key, part in _CERTIFICATE_FILES.items())}}}"
-        )
-    lines += credentials
-    lines += _render_snapshots_section(backups)
-    lines += _render_encryption(name, recipient, is_kubeadm=_is_kubeadm(existing or {}))
-    return "\n".join((*lines, ""))
-
-
-def _render_snapshots_section(backups: str) -> list[str]:
-    store: dict[str, object] = {"name": "local", "directory": backups}
-    if server := parse_store_location(backups):
-        kind, settings = server
-        if kind == "s3":
-            settings |= _read_s3_variables(os.environ)
-        store = {"name": "offsite", kind: settings}
-    serve_command = Command("serve", cluster=NO_CLUSTER)
-    return [
-        "snapshots:",
-        f'  schedule: "H H/6 * * *"{"":16}# every six hours, while `{serve_command!s}` runs',
-        f"  stores: [{format_yaml_value(store)}]",
-        "  # continuous: {interval: 10s}".ljust(41) + "# also store each change; recommended for Kubernetes",
-    ]
-
-
-#: The variables that say where a bucket is, by the key in the cluster file; the first one that is set counts.
-_S3_VARIABLES = {
-    "endpoint": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
-    "region": ("AWS_REGION", "AWS_DEFAULT_REGION"),
-}
-
-
-def _read_s3_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """The settings for the cluster file: a worker, or a colleague's machine, does not have these variables."""
-    settings = {}
-    for key, variables in _S3_VARIABLES.items():
-        if values := [environ[variable] for variable in variables if environ.get(variable)]:
-            settings[key] = values[0]
-    return settings
-
-
-def _check_client_url_is_unambiguous(login: SshConfigEntry, etcd: DiscoveredEtcd) -> None:
-    """Refuse etcd's default URL on another machine: without TLS, nothing would show that we back up the wrong etcd."""
-    if is_loopback_address(urlsplit(etcd.client_url).hostname or "") and not is_loopback_address(login.address):
-        raise InputError(
-            f"etcd on {login.address} advertises {etcd.client_url}, which from here is an address of this machine",
-            remedy=f"let it listen on {login.address} and advertise that (--listen-client-urls, "
-            "--advertise-client-urls), or run etcd-flows on that host, and name the host `localhost`",
-        )
-
-
-def _render_encryption(name: str, recipient: str, *, is_kubeadm: bool) -> Iterator[str]:
-    """The lines of the section ``snapshots`` about encryption; comments if there is no recipient."""
-    keys = "kubernetes_keys: true".ljust(39) + "# the CAs and keys that a lost control plane needs"
-    if recipient:
-        yield f"  encryption: {{recipients: [{recipient}], identity: file:{name}-age.key}}"
-        yield f"  {keys}"
-        return
-    yield "  # Snapshots contain all secrets. To encrypt them: `age-keygen -o age.key`, then"
-    yield "  # encryption: {recipients: [age1...], identity: file:age.key}"
-    if is_kubeadm:
-        yield f"  # {keys}"
-
-
-def _is_kubeadm(existing: Mapping[str, DiscoveredEtcd]) -> bool:
-    return bool(existing) and all(etcd.is_manageable and etcd.manager == etcd.manifest for etcd in existing.values())
-
-
-def _render_host_sections(
-    logins: Mapping[str, SshConfigEntry], existing: Mapping[str, DiscoveredEtcd] | None
-) -> list[str]:
-    """The sections ``hosts``, ``ssh`` and ``etcd``."""
-    first_login, *other_logins = dict.fromkeys(login.ssh_section for login in logins.values())
-    lines = ["hosts:" + " " * 35 + "# one member of the cluster on each"]
-    for number, (host, login) in enumerate(logins.items(), 1):
-        member = (
-            existing[host].host_entry
-            if existing
-            else {"name": _choose_member_name(host, number), "address": login.address}
-        )
-        if isinstance(port := member.get("client_port"), int):  # the default place may be another cluster's, too
-            member["prefix"] = choose_second_cluster_prefix(port)
-        ssh_words = [f"address: {login.address}"] if member["address"] != login.address else []
-        ssh_words += [login.ssh_section[1:-1]] if other_logins else []
-        ssh_words += [f"host_key: {login.host_key}"] if login.host_key else []
-        words = [f"{key}: {format_yaml_value(value)}" for key, value in member.items()]
-        words += [f"ssh: {{{', '.join(ssh_words)}}}"] if ssh_words else []
-        lines.append(f"  - {{{', '.join(words)}}}")
-    lines += [] if other_logins else [f"ssh: {first_login}"]
-    if existing:
-        etcd = next(iter(existing.values()))
-        manager = format_yaml_value(etcd.manager)
-        lines += ["etcd:", f"  existing: {manager}".ljust(40) + " # another tool's: etcd-flows never changes its setup"]
-        lines += [f"  {key}: http" for key in etcd.plain_http_settings]
-    return lines
-
-
-def _choose_member_name(host: str, number: int) -> str:
-    """The host's short name, or a number if it was given by its address."""
-    _, name, _ = split_destination(host)
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return name.partition(".")[0]
-    return f"etcd-{number:02}"
-
-
-def _trust_host_key(login: SshConfigEntry) -> None:
-    """Add the host's key to the known ones, after the operator has confirmed its fingerprint."""
-    known_hosts = Path("~/.ssh/known_hosts").expanduser()
-    entry = login.address if login.port == "22" else f"[{login.address}]:{login.port}"
-    if known_hosts.exists() and run_openssh("ssh-keygen", "-F", entry, "-f", str(known_hosts)).returncode == 0:
-        return
-    if login.jump:
-        print_message(f"The key of {entry} is unknown. Log in once with ssh, which shows and stores it.", stderr=True)
-        return
-    key = run_openssh("ssh-keyscan", "-t", "ed25519", "-p", login.port, "--", login.address).stdout
-    if not key:
-        raise InputError(f"no SSH server with an Ed25519 key responds at {entry}", remedy="correct the address")
-    fingerprint = run_openssh("ssh-keygen", "-lf", "-", stdin=key).stdout
-    click.echo(err=True)
-    print_message(
-        f"The SSH key of {entry} is unknown. Its fingerprint is:\n  {fingerprint.strip()}\n"
-        "Compare it with what this shows on the host's console:\n  ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub",
-        stderr=True,
-    )
-    try:
-        click.confirm(f"Is that the key of {login.address}?", abort=True, err=True)
-    except click.Abort:  # also without a terminal
-        remedy = "compare the fingerprints, then run this again in a terminal"
-        raise InputError(f"the SSH key of {entry} was not confirmed", remedy=remedy) from None
-    known_hosts.parent.mkdir(mode=0o700, exist_ok=True)
-    with known_hosts.open("a") as file:
-        file.write(key)

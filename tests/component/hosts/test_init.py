@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import Result
 
-from deployments.cli.commands.init import render_cluster_file
+from deployments.cli.cluster_file_text import render_cluster_file
 from deployments.cli.ssh_config import SshConfigEntry
 from tasks.config.load import load_cluster
 from tests.support.cli.outputs import invoke
