@@ -30,7 +30,7 @@ from tasks.install.unmanaged import member_conflict_errors
 from tasks.messages import Command, Message, Options, Wording
 from tasks.overrides import Override
 from tasks.pki.certificates import certificate_fingerprint, format_utc_minute
-from tasks.pki.plan import removable_pki_files
+from tasks.pki.removal import removable_pki_files
 from tasks.pki.renewal import read_host_certificates
 from tasks.plans.model import Phase, PhaseFailure, Recovery, RunContext, Step
 from tasks.plans.phases import host_phase

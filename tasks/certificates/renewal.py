@@ -9,8 +9,8 @@ from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster
 from tasks.monitoring.publishing import publish_host_metrics
 from tasks.pki.certificates import EXTERNAL_CLIENT_CERT_NAMES, format_utc_minute
-from tasks.pki.plan import WriteCertificates
 from tasks.pki.renewal import host_cert_expiries
+from tasks.pki.writing import WriteCertificates
 from tasks.plans.model import Step
 from tasks.run import task
 from tasks.shared_steps.rolling import select_hosts_with_certificates

@@ -20,8 +20,8 @@ from tasks.pki.authority import (
 )
 from tasks.pki.certificates import certificate_fingerprint
 from tasks.pki.client import ensure_client_certificate
-from tasks.pki.plan import WriteCertificates
 from tasks.pki.renewal import decide_cluster_ca, read_host_certificates
+from tasks.pki.writing import WriteCertificates
 from tasks.plans.model import Plan
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.newer_data import newer_bundle_errors

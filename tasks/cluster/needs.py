@@ -18,7 +18,7 @@ from tasks.hosts.programs import describe_missing_programs, format_install_remed
 from tasks.install.download import fetch_etcd_releases
 from tasks.local.state_dir import check_state_dir_writable
 from tasks.pki.authority import load_ca, load_ca_without_key, read_ca_passphrase
-from tasks.pki.plan import WriteCertificates
+from tasks.pki.writing import WriteCertificates
 from tasks.plans.model import Plan
 from tasks.snapshots.catalog.repository import open_cluster_stores, run_on_stores
 from tasks.snapshots.format.age_keys import load_encryption_keys

@@ -21,7 +21,7 @@ from tasks.install.unmanaged import member_conflict_errors, unmanaged_etcd_error
 from tasks.messages import Command, Message, Options
 from tasks.output.progress import emit
 from tasks.overrides import Override
-from tasks.pki.plan import removable_pki_files
+from tasks.pki.removal import removable_pki_files
 from tasks.plans.model import Phase, RunContext, Step
 from tasks.plans.phases import host_phase
 from tasks.snapshots.catalog.repository import open_repository

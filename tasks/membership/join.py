@@ -33,7 +33,8 @@ from tasks.messages import Message
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.pki.authority import CertificateAuthority
-from tasks.pki.plan import PkiPlan, is_issuing_peer_cert, plan_certificates
+from tasks.pki.plan import PkiPlan, plan_certificates
+from tasks.pki.writing import is_issuing_peer_cert
 from tasks.plans.model import AuthorityChange, Phase, Step
 from tasks.preflight.checks import member_host_errors
 from tasks.preflight.run import (

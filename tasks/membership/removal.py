@@ -22,7 +22,7 @@ from tasks.install.removal import plan_stop_member, plan_uninstall_member
 from tasks.membership.checks import foreign_host_reason, membership_change_errors, quorum_loss_errors
 from tasks.messages import Command, Message, Wording
 from tasks.output.progress import report_phase
-from tasks.pki.plan import removable_pki_files
+from tasks.pki.removal import removable_pki_files
 from tasks.plans.executor import warn_and_continue
 from tasks.plans.model import Phase, Stage, Step
 from tasks.plans.phases import host_phase

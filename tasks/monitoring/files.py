@@ -47,9 +47,9 @@ from tasks.monitoring.prometheus import scrape_tls_dir_name
 from tasks.monitoring.rules import ALERT_RUNBOOK_FILE
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import CertificateSpec
-from tasks.pki.plan import WriteCertificates
 from tasks.pki.renewal import PKI_WRITE_MARKER as WRITING
 from tasks.pki.renewal import RENEW_AT_HALF_LIFETIME, CertificateDecision, decide_cert_renewal
+from tasks.pki.writing import WriteCertificates
 from tasks.plans.model import Step
 
 #: Programs with a configuration and a command-line client.

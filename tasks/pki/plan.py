@@ -1,36 +1,25 @@
-"""Steps that write certificates to the hosts and verify that members use them."""
+"""Plans the changes to the certificates on the hosts; :mod:`.writing` has the step that makes them."""
 
 from __future__ import annotations
 
-import json
-import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
-from datetime import UTC, datetime, timedelta
-
-from cryptography import x509
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
 
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import HealthCheckFailed, PkiError, Refused, raise_if_errors
+from tasks.errors import Refused, raise_if_errors
 from tasks.hosts.facts import FileFact, HostFacts
-from tasks.hosts.kinds import describe_log_location
 from tasks.messages import Command, Message, Wording
 from tasks.output.units import format_age, plural
-from tasks.pki.authority import CertificateAuthority, IssuedCertificate, load_ca
+from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import (
     CERT_BACKDATE,
     EXTERNAL_CLIENT_CERT_NAMES,
     HOST_CERT_NAMES,
     CertificateSpec,
     certificate_fingerprint,
-    describe_certificate,
-    format_utc_minute,
-    is_issued_by,
-    parse_pem_certificates,
 )
-from tasks.pki.client import client_cert_paths, create_tls_context
 from tasks.pki.renewal import (
-    PKI_WRITE_MARKER,
     REASON_CERT_MISSING,
     CaDecision,
     CertificateDecision,
@@ -38,18 +27,10 @@ from tasks.pki.renewal import (
     decide_host_cert_renewals,
     host_cert_path,
     host_key_path,
-    loaded_ca_checksum_path,
-    parse_pki_write_marker,
     pki_write_marker_path,
-    read_host_certificates,
-    render_pki_write_marker,
 )
-from tasks.pki.serial_numbers import parse_der_certificate
-from tasks.plans.model import NO_AUTHORITY_CHANGE, AuthorityChange, PlainAction, RunContext, Step
-from tasks.ssh.scripts import remove_files_script
-from tasks.ssh.shell import FileWrite, Shell
-from tasks.ssh.tunnel import open_socket_via_host
-from tasks.untrusted_input import translate_parse_errors
+from tasks.pki.writing import FilePermissions, WriteCertificates
+from tasks.plans.model import NO_AUTHORITY_CHANGE, AuthorityChange, Step
 
 
 @dataclass(frozen=True)
@@ -325,191 +306,3 @@ def _ca_key_notes(
         f"the CA's private key is on {', '.join(holders)}: root there can sign certificates for the whole cluster; "
         f"{keep}",
     )
-
-
-@dataclass(frozen=True)
-class FilePermissions:
-    """Required mode and owner of a file that is kept."""
-
-    path: str
-    mode: int
-    owner: str | None  # ``user:group``; None without root access, where files belong to the login user
-
-
-@dataclass(frozen=True)
-class WriteCertificates:
-    """Write certificates to one host."""
-
-    host: str
-    pki_dir: str
-    ca: str | None  # fingerprint of the CA in the plan; None if this run creates the CA
-    leaves: tuple[CertificateSpec, ...]
-    write_ca: bool
-    copy_ca_key: bool
-    modes: tuple[FilePermissions, ...]  # kept files whose owner or mode is wrong
-    clear_marker: bool
-
-    @property
-    def needs_ca_key(self) -> bool:
-        """Whether the CA's private key is required."""
-        return bool(self.leaves) or self.copy_ca_key
-
-    def fingerprint(self) -> str:
-        """The whole action as text; it contains no secret."""
-        return json.dumps(asdict(self), sort_keys=True)
-
-    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """See :func:`issue_and_write_certificates`."""
-        if not isinstance(context.authority, CertificateAuthority):
-            directory_path = context.cluster.pki.state_dir
-            raise PkiError(f"the CA was removed from {directory_path} after the plan was made", remedy="run again")
-        issue_and_write_certificates(shell, self, context.authority, now=datetime.now(UTC))
-
-
-def is_issuing_peer_cert(step: Step) -> bool:
-    """Whether the step issues a certificate that members show to each other."""
-    return isinstance(step.action, WriteCertificates) and any(leaf.name == "peer" for leaf in step.action.leaves)
-
-
-def issue_and_write_certificates(
-    shell: Shell, action: WriteCertificates, authority: CertificateAuthority, *, now: datetime
-) -> None:
-    """Issue and write certificates. Can be interrupted at any time and run again.
-
-    One round trip: marker, keys and certificates, in this order (each is synced to disk before the next), then file
-    modes and the removal of the marker.
-
-    Raises:
-        PkiError: The CA is not the one in the plan, or its key is required but not available.
-        HostError: The host is unreachable, or the files could not be written.
-    """
-    if action.ca not in (None, authority.fingerprint):
-        raise PkiError(
-            "the CA has changed since the plan was created",
-            host=action.host,
-            state="nothing was changed on this host",
-            remedy="run again: the plan will be recomputed",
-        )
-    issued = [(leaf, authority.issue(leaf, now)) for leaf in action.leaves]
-    shell.write_files(pki_files_to_write(action, authority, issued), after=finish_pki_write_script(action))
-
-
-def pki_files_to_write(
-    action: WriteCertificates, authority: CertificateAuthority, issued: list[tuple[CertificateSpec, IssuedCertificate]]
-) -> list[FileWrite]:
-    """The files to write, in order."""
-    directory = action.pki_dir
-    files = []
-    if issued:
-        marker = render_pki_write_marker({leaf.name: pair.cert_pem for leaf, pair in issued})
-        files.append(FileWrite(f"{directory}/{PKI_WRITE_MARKER}", marker, 0o644))
-    if action.copy_ca_key:
-        files.append(FileWrite(f"{directory}/ca.key", authority.key_pem(), 0o600))
-    if action.write_ca:
-        files.append(FileWrite(f"{directory}/ca.crt", authority.cert_pem, 0o644))
-    for leaf, pair in issued:
-        files.append(FileWrite(f"{directory}/{leaf.name}.key", pair.key_pem, leaf.key_mode, "root", leaf.key_group))
-    for leaf, pair in issued:
-        files.append(FileWrite(f"{directory}/{leaf.name}.crt", pair.cert_pem, 0o644))
-    return files
-
-
-def finish_pki_write_script(action: WriteCertificates) -> str:
-    """Script that corrects owners and modes and removes the marker; empty if there is nothing to do."""
-    lines = []
-    for permissions in action.modes:
-        path = shlex.quote(permissions.path)
-        # etcd reads its key at each handshake: in this order, the right group always can, and no other group ever can.
-        user, _, group = (permissions.owner or "").partition(":")
-        lines.append(f"require_root_path {shlex.quote(action.pki_dir)}; [ ! -L {path} ] || require_root_path {path}")
-        if group:
-            lines.append(f"chown -- :{shlex.quote(group)} {path}")
-        lines.append(f"chmod {permissions.mode:04o} -- {path}")
-        if user:
-            lines.append(f"chown -- {shlex.quote(user)} {path}")
-        lines.append(f"sync_trees {path}")
-    if action.leaves or action.clear_marker:
-        lines.append(remove_files_script([f"{action.pki_dir}/{PKI_WRITE_MARKER}"]))
-    return "\n".join(lines)
-
-
-def removable_pki_files(cluster: Cluster, host: Host, facts: HostFacts) -> tuple[str, ...]:
-    """Files to remove: pairs signed by the host's CA, incomplete pairs of an interrupted run, the marker, and ca.crt.
-
-    ca.crt is the last path. Certificates of other CAs and keys without a certificate are kept. The copy of the CA's key
-    from ``pki.ca_key: hosts`` is removed only if the state directory contains the key of that CA. Any other ca.key may
-    be the only copy, so it is kept, with its ca.crt.
-    """
-    trusted = read_host_certificates(host, facts, "ca")
-    marker = parse_pki_write_marker(facts.file(pki_write_marker_path(host)).content)
-    paths: list[str] = []
-    for name in HOST_CERT_NAMES:
-        cert, key = facts.file(host_cert_path(host, name)), facts.file(host_key_path(host, name))
-        chain = read_host_certificates(host, facts, name)
-        is_ours = is_issued_by(chain[0], trusted) if chain else (name in marker and not cert.present)
-        if is_ours:
-            paths += [fact.path for fact in (key, cert) if fact.kind == "file"]
-    paths += [
-        path for path in (pki_write_marker_path(host), loaded_ca_checksum_path(host)) if facts.file(path).kind == "file"
-    ]
-    has_key_copy = facts.file(host_key_path(host, "ca")).present
-    if has_key_copy and not (cluster.pki.ca_key == "hosts" and _has_local_ca_key(cluster, trusted)):
-        return tuple(paths)
-    if has_key_copy:
-        paths.append(host_key_path(host, "ca"))
-    return (*paths, host_cert_path(host, "ca")) if trusted else tuple(paths)
-
-
-def _has_local_ca_key(cluster: Cluster, trusted: tuple[x509.Certificate, ...]) -> bool:
-    try:
-        authority = load_ca(cluster.pki, with_key=False)
-    except PkiError:
-        return False
-    return authority is not None and authority.has_key_file and authority.cert in trusted
-
-
-@dataclass(frozen=True)
-class VerifyServedCertificates(PlainAction):
-    """Verify the certificates on the client port and the peer port of a running member."""
-
-    serves_clients: bool = True  # whether it serves clients: without a quorum, it completes no TLS handshake with them
-
-    def apply(self, shell: Shell, host: Host, context: RunContext) -> None:
-        """Compare the certificates in use with the files, which etcd reads again for each connection.
-
-        Raises:
-            HealthCheckFailed: The member uses another certificate, or one that the CA did not sign.
-        """
-        ca = client_cert_paths(context.cluster.pki).ca
-        endpoints = [("peer", host.peer_listen_address, host.peer_port)]
-        if self.serves_clients:
-            endpoints.insert(0, ("server", host.loopback_address, host.client_port))
-        for name, address, port in endpoints:
-            path = host_cert_path(host, name)
-            with translate_parse_errors(host.name, path):
-                pem = shell.run(f"cat -- {shlex.quote(path)}\n", what=f"reading {path}").stdout
-                on_disk = parse_pem_certificates(pem)[0]
-            tls = create_tls_context(ca)
-            tls.check_hostname = False  # the certificate is compared below
-            try:
-                with open_socket_via_host(host, address, port, 20) as tunnel, tls.wrap_socket(tunnel) as connection:
-                    served = parse_der_certificate(connection.getpeercert(binary_form=True) or b"")
-            except OSError as error:
-                raise self._verification_error(host, f"a TLS handshake with port {port} failed: {error}") from error
-            if certificate_fingerprint(served) != certificate_fingerprint(on_disk):
-                end = format_utc_minute(served.not_valid_after_utc)
-                what = (
-                    f"port {port} still serves {describe_certificate(served)} (expires on {end}), not the "
-                    f"certificate in {path}"
-                )
-                raise self._verification_error(host, what)
-
-    def _verification_error(self, host: Host, what: str) -> HealthCheckFailed:
-        others = "later hosts were not changed" if self.serves_clients else "the other hosts have theirs, too"
-        return HealthCheckFailed(
-            what,
-            host=host.name,
-            state=f"the new certificates are on this host; {others}",
-            remedy=f"{describe_log_location(host)} show the reason. If etcd can't read the new files, correct "
-            "that before you restart etcd, or it won't start. Then run this again",
-        )

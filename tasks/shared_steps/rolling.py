@@ -18,8 +18,8 @@ from tasks.install.host_steps import drained_marker_path
 from tasks.install.unmanaged import user_change_errors
 from tasks.messages import Command, Message
 from tasks.output.units import plural
-from tasks.pki.plan import VerifyServedCertificates
 from tasks.pki.renewal import host_cert_path
+from tasks.pki.served_certificates import VerifyServedCertificates
 from tasks.plans.model import Phase, PlainAction, RunContext, Step
 from tasks.plans.phases import HostPhase, host_phase
 from tasks.shared_steps.member_list import MOVE_LEADERSHIP_SUMMARY, MoveLeadership

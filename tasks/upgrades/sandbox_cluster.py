@@ -20,7 +20,7 @@ from tasks.hosts.service_logs import find_failure_in_log
 from tasks.install.config import render_etcd_env
 from tasks.pki.authority import CertificateAuthority
 from tasks.pki.certificates import KEY_GENERATORS, certificate_to_pem, create_ca_certificate, host_cert_specs
-from tasks.pki.plan import WriteCertificates, issue_and_write_certificates
+from tasks.pki.writing import WriteCertificates, issue_and_write_certificates
 from tasks.releases.etcd_versions import minor_version_of
 from tasks.snapshots.verify.temporary_member import temporary_member_timeout
 from tasks.ssh.scripts import FileWrite, load_script, shell_assignments

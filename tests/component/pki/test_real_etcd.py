@@ -28,8 +28,9 @@ from tasks.install.config import render_etcd_env
 from tasks.pki.authority import CertificateAuthority, create_ca, load_ca
 from tasks.pki.certificates import HOST_CERT_NAMES
 from tasks.pki.client import ensure_client_certificate
-from tasks.pki.plan import PkiPlan, WriteCertificates, issue_and_write_certificates, plan_certificates
+from tasks.pki.plan import PkiPlan, plan_certificates
 from tasks.pki.renewal import pki_fact_paths
+from tasks.pki.writing import WriteCertificates, issue_and_write_certificates
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tasks.ssh.shell import FileWrite, Shell
 from tasks.timelines.record import StateFile

@@ -34,8 +34,8 @@ from tasks.install.data_dirs import (
 from tasks.install.liveness import WaitUntilLive
 from tasks.install.removal import StopMember
 from tasks.pki.authority import CertificateAuthority
-from tasks.pki.plan import WriteCertificates, pki_files_to_write
 from tasks.pki.renewal import PKI_WRITE_MARKER
+from tasks.pki.writing import WriteCertificates, pki_files_to_write
 from tasks.plans.model import Plan, Step
 from tasks.shared_steps.first_timeline import ClusterIdentity
 from tasks.shared_steps.member_list import MoveLeadership

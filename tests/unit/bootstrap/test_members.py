@@ -31,7 +31,8 @@ from tasks.install.liveness import WaitUntilLive
 from tasks.maintenance.nospace import SnapshotBeforeCompaction
 from tasks.membership.learner import AddLearner
 from tasks.pki.authority import load_ca
-from tasks.pki.plan import WriteCertificates, plan_certificates
+from tasks.pki.plan import plan_certificates
+from tasks.pki.writing import WriteCertificates
 from tasks.plans.model import HostAction, Step
 from tasks.shared_steps.member_list import DisarmAlarm, MoveLeadership, UpdatePeerUrl
 from tasks.shared_steps.rolling import plan_pending_restart_hooks, plan_rolling_restart

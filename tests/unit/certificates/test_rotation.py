@@ -26,8 +26,10 @@ from tasks.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.pki import rotation_files
 from tasks.pki.authority import create_ca, load_ca
 from tasks.pki.certificates import certificate_to_pem
-from tasks.pki.plan import VerifyServedCertificates, WriteCertificates, plan_certificates
+from tasks.pki.plan import plan_certificates
 from tasks.pki.renewal import host_cert_path, host_key_path
+from tasks.pki.served_certificates import VerifyServedCertificates
+from tasks.pki.writing import WriteCertificates
 from tasks.plans.model import Plan
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import NOW, SimulatedHosts, bare_host_facts

@@ -23,8 +23,8 @@ from tasks.monitoring.programs import ALERTMANAGER, PROMETHEUS, program_argument
 from tasks.monitoring.rules import build_alert_rule_groups
 from tasks.monitoring.verification import VerifyAlertReceivers
 from tasks.pki.authority import create_ca
-from tasks.pki.plan import WriteCertificates
-from tasks.pki.plan import pki_files_to_write as written_by
+from tasks.pki.writing import WriteCertificates
+from tasks.pki.writing import pki_files_to_write as written_by
 from tasks.preflight.probe import ListeningSocket
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.monitoring.plans import apply_monitoring_plan, make_monitored_cluster

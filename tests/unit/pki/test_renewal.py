@@ -28,15 +28,8 @@ from tasks.pki.certificates import (
     sign_certificate,
 )
 from tasks.pki.client import ensure_client_certificate
-from tasks.pki.plan import (
-    PkiPlan,
-    WriteCertificates,
-    finish_pki_write_script,
-    issue_and_write_certificates,
-    pki_files_to_write,
-    plan_certificates,
-    removable_pki_files,
-)
+from tasks.pki.plan import PkiPlan, plan_certificates
+from tasks.pki.removal import removable_pki_files
 from tasks.pki.renewal import (
     RENEW_AT_HALF_LIFETIME,
     host_cert_expiries,
@@ -45,6 +38,12 @@ from tasks.pki.renewal import (
     is_due_for_renewal,
     member_cert_expiries,
     pki_write_marker_path,
+)
+from tasks.pki.writing import (
+    WriteCertificates,
+    finish_pki_write_script,
+    issue_and_write_certificates,
+    pki_files_to_write,
 )
 from tests.support.pki.factory import NOW, InMemoryDisk, make_cluster, make_host, make_pki
 
