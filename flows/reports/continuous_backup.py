@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-from tasks.backup.continuous import RecordingStatus
+from tasks.backup.recording_status import RecordingStatus
 from tasks.messages import Wording
 from tasks.output.blocks import Block
 from tasks.output.report import RenderOnly, Report

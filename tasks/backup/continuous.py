@@ -1,6 +1,7 @@
 """One run of a continuous backup: follow a member, store its changes, and recover from errors and gaps.
 
-Watching and resuming are in :mod:`.change_watcher` and :mod:`.resume_point`, packing in :mod:`.segment_packing`.
+Watching and resuming are in :mod:`.change_watcher` and :mod:`.resume_point`, packing in :mod:`.segment_packing`,
+and the snapshots to continue from in :mod:`.base_snapshot`.
 """
 
 from __future__ import annotations
@@ -10,18 +11,18 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
 
+from tasks.backup.base_snapshot import lock_against_backups, take_base_snapshot
 from tasks.backup.change_watcher import ChangeWatcher, HistoryReplaced, RestoredExternally
-from tasks.backup.earlier_backups import warn_if_backup_lacks_data
 from tasks.backup.pruning import apply_retention
+from tasks.backup.recording_status import RecordingStatus
 from tasks.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
 from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
-from tasks.cluster.facts import read_majority_timeline
 from tasks.cluster.locking import capture_lock
 from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
@@ -29,23 +30,20 @@ from tasks.config.load import load_cluster
 from tasks.copies.inventory import ClusterRevision
 from tasks.copies.marks import list_revision_marks
 from tasks.copies.survey import CopySurvey
-from tasks.errors import EtcdFlowsError, HostError, InputError, LockHeld
+from tasks.errors import EtcdFlowsError, HostError, InputError
 from tasks.etcd.client import EtcdClient
 from tasks.etcd.connect import connect_to_members
 from tasks.etcd.failover import MemberClients
 from tasks.etcd.watch import RevisionCompacted
-from tasks.hosts.lock import BACKUP_FLOW_NAMES, ClusterLock
 from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tasks.messages import Command, Message, Wording
 from tasks.monitoring.publishing import publish_metrics
 from tasks.output.artifacts import publish_blocks
-from tasks.output.blocks import Block, Headline, Notes, Text
 from tasks.output.events import publish_fault
 from tasks.output.progress import emit
 from tasks.output.units import plural
 from tasks.parallel import start_in_daemon_thread
 from tasks.run import current_run, task
-from tasks.snapshots.capture.tasks import take_snapshot
 from tasks.snapshots.catalog.repository import (
     open_cluster_stores,
     open_repository,
@@ -84,58 +82,11 @@ REPORT_INTERVAL_SECONDS = 300.0
 MAX_CATCH_UP_REVISIONS = 1_000_000
 #: Seconds without stored changes after which an event is sent.
 CHANGES_LATE_SECONDS = 300.0
-#: The same while stores are still getting earlier changes, as the alert EtcdChangesNotStored.
+#: The same limit while stores are still getting earlier changes, as the alert EtcdChangesNotStored.
 BACKLOG_LATE_SECONDS = 900.0
 _RETRY_PAUSE_SECONDS = 2.0
 #: Seconds for which a run packs the segments of one store, so that it has ended before the next run gets to them.
 _PACKING_SECONDS = 900.0
-
-
-@dataclass
-class RecordingStatus:
-    """What a run has stored so far.
-
-    Args:
-        stored_until: The cluster can be restored to any point in time up to this Unix time; 0 if nothing was stored.
-        revision: The newest that is stored.
-        snapshot_ids: The ids of the snapshots that had to be taken.
-        incomplete_stores: Why stores lack changes, by name.
-        last_error: Why the last attempt to follow the cluster failed; empty if it did not.
-        is_superseded: Whether it has ended early, since a newer run has taken over.
-    """
-
-    cluster_name: str
-    stored_until: float = 0.0
-    revision: int = 0
-    change_count: int = 0
-    segment_count: int = 0
-    snapshot_ids: list[str] = field(default_factory=list)
-    incomplete_stores: dict[str, Wording] = field(default_factory=dict)
-    last_error: Wording = ""
-    is_superseded: bool = False
-
-    @property
-    def is_healthy(self) -> bool:
-        """Whether changes are being stored, and every store has all of them."""
-        return bool(self.stored_until) and not self.last_error and not self.incomplete_stores
-
-    def render(self) -> Iterator[Block]:
-        """Yield the status for the run's artifact and its report."""
-        if self.stored_until:
-            until = f"{datetime.fromtimestamp(self.stored_until, UTC):%Y-%m-%d %H:%M:%S} UTC (revision {self.revision})"
-            headline = f"{self.cluster_name}: can be restored to any point in time up to {until}"
-            yield Headline(headline, "ok" if self.is_healthy else "error")
-            yield Text(f"{plural(self.change_count, 'change')} stored in {plural(self.segment_count, 'file')}")
-        else:
-            yield Headline(f"{self.cluster_name}: no changes were stored", "error")
-        if self.is_superseded:
-            yield Text("a newer run has taken over")
-        if self.last_error:
-            yield Text(Message("last error: ", self.last_error), "error")
-        yield Notes(self.snapshot_ids, label="new snapshot")
-        yield Notes(
-            [Message(f"{name} is incomplete: ", why) for name, why in self.incomplete_stores.items()], tone="error"
-        )
 
 
 class _WrittenSegment(NamedTuple):
@@ -143,46 +94,6 @@ class _WrittenSegment(NamedTuple):
 
     segment: SegmentContents
     is_stored: bool
-
-
-@contextmanager
-def _lock_against_backups(cluster: Cluster) -> Iterator[ClusterLock | None]:
-    """Hold the cluster's lock; or, if a flow has it that is no backup, go on without it, and yield None.
-
-    A restore keeps the lock for minutes while clients already write, so the first snapshot of a timeline can't wait.
-
-    Raises:
-        LockHeld: Another backup has the lock.
-    """
-    with ExitStack() as locks:
-        lock = None
-        try:
-            lock = locks.enter_context(capture_lock(cluster, "continuous-backup"))
-        except LockHeld as error:
-            if error.flow in BACKUP_FLOW_NAMES:
-                raise
-        yield lock
-
-
-def take_base_snapshot(cluster: Cluster, reason: str) -> Manifest:
-    """Store a snapshot in all stores, for changes to continue from. The caller has decided whether it needs the lock.
-
-    Raises:
-        EtcdFlowsError: Another backup is running, no member responds, or no store has taken the snapshot.
-    """
-    with _lock_against_backups(cluster) as lock:
-        backup = take_snapshot(
-            cluster,
-            read_majority_timeline(cluster, lock.hosts if lock else cluster.hosts),
-            "scheduled",
-            f"for continuous-backup: {reason}",
-            lock,
-            for_changes=True,
-            compare=warn_if_backup_lacks_data,  # it takes the place of a scheduled backup
-        )
-    for name, error in backup.failed.items():
-        emit("warning", Message(f"{name} lacks snapshot {backup.manifest.id}: ", error.message))
-    return backup.manifest
 
 
 @dataclass(frozen=True)
@@ -208,8 +119,9 @@ class ChangeRecorder:
         deadline: The time at which it stops, by the monotonic clock.
 
     Attributes:
-        cluster: As its file described it when it was last read.
-        lineage: Of the last stored changes; empty if there are none since this run took a snapshot to continue from.
+        cluster: The cluster as its file described it when it was last read.
+        lineage: The lineage of the last stored changes; empty if there are none since this run took a snapshot to
+            continue from.
     """
 
     def __init__(self, cluster: Cluster, deadline: float, source: ChangeSource = LIVE_MEMBERS) -> None:
@@ -219,7 +131,7 @@ class ChangeRecorder:
         self.lineage = ""
         self._deadline = deadline
         self._started_at = time.time()
-        self._base_snapshot_id = ""  # to continue from; empty to continue from the last stored changes
+        self._base_snapshot_id = ""  # the snapshot to continue from; empty to continue from the last stored changes
         self._resumed_point: ResumePoint | None = None  # the point of the last attempt
         # The point of the last attempt that has found its changes compacted.
         self._compacted_point: ResumePoint | None = None
@@ -403,7 +315,7 @@ class ChangeRecorder:
         # The locks first: they may be refused. A recorder that is refused then continues from the other one's snapshot.
         with (
             hold_local_command_lock(cluster_state_dir(cluster), "continuous-backup"),
-            _lock_against_backups(cluster) if is_first else capture_lock(cluster, "continuous-backup"),
+            lock_against_backups(cluster) if is_first else capture_lock(cluster, "continuous-backup"),
             self._record_in_background() as written,
         ):
             manifest = self.add_snapshot(reason)
