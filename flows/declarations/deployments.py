@@ -12,17 +12,17 @@ DEFAULT_WORK_POOL = "etcd-flows"
 RARE_FLOW_PREFIX = "zz."
 
 
-def deployment_name(flow: str, cluster: str, pool: str = DEFAULT_WORK_POOL) -> str:
+def deployment_name(flow: str, cluster_name: str, pool: str = DEFAULT_WORK_POOL) -> str:
     """Return the deployment that runs a flow for a cluster, as ``FLOW/DEPLOYMENT``.
 
     Args:
         flow: Name of the flow, such as ``disaster-restore``.
-        cluster: Name of the cluster file without its suffix; runs need it as their parameter ``cluster``.
+        cluster_name: Name of the cluster file without its suffix; runs need it as their parameter ``cluster``.
         pool: The cluster's work pool; a deployment is shared only by the clusters of one pool.
     """
     kind = FLOWS_BY_NAME[flow].deployment
     if kind == "per cluster":
-        return f"{flow}/{cluster}-{flow}"
+        return f"{flow}/{cluster_name}-{flow}"
     prefix = RARE_FLOW_PREFIX if kind == "rare" else ""
     suffix = "" if pool == DEFAULT_WORK_POOL else f"@{pool}"
     return f"{flow}/{prefix}{flow}{suffix}"

@@ -15,13 +15,13 @@ from tasks.output.progress import emit
 from tasks.run import current_run
 
 
-def load_flow_cluster(cluster: str, options: FlowOptions) -> Cluster:
+def load_flow_cluster(cluster_argument: str, options: FlowOptions) -> Cluster:
     """Read and check the cluster file for a flow, and show its warnings.
 
     Raises:
         InputError: The file is invalid; the error lists all problems. Or the flow can't be used with this cluster.
     """
-    loaded = load_cluster_with_keys(cluster, options.flow.needs, options.flow.name)
+    loaded = load_cluster_with_keys(cluster_argument, options.flow.needs, options.flow.name)
     if loaded.cluster.release.version_set:
         check_extra_settings(loaded.cluster)
     for warning in loaded.warnings:
@@ -30,7 +30,7 @@ def load_flow_cluster(cluster: str, options: FlowOptions) -> Cluster:
     return loaded.cluster
 
 
-def load_cluster_with_keys(cluster: str, needs: ClusterCapability, purpose: str) -> LoadedCluster:
+def load_cluster_with_keys(cluster_argument: str, needs: ClusterCapability, purpose: str) -> LoadedCluster:
     """Read the cluster file, make its secrets in blocks readable, and get the keys that workers share.
 
     Args:
@@ -41,7 +41,7 @@ def load_cluster_with_keys(cluster: str, needs: ClusterCapability, purpose: str)
         InputError: See :func:`load_flow_cluster`.
     """
     set_secret_block_reader(read_secret_block)
-    loaded = load_cluster_parameter(cluster)
+    loaded = load_cluster_parameter(cluster_argument)
     check_cluster_supports(loaded.cluster, needs, purpose)
     if loaded.cluster.pki.shared:
         with use_cluster(loaded.cluster):
@@ -49,7 +49,7 @@ def load_cluster_with_keys(cluster: str, needs: ClusterCapability, purpose: str)
     return loaded
 
 
-def load_cluster_parameter(cluster: str) -> LoadedCluster:
+def load_cluster_parameter(cluster_argument: str) -> LoadedCluster:
     """Read the cluster file that a parameter of the current run names. A run of a deployment can't name a path.
 
     Whoever may start runs could otherwise have the worker run the hooks of any file that they can put there, or read
@@ -59,9 +59,9 @@ def load_cluster_parameter(cluster: str) -> LoadedCluster:
     Raises:
         InputError: It is a path in a run of a deployment, or the file is invalid.
     """
-    if current_run().deployed and is_cluster_path(cluster):
+    if current_run().deployed and is_cluster_path(cluster_argument):
         raise InputError(
-            f"{cluster!r} is a path, but runs of deployments accept only the name of a cluster",
+            f"{cluster_argument!r} is a path, but runs of deployments accept only the name of a cluster",
             remedy="give the name of a file in the workers' clusters directory, without .yaml",
         )
-    return load_cluster(cluster)
+    return load_cluster(cluster_argument)

@@ -59,7 +59,7 @@ class Backup:
 
     Attributes:
         lock: Released as soon as one store has the snapshot. None if no host is locked.
-        timeline: Of the locked hosts; None if unknown.
+        timeline: The timeline of the locked hosts; None if unknown.
         verification_errors: Why a copy could not be opened, by the store's name.
         comparison: What the snapshot lacks, compared with earlier ones.
         prune_review: What retention removes; None until that is decided.

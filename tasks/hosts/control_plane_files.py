@@ -68,10 +68,11 @@ class ControlPlaneFiles:
 
     Attributes:
         settings: The parsed ClusterConfiguration.
-        pods: By the names in :data:`POD_NAMES`.
-        version, minor_version: Of the Kubernetes that the node runs: ``1.34.3``, ``1.34``. The ClusterConfiguration
-            counts only if the API server's image has no version: it is in etcd, so a restore makes it older.
-        address, api_port: At which the node's API server listens.
+        pods: The static pods, by the names in :data:`POD_NAMES`.
+        version, minor_version: The version of Kubernetes that the node runs: ``1.34.3``, ``1.34``. The
+            ClusterConfiguration counts only if the API server's image has no version: it is in etcd, so a restore
+            makes it older.
+        address, api_port: The address and port at which the node's API server listens.
         ca_path: Of the certificate of Kubernetes' CA.
         etcd_data_dir: Where kubeadm expects etcd's data, also at its next upgrade.
 

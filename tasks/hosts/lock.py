@@ -99,7 +99,7 @@ class LockOwner:
 UNKNOWN_LOCK_OWNER = LockOwner("unknown", "unknown", "unknown", "unknown", "unknown", 0, "unknown")
 
 
-def new_lock_owner(run: str, flow: str, cluster: str, url: str = "") -> LockOwner:
+def new_lock_owner(run: str, flow: str, cluster_name: str, url: str = "") -> LockOwner:
     """The current process as the owner of a lock."""
     try:
         user = os.environ.get("SUDO_USER") or getpass.getuser()
@@ -107,7 +107,7 @@ def new_lock_owner(run: str, flow: str, cluster: str, url: str = "") -> LockOwne
         user = str(os.getuid())
     since = datetime.now(UTC).isoformat(timespec="seconds")
     user, machine, url = map(to_printable_text, (user, platform.node(), url))
-    return LockOwner(run, flow, cluster, user, machine, os.getpid(), since, url)
+    return LockOwner(run, flow, cluster_name, user, machine, os.getpid(), since, url)
 
 
 def _parse_lock_owner(text: str) -> LockOwner:

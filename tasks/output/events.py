@@ -124,14 +124,14 @@ RECOVERY_BY_FAULT: Mapping[EventName, EventName | None] = {
 INCIDENT_LABEL = "etcd-flows.incident"
 
 
-def publish_event(event: EventName, cluster: str, payload: Mapping[str, Any]) -> None:
+def publish_event(event: EventName, cluster_name: str, payload: Mapping[str, Any]) -> None:
     """Send one of :data:`EVENT_DESCRIPTIONS` to Prefect. It must not contain a secret."""
-    current_run().send(f"{EVENT_NAME_PREFIX}{event}", _describe_resource(cluster), _format_messages(payload))
+    current_run().send(f"{EVENT_NAME_PREFIX}{event}", _describe_resource(cluster_name), _format_messages(payload))
 
 
 def publish_fault(
     event: EventName,
-    cluster: str,
+    cluster_name: str,
     why: Wording,
     next_step: Wording,
     *,
@@ -144,7 +144,7 @@ def publish_fault(
         cause: Tells this fault from others with the same event; so it must have no age, and no id of a run.
         details: The rest of the payload.
     """
-    run, resource, recovery = current_run(), _describe_resource(cluster), RECOVERY_BY_FAULT[event]
+    run, resource, recovery = current_run(), _describe_resource(cluster_name), RECOVERY_BY_FAULT[event]
     last_recovery = run.find_last_event(f"{EVENT_NAME_PREFIX}{recovery}", resource) if recovery else ""
     resource[INCIDENT_LABEL] = hashlib.sha256(f"{last_recovery} {cause}".encode()).hexdigest()[:16]
     payload = {"why": why, "next": next_step, **(details or {})}
@@ -161,8 +161,8 @@ def publish_error(
     publish_fault(event, cluster.name, error.summary, next_step, cause=cause, details=details)
 
 
-def _describe_resource(cluster: str) -> dict[str, str]:
-    return {"prefect.resource.id": f"{EVENT_NAME_PREFIX}cluster.{cluster}", "prefect.resource.name": cluster}
+def _describe_resource(cluster_name: str) -> dict[str, str]:
+    return {"prefect.resource.id": f"{EVENT_NAME_PREFIX}cluster.{cluster_name}", "prefect.resource.name": cluster_name}
 
 
 def _format_messages(value: Any) -> Any:

@@ -31,7 +31,7 @@ FORWARDED_ADDRESS = "127.0.0.77"
 
 
 @dataclass
-class Operator:
+class EtcdctlUser:
     """Someone in whose shell etcdctl reaches the cluster."""
 
     home: Path
@@ -54,7 +54,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubeadmEtcd]:
 
 
 @pytest.fixture
-def operator(cluster: KubeadmEtcd, tmp_path: Path, etcd_release_dir: Path) -> Operator:
+def operator(cluster: KubeadmEtcd, tmp_path: Path, etcd_release_dir: Path) -> EtcdctlUser:
     (tmp_path / "backups").mkdir()
     environ = {
         "HOME": str(tmp_path),
@@ -66,7 +66,7 @@ def operator(cluster: KubeadmEtcd, tmp_path: Path, etcd_release_dir: Path) -> Op
         "ETCDCTL_CERT": str(cluster.certificates / "healthcheck-client.crt"),
         "ETCDCTL_KEY": str(cluster.certificates / "healthcheck-client.key"),
     }
-    return Operator(tmp_path, environ)
+    return EtcdctlUser(tmp_path, environ)
 
 
 @contextmanager
@@ -86,7 +86,7 @@ def is_listening(address: str, port: int) -> bool:
         return probe.connect_ex((address, port)) == 0
 
 
-def test_continuous_backup_with_encryption_is_recommended_only_for_kubernetes(operator: Operator) -> None:
+def test_continuous_backup_with_encryption_is_recommended_only_for_kubernetes(operator: EtcdctlUser) -> None:
     assert "Recommended" not in operator.run("init", "plain", "--backups", "backups")
     operator.run("etcdctl", "plain", "--", "put", "/registry/namespaces/default", "object")
     assert "turn on `continuous` and `encryption`" in operator.run("init", "kube", "--backups", "backups")
@@ -96,7 +96,7 @@ def test_continuous_backup_with_encryption_is_recommended_only_for_kubernetes(op
     assert load_cluster(file).cluster.snapshots.continuous.interval
 
 
-def test_behind_a_grpc_proxy_backups_can_be_restored(cluster: KubeadmEtcd, operator: Operator) -> None:
+def test_behind_a_grpc_proxy_backups_can_be_restored(cluster: KubeadmEtcd, operator: EtcdctlUser) -> None:
     port = free_port()
     options = [f"--endpoints={','.join(cluster.endpoints)}"]
     for option, name in {"cacert": "ca.crt", "cert": "proxy.crt", "key": "proxy.key"}.items():
@@ -111,7 +111,7 @@ def test_behind_a_grpc_proxy_backups_can_be_restored(cluster: KubeadmEtcd, opera
 
 
 def test_behind_a_load_balancer_the_file_has_the_members_and_not_the_balancer(
-    cluster: KubeadmEtcd, operator: Operator
+    cluster: KubeadmEtcd, operator: EtcdctlUser
 ) -> None:
     port = free_port()
     operator.environ["ETCDCTL_ENDPOINTS"] = f"https://127.0.0.1:{port}"
@@ -121,7 +121,7 @@ def test_behind_a_load_balancer_the_file_has_the_members_and_not_the_balancer(
 
 
 def test_behind_a_forwarded_port_the_certificate_is_verified_for_the_given_name(
-    cluster: KubeadmEtcd, operator: Operator
+    cluster: KubeadmEtcd, operator: EtcdctlUser
 ) -> None:
     port, init = free_port(), ("init", "prod-a", "--backups", "backups")
     operator.environ["ETCDCTL_ENDPOINTS"] = f"https://{FORWARDED_ADDRESS}:{port}"
@@ -137,7 +137,7 @@ def test_behind_a_forwarded_port_the_certificate_is_verified_for_the_given_name(
 
 
 def test_behind_a_forwarded_port_prometheus_scrapes_with_the_exported_files(
-    cluster: KubeadmEtcd, operator: Operator
+    cluster: KubeadmEtcd, operator: EtcdctlUser
 ) -> None:
     port = free_port()
     operator.environ["ETCDCTL_ENDPOINTS"] = f"https://{FORWARDED_ADDRESS}:{port}"
@@ -151,14 +151,14 @@ def test_behind_a_forwarded_port_prometheus_scrapes_with_the_exported_files(
             prometheus.wait_until(lambda: bool(prometheus.query(f'up{{instance=~"{FORWARDED_ADDRESS}.*"}} == 1')))
 
 
-def test_the_location_of_a_bucket_is_taken_from_the_environment(operator: Operator) -> None:
+def test_the_location_of_a_bucket_is_taken_from_the_environment(operator: EtcdctlUser) -> None:
     operator.environ |= {"AWS_ENDPOINT_URL": "https://s3.example.com", "AWS_DEFAULT_REGION": "garage"}
     operator.run("init", "prod-a", "--backups", "s3://etcd-backups")
     (store,) = yaml.safe_load((operator.home / "prod-a.yaml").read_text())["snapshots"]["stores"]
     assert store["s3"] == {"bucket": "etcd-backups", "endpoint": "https://s3.example.com", "region": "garage"}
 
 
-def test_a_directory_that_cannot_be_created_is_named(operator: Operator) -> None:
+def test_a_directory_that_cannot_be_created_is_named(operator: EtcdctlUser) -> None:
     (operator.home / "a-file").touch()  # even root can't write below it
     assert "can't write to the directory for backups" in operator.run("init", "a", "--backups", "a-file/b", code=2)
     assert not (operator.home / "a.yaml").exists()

@@ -31,7 +31,7 @@ CLIENT_FILES = ("ca.crt", "client.crt", "client.key")
 
 
 @dataclass
-class Site:
+class HostsAndBucket:
     """The hosts and the bucket.
 
     Args:
@@ -91,10 +91,14 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site(lab: Lab, running_s3: S3Server, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Site:
+def site(
+    lab: Lab, running_s3: S3Server, etcd_release_dir: Path, tmp_path_factory: pytest.TempPathFactory
+) -> HostsAndBucket:
     if shutil.which("age-keygen") is None:
         pytest.skip("NOT RUN: age-keygen is not installed; as root, `make test-tools` installs it")
-    site = Site(lab, [], running_s3, running_s3.make_bucket(), etcd_release_dir, tmp_path_factory.mktemp("site"))
+    site = HostsAndBucket(
+        lab, [], running_s3, running_s3.make_bucket(), etcd_release_dir, tmp_path_factory.mktemp("site")
+    )
     site.reinstall_hosts()
     return site
 
@@ -105,7 +109,7 @@ def update_snapshot_settings(file: Path, settings: dict[str, object]) -> None:
     file.write_text(yaml.safe_dump(content))
 
 
-def test_a_second_machine_restores_wiped_members(site: Site) -> None:
+def test_a_second_machine_restores_wiped_members(site: HostsAndBucket) -> None:
     first, home = site.set_up_machine("first")
     readme = DocsRunner("README.md", TESTER, home, first.environ)
     init, bootstrap, *_ = (block.commands for block in readme.chapter("The four flows"))
@@ -148,7 +152,7 @@ def test_a_second_machine_restores_wiped_members(site: Site) -> None:
     third.run_commands("etcd-flows disaster-restore prod-a --store offsite --snapshot latest --plan")
 
 
-def test_with_encryption_a_new_machine_restores_onto_reinstalled_hosts_with_the_same_ca(site: Site) -> None:
+def test_with_encryption_a_new_machine_restores_onto_reinstalled_hosts_with_the_same_ca(site: HostsAndBucket) -> None:
     second, home = site.set_up_machine("second-again")
     shutil.copytree(site.directory / "second" / STATE_DIR, home / STATE_DIR)
     shutil.copy(site.directory / "copy-of-ca/ca.key", home / STATE_DIR)

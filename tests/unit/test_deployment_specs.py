@@ -108,12 +108,12 @@ def fake_client(registered: dict[str, dict[str, Any]]) -> Any:
 
 
 def test_each_further_cluster_adds_only_four_deployments() -> None:
-    one, two = (
+    names_for_one, names_for_two = (
         {deployment.name for deployment in build_specs(dict.fromkeys(names, continuous_cluster()))}
         for names in ("a", "ab")
     )
     flows = ("check-cluster", "disaster-restore", "restore-drill", "snapshot-backup")
-    assert two - one == {f"{flow}/b-{flow}" for flow in flows}
+    assert names_for_two - names_for_one == {f"{flow}/b-{flow}" for flow in flows}
 
 
 @pytest.mark.parametrize("name", ["alpha", "prod-a", "zurich"])

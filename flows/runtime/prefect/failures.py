@@ -26,12 +26,12 @@ from tasks.run import current_run
 
 def publish_run_failure(run: FlowRun, error: Exception) -> None:
     """Send an event about the error that ends a run of a deployment; for a check, whoever has started it."""
-    flow_name, cluster = str(flow_run.flow_name), str(run.parameters["cluster"])
+    flow_name, cluster_argument = str(flow_run.flow_name), str(run.parameters["cluster"])
     is_check = flow_name == CheckCluster.flow.name
     if not (is_unattended(run) or is_check) or (isinstance(error, EtcdFlowsError) and current_run().has_told_fault):
         return
-    if isinstance(error, InputError) and (is_check or not _can_load_cluster_file(cluster)):
-        _publish_unusable_input(cluster, error)
+    if isinstance(error, InputError) and (is_check or not _can_load_cluster_file(cluster_argument)):
+        _publish_unusable_input(cluster_argument, error)
         return
     next_step: Wording = f"read the log of run {run.id}"
     if isinstance(error, EtcdFlowsError):
@@ -39,30 +39,30 @@ def publish_run_failure(run: FlowRun, error: Exception) -> None:
     else:  # only our own texts are known to have no secret
         reason = error.strerror if isinstance(error, OSError) and error.strerror else type(error).__name__
     why = Message(f"{flow_name} has failed on worker {platform.node()}: ", reason)
-    publish_fault("run.failed", cluster, why, next_step, cause=f"{flow_name} {type(error).__name__}")
+    publish_fault("run.failed", cluster_argument, why, next_step, cause=f"{flow_name} {type(error).__name__}")
 
 
-def _can_load_cluster_file(cluster: str) -> bool:
+def _can_load_cluster_file(cluster_argument: str) -> bool:
     try:
-        load_cluster_parameter(cluster)
+        load_cluster_parameter(cluster_argument)
     except InputError:
         return False
     return True
 
 
-def _publish_unusable_input(cluster: str, error: InputError) -> None:
+def _publish_unusable_input(cluster_argument: str, error: InputError) -> None:
     """Publish that flows can't start, as after a typo in the cluster file.
 
     All flows then fail in the same way, so they send the same event.
     """
     run = current_run()
     why = Message(f"its flows can't run on worker {platform.node()}: ", error.message)
-    removal = Command("deploy", "--remove", cluster, cluster=NO_CLUSTER)
+    removal = Command("deploy", "--remove", cluster_argument, cluster=NO_CLUSTER)
     next_step = Message(error.remedy or "correct that", "; if the cluster no longer exists, run: ", removal)
-    publish_fault("cluster.unhealthy", cluster, why, next_step, cause=InputError.__name__)
+    publish_fault("cluster.unhealthy", cluster_argument, why, next_step, cause=InputError.__name__)
     attention = format_artifact([Notes([to_single_line(Message(why, "; what to do: ", next_step))])]).strip()
     part = LinePart(
-        cluster=cluster,
+        cluster=cluster_argument,
         subject="members",
         run=run.id,
         observed=run.started,

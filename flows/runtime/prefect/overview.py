@@ -49,13 +49,13 @@ def build_line_artifact(part: LinePart) -> ArtifactCreate:
     )
 
 
-def _format_line_key(cluster: str, subject: LineSubject) -> str:
-    return artifact_key(f"{cluster}-{subject}", OVERVIEW_ROW_KEY_PREFIX)
+def _format_line_key(cluster_name: str, subject: LineSubject) -> str:
+    return artifact_key(f"{cluster_name}-{subject}", OVERVIEW_ROW_KEY_PREFIX)
 
 
-def read_line_part(client: SyncPrefectClient, cluster: str, subject: LineSubject) -> LinePart | None:
+def read_line_part(client: SyncPrefectClient, cluster_name: str, subject: LineSubject) -> LinePart | None:
     """Return the stored part of a cluster's line; None if there is none."""
-    artifact = _read_latest(client, _format_line_key(cluster, subject))
+    artifact = _read_latest(client, _format_line_key(cluster_name, subject))
     return _parse_part(artifact) if artifact else None
 
 
@@ -153,10 +153,10 @@ def _is_outdated(part: LinePart, now: datetime) -> bool:
     return now - part.observed > _UNCHECKED
 
 
-def _build_row(cluster: str, parts: Mapping[str, LinePart], now: datetime) -> list[str]:
+def _build_row(cluster_name: str, parts: Mapping[str, LinePart], now: datetime) -> list[str]:
     """The cells of a cluster's line in Markdown."""
     members, promises = parts.get("members"), _list_promises(parts, now)
-    cells = {"cluster": cluster, "promises": format_promise_signs(promises)}
+    cells = {"cluster": cluster_name, "promises": format_promise_signs(promises)}
     for part in parts.values():
         cells |= part.cells
     if members:

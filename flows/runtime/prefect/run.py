@@ -74,11 +74,11 @@ class PrefectRun(Run):
         self._outbox = ArtifactOutbox()
         self._graph = TaskGraph()
 
-    def tag_with_cluster(self, cluster: str) -> None:
+    def tag_with_cluster(self, cluster_name: str) -> None:
         """Tag a run of a shared deployment with its cluster, as the runs of a cluster's own deployments are."""
         tags = list(flow_run.tags)
         if self.deployed and SHARED_DEPLOYMENT_TAG in tags:
-            tags = [cluster if tag == SHARED_DEPLOYMENT_TAG else tag for tag in tags]
+            tags = [cluster_name if tag == SHARED_DEPLOYMENT_TAG else tag for tag in tags]
             self._outbox.add_request("tags", lambda client: client.update_flow_run(UUID(self.id), tags=tags))
 
     def resume_after_approval(self) -> None:

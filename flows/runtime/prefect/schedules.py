@@ -32,14 +32,14 @@ SKIPPED_STATE = "Skipped"
 MAX_START_DELAY = timedelta(hours=1)
 
 
-def pause_variable_name(cluster: str) -> str:
+def pause_variable_name(cluster_name: str) -> str:
     """Name of the variable with the end of the pause; Prefect allows lower-case letters, digits and ``_``."""
-    return f"etcd_flows_paused_{re.sub('[^a-z0-9]', '_', cluster.lower())}"
+    return f"etcd_flows_paused_{re.sub('[^a-z0-9]', '_', cluster_name.lower())}"
 
 
-def read_pause_end(client: SyncPrefectClient, cluster: str) -> datetime | None:
+def read_pause_end(client: SyncPrefectClient, cluster_name: str) -> datetime | None:
     """The end of the pause of a cluster's scheduled runs; None if they are not paused."""
-    variable = client.read_variable_by_name(pause_variable_name(cluster))
+    variable = client.read_variable_by_name(pause_variable_name(cluster_name))
     until = datetime.fromisoformat(str(variable.value)) if variable else None
     return until if until and until > datetime.now(UTC) else None
 

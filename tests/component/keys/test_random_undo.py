@@ -21,7 +21,7 @@ from tests.lab.system import wait_until
 from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.apiserver import controller_manager
 from tests.support.kubernetes.cluster import KubernetesCluster, run_kubernetes
-from tests.support.kubernetes.incidents import ACCIDENTS, TENANTS, Application, Incident, create_crd
+from tests.support.kubernetes.incidents import ACCIDENTS, TENANTS, Application, IncidentRecipe, create_crd
 from tests.support.kubernetes.services import create_service, iter_rival_specs, list_available_values
 from tests.support.kubernetes.workloads import WIDGETS, Manifest
 
@@ -74,7 +74,7 @@ def is_irreplaceable(item: Manifest) -> bool:
     return item["kind"] == "PersistentVolumeClaim" or not (has_controller or item["kind"] in DERIVED_KINDS)
 
 
-def choose_options(cluster: KubernetesCluster, incident: Incident, first: int, rng: random.Random) -> list[str]:
+def choose_options(cluster: KubernetesCluster, incident: IncidentRecipe, first: int, rng: random.Random) -> list[str]:
     """One of the ways to undo the changes from a revision on."""
     way = rng.choice(["suggestion", "suggestion", "undo", "from"])
     if way == "undo":

@@ -38,8 +38,8 @@ from tests.support.snapshots.real_databases import (
 )
 from tests.support.snapshots.salvage_trials import (
     DAMAGES,
-    Disk,
-    Trial,
+    DamageableFile,
+    SalvageTrial,
     get_release,
     measure_log,
     overwrite_log,
@@ -66,7 +66,7 @@ def read_directory(reader: DataDirReader, data_dir: Path | str) -> DataDirCopy:
 
 
 def write_damaged_directory(truth: RealDatabase, damage: str, directory: Path) -> Path:
-    disk = Disk(truth.database, truth.older_files, random.Random(0))
+    disk = DamageableFile(truth.database, truth.older_files, random.Random(0))
     DAMAGES[damage](disk)
     return write_input(truth, "directory", bytes(disk.data), directory)
 
@@ -294,7 +294,7 @@ def test_a_database_from_the_leader_that_was_not_renamed_yet_is_used(
     overwrite_log(data_dir, list_entry_records(data_dir)[-20].offset, b"\xaa" * 16)  # a follower has a gap here
     copy = read_directory(reader, data_dir)
     assert (copy.has_whole_log, copy.hashkv) == (True, truth.hash)
-    trial = Trial.salvage_input(truth, data_dir)
+    trial = SalvageTrial.salvage_input(truth, data_dir)
     assert (trial.read_keys(), trial.find_false_claims()) == (truth.keys, [])
 
 

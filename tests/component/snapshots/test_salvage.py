@@ -53,9 +53,9 @@ from tests.support.snapshots.salvage_trials import (
     DAMAGES,
     PAGE_BYTES,
     VERSIONS,
-    Disk,
+    DamageableFile,
     InputKind,
-    Trial,
+    SalvageTrial,
     get_release,
     use_test_releases,
     write_input,
@@ -83,17 +83,17 @@ def purged_truth(tmp_path_factory: pytest.TempPathFactory) -> RealDatabase:
 
 
 @pytest.fixture
-def disk(truth: RealDatabase) -> Disk:
-    return Disk(truth.database, truth.older_files, random.Random(0))
+def disk(truth: RealDatabase) -> DamageableFile:
+    return DamageableFile(truth.database, truth.older_files, random.Random(0))
 
 
-def assert_honest(trial: Trial) -> None:
+def assert_honest(trial: SalvageTrial) -> None:
     assert trial.find_false_claims() == [], (trial.damage, trial.salvage)
     # A restore compares this number with that of the restored cluster.
     assert read_database_contents(trial.snapshot).keys == trial.salvage.keys == len(trial.read_keys())
 
 
-def assert_etcd_works(trial: Trial) -> None:
+def assert_etcd_works(trial: SalvageTrial) -> None:
     with run_restored_etcd(trial.truth.version, trial.snapshot) as client:
         assert read_keys(client) == trial.read_keys()
         assert client.put(b"/new", b"x") == trial.salvage.revision + 1
@@ -105,7 +105,7 @@ def test_an_undamaged_input_keeps_its_hash_leases_users_and_roles(
     get_truth: GetTruth, version: str, tmp_path: Path
 ) -> None:
     truth = get_truth(version)
-    trials = [Trial.run(truth, kind, "", 0, tmp_path / kind) for kind in INPUT_KINDS]
+    trials = [SalvageTrial.run(truth, kind, "", 0, tmp_path / kind) for kind in INPUT_KINDS]
     assert [(trial.salvage.verdict, trial.salvage.damage, trial.doubts) for trial in trials] == [
         ("exact", [], {}),
         ("unverified", [], {}),
@@ -126,7 +126,7 @@ def test_no_damage_leads_to_a_false_claim_and_etcd_starts_on_the_result(
 ) -> None:
     for number, damage in enumerate(DAMAGES, VERSIONS.index(version)):
         kind = INPUT_KINDS[number % 2 + 1] if number % 8 else "directory"  # a replay takes longer
-        trial = Trial.run(get_truth(version), kind, damage, number, tmp_path / "trial")
+        trial = SalvageTrial.run(get_truth(version), kind, damage, number, tmp_path / "trial")
         assert_honest(trial)
     assert_etcd_works(trial)
 
@@ -137,7 +137,7 @@ def test_no_damage_leads_to_a_false_claim_and_etcd_starts_on_the_result(
 def test_etcd_starts_after_every_kind_of_damage(get_truth: GetTruth, version: str, tmp_path: Path) -> None:
     for damage in DAMAGES:
         for seed in range(6):
-            trial = Trial.run(get_truth(version), INPUT_KINDS[seed % 3], damage, seed, tmp_path / "trial")
+            trial = SalvageTrial.run(get_truth(version), INPUT_KINDS[seed % 3], damage, seed, tmp_path / "trial")
             assert_honest(trial)
             if seed < 2:
                 assert_etcd_works(trial)
@@ -150,20 +150,20 @@ def test_etcd_starts_after_every_kind_of_damage(get_truth: GetTruth, version: st
 def test_nothing_is_lost_with_either_meta_page(
     truth: RealDatabase, kind: InputKind, verdict: str, page: int, tmp_path: Path
 ) -> None:
-    disk = Disk(truth.snapshot if kind == "snapshot" else truth.database, [], random.Random(0))
+    disk = DamageableFile(truth.snapshot if kind == "snapshot" else truth.database, [], random.Random(0))
     disk.scramble(page)
-    trial = Trial.run_on(truth, kind, bytes(disk.data), tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, kind, bytes(disk.data), tmp_path / "trial")
     assert (trial.salvage.verdict, trial.salvage.damage) == (verdict, [f"meta page {page} is damaged"])
     assert trial.read_keys() == truth.keys
 
 
-def test_a_broken_freelist_loses_nothing(truth: RealDatabase, disk: Disk, tmp_path: Path) -> None:
+def test_a_broken_freelist_loses_nothing(truth: RealDatabase, disk: DamageableFile, tmp_path: Path) -> None:
     """Only etcd before 3.3 and other programs write the list, so the meta page is made to refer to one."""
     page = disk.meta.transaction % 2
     meta = disk.meta._replace(free_list=disk.meta.pages, pages=disk.meta.pages + 1)
     disk.data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = encode_meta_page(page, meta)
     disk.scramble(meta.free_list)
-    salvage = Trial.run_on(truth, "directory", bytes(disk.data), tmp_path / "trial").salvage
+    salvage = SalvageTrial.run_on(truth, "directory", bytes(disk.data), tmp_path / "trial").salvage
     assert (salvage.verdict, ["freelist" in text for text in salvage.damage]) == ("exact", [True])
 
 
@@ -178,7 +178,7 @@ def test_one_changed_byte_in_a_value_is_never_exact(
     item = max(truth.keys.values(), key=lambda item: (len(item.value), item.mod_revision))
     content = (truth.snapshot if kind == "snapshot" else truth.database).read_bytes()
     changed_value = item.value[:5000] + bytes([item.value[5000] ^ 1]) + item.value[5001:]
-    trial = Trial.run_on(truth, kind, content.replace(item.value, changed_value), tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, kind, content.replace(item.value, changed_value), tmp_path / "trial")
     assert trial.find_mistakes() == {item.key: "garbage"}
     assert (trial.salvage.verdict, trial.doubts.get(item.key)) == (verdict, doubt)
     assert "values" in trial.salvage.risks
@@ -191,7 +191,7 @@ def test_garbage_that_no_page_shows_is_reported_and_replaced_from_a_complete_log
         parts = [record[100:132] for _, record in file.items(b"key") if len(record) > 200]
     old_part = next(part for part in parts if not any(part in item.value for item in truth.keys.values()))
     content = truth.database.read_bytes().replace(old_part, b"x" * len(old_part))
-    trial = Trial.run_on(truth, "directory", content, tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, "directory", content, tmp_path / "trial")
     assert (trial.salvage.verdict, trial.salvage.damage) == (
         "exact",
         ["the database differs from the write-ahead log in 1 record"],
@@ -202,7 +202,7 @@ def test_garbage_that_no_page_shows_is_reported_and_replaced_from_a_complete_log
 def test_a_value_with_a_zeroed_page_is_listed(truth: RealDatabase, tmp_path: Path) -> None:
     item = max(truth.keys.values(), key=lambda item: len(item.value))
     content = truth.database.read_bytes().replace(item.value, item.value[:5000] + bytes(4096) + item.value[9096:])
-    assert Trial.run_on(truth, "database", content, tmp_path / "trial").doubts == {item.key: "zeros"}
+    assert SalvageTrial.run_on(truth, "database", content, tmp_path / "trial").doubts == {item.key: "zeros"}
 
 
 @pytest.mark.parametrize(("byte", "verdict", "doubt"), [(b"\0", "inexact", "zeros"), (b"x", "unverified", None)])
@@ -214,13 +214,13 @@ def test_a_checksum_does_not_confirm_a_value_that_was_damaged_before_etcd_sent_i
     snapshot = tmp_path / "sent.db"
     snapshot.write_bytes(content[:-CHECKSUM_TRAILER_BYTES])
     append_checksum(snapshot)
-    trial = Trial.run_on(truth, "snapshot", snapshot.read_bytes(), tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, "snapshot", snapshot.read_bytes(), tmp_path / "trial")
     assert (trial.salvage.verdict, trial.doubts.get(item.key), trial.salvage.damage) == (verdict, doubt, [])
     assert_honest(trial)
 
 
 def test_the_first_line_counts_the_keys_that_are_certainly_right(
-    truth: RealDatabase, disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    truth: RealDatabase, disk: DamageableFile, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_test_releases(monkeypatch)
     disk.zero(disk.leaves[-2])
@@ -234,9 +234,9 @@ def test_the_first_line_counts_the_keys_that_are_certainly_right(
 def test_keys_that_the_log_confirms_are_not_doubted_for_a_lost_revision(
     purged_truth: RealDatabase, tmp_path: Path
 ) -> None:
-    disk = Disk(purged_truth.database, [], random.Random(0))
+    disk = DamageableFile(purged_truth.database, [], random.Random(0))
     disk.zero(*disk.leaves[-10:-5])
-    trial = Trial.run_on(purged_truth, "directory", bytes(disk.data), tmp_path / "trial")
+    trial = SalvageTrial.run_on(purged_truth, "directory", bytes(disk.data), tmp_path / "trial")
     last_gap = trial.salvage.gaps[-1]
     older_keys = [item.key for item in trial.read_keys().values() if item.mod_revision < last_gap.first]
     assert len(trial.doubts) < len(older_keys) / 2 < trial.salvage.certain_keys
@@ -249,12 +249,12 @@ def test_a_restored_cluster_can_be_managed_although_its_users_are_lost(truth: Re
         editor.replace(b"auth", [(b"authEnabled", b"\x01")])
         editor.replace(b"authUsers", [(b"root", b"\x0a\x04root\x1a\x04root")])
         editor.commit()
-    kept = Trial.run_on(truth, "database", database.read_bytes(), tmp_path / "trial").salvage
+    kept = SalvageTrial.run_on(truth, "database", database.read_bytes(), tmp_path / "trial").salvage
     assert (kept.auth_enabled, kept.auth_turned_off) == (True, False)
 
     with BoltFile(database) as file:
         page, _ = BUCKET_HEADER.unpack_from(file.buckets()[b"authUsers"])
-    disk, target = Disk(database, [], random.Random(0)), tmp_path / "salvaged.db"
+    disk, target = DamageableFile(database, [], random.Random(0)), tmp_path / "salvaged.db"
     disk.zero(page)
     text = invoke(["salvage", str(write_input(truth, "database", bytes(disk.data), tmp_path)), str(target)]).stdout
     assert text.splitlines()[1].startswith("AUTHENTICATION IS TURNED OFF")
@@ -305,7 +305,7 @@ def test_a_log_that_does_not_reach_back_to_the_database_names_the_keys_that_have
     purged_truth: RealDatabase, tmp_path: Path
 ) -> None:
     truth = purged_truth
-    trial = Trial.run_on(truth, "directory", truth.older_files[2], tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, "directory", truth.older_files[2], tmp_path / "trial")
     assert (trial.salvage.verdict, trial.salvage.origin) == ("inexact", "database")
     keys = trial.read_keys()
     last_third = sorted(truth.last_changes.values())[len(truth.last_changes) * 2 // 3]
@@ -319,7 +319,7 @@ def test_a_log_that_does_not_reach_back_to_the_database_names_the_keys_that_have
 
 
 def test_a_second_salvage_does_not_make_a_result_exact(truth: RealDatabase, tmp_path: Path) -> None:
-    trial = Trial.run(truth, "database", "a leaf page zeroed", 0, tmp_path / "trial")
+    trial = SalvageTrial.run(truth, "database", "a leaf page zeroed", 0, tmp_path / "trial")
     salvage = salvage_database(trial.snapshot, tmp_path / "second.db", get_release(), lambda *_: None)
     assert (salvage.verdict, "missing-keys" in salvage.risks) == ("inexact", True)
 
@@ -329,7 +329,7 @@ def test_an_alarm_is_reported_and_left_out(truth: RealDatabase, tmp_path: Path) 
     with BoltEditor(database) as editor:
         editor.replace(b"alarm", [(b"\x08\x01\x10\x02", b"")])  # CORRUPT, of member 1
         editor.commit()
-    trial = Trial.run_on(truth, "database", database.read_bytes(), tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, "database", database.read_bytes(), tmp_path / "trial")
     assert ["alarm" in text for text in trial.salvage.damage] == [True]
     assert_etcd_works(trial)
 
@@ -342,9 +342,9 @@ def test_keys_whose_lease_is_lost_are_listed_and_expire(truth: RealDatabase, tmp
         editor.commit()
     with BoltFile(database) as file:
         root = file.meta.root
-    disk = Disk(database, [], random.Random(0))
+    disk = DamageableFile(database, [], random.Random(0))
     disk.zero(*(page for page in range(2, root) if b"authUsers" in disk.data[page * PAGE_BYTES :][:PAGE_BYTES]))
-    trial = Trial.run_on(truth, "database", bytes(disk.data), tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, "database", bytes(disk.data), tmp_path / "trial")
     leased_keys = [key for key, item in truth.keys.items() if item.lease]
     assert leased_keys
     assert trial.doubts == dict.fromkeys(leased_keys, "lease")
@@ -354,7 +354,7 @@ def test_keys_whose_lease_is_lost_are_listed_and_expire(truth: RealDatabase, tmp
 
 
 def test_a_page_that_the_disk_cannot_read_is_a_hole(
-    truth: RealDatabase, disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    truth: RealDatabase, disk: DamageableFile, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real_pread = os.pread
 
@@ -364,26 +364,26 @@ def test_a_page_that_the_disk_cannot_read_is_a_hole(
         return real_pread(descriptor, size, offset)
 
     monkeypatch.setattr(os, "pread", read_or_fail)
-    trial = Trial.run(truth, "database", "", 0, tmp_path / "trial")
+    trial = SalvageTrial.run(truth, "database", "", 0, tmp_path / "trial")
     assert (trial.salvage.verdict, len(trial.salvage.gaps)) == ("inexact", 1)
     assert_honest(trial)
 
 
 def test_a_leaf_is_found_although_its_parent_has_a_wrong_first_key(
-    truth: RealDatabase, disk: Disk, tmp_path: Path
+    truth: RealDatabase, disk: DamageableFile, tmp_path: Path
 ) -> None:
     with BoltFile(truth.database) as file:
         first, *_, last = (item.key for item in file.leaf_items(disk.leaves[2]))
     for page in (page for page in range(disk.meta.pages) if disk.data[page * PAGE_BYTES + 8] == BRANCH_PAGE):
         part = slice(page * PAGE_BYTES, (page + 1) * PAGE_BYTES)
         disk.data[part] = disk.data[part].replace(first, last[: len(first)])
-    trial = Trial.run_on(truth, "database", bytes(disk.data), tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, "database", bytes(disk.data), tmp_path / "trial")
     assert trial.salvage.verdict == "inexact"
     assert "missing" not in trial.find_mistakes().values()
 
 
 def test_an_outdated_page_inside_a_large_value_costs_no_other_key(
-    truth: RealDatabase, disk: Disk, tmp_path: Path
+    truth: RealDatabase, disk: DamageableFile, tmp_path: Path
 ) -> None:
     """The next records of the same leaf are behind that page."""
     large_items = [item for item in truth.keys.values() if len(item.value) > 2 * PAGE_BYTES]
@@ -392,12 +392,12 @@ def test_an_outdated_page_inside_a_large_value_costs_no_other_key(
             page = match.start() // PAGE_BYTES + 1
             disk.zero(page)
             PAGE_HEADER.pack_into(disk.data, page * PAGE_BYTES, page, LEAF_PAGE, 0, 0)
-    trial = Trial.run_on(truth, "database", bytes(disk.data), tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, "database", bytes(disk.data), tmp_path / "trial")
     assert_honest(trial)
     assert trial.find_mistakes().keys() == {item.key for item in large_items} != set()
 
 
-def test_a_leaf_that_claims_to_be_huge_gets_no_bytes_of_other_pages(disk: Disk, tmp_path: Path) -> None:
+def test_a_leaf_that_claims_to_be_huge_gets_no_bytes_of_other_pages(disk: DamageableFile, tmp_path: Path) -> None:
     """They would be reported as the name of a damaged key."""
     leaf = next(page for page in disk.leaves if page + 1 in disk.leaves)
     offset = leaf * PAGE_BYTES
@@ -409,7 +409,7 @@ def test_a_leaf_that_claims_to_be_huge_gets_no_bytes_of_other_pages(disk: Disk, 
     assert (item.is_intact, item.offset + len(item.value)) == (False, offset + PAGE_BYTES)
 
 
-def test_no_input_hangs_or_crashes_it(truth: RealDatabase, disk: Disk, tmp_path: Path) -> None:
+def test_no_input_hangs_or_crashes_it(truth: RealDatabase, disk: DamageableFile, tmp_path: Path) -> None:
     """Pages that refer to themselves, that claim to be huge, and random bytes in the headers of all pages."""
     rng, original = random.Random(0), bytes(disk.data[: disk.meta.pages * PAGE_BYTES])
     circle, huge, top = bytearray(original), bytearray(original), disk.branches[0]
@@ -424,13 +424,13 @@ def test_no_input_hangs_or_crashes_it(truth: RealDatabase, disk: Disk, tmp_path:
             contents[-1][page * PAGE_BYTES + rng.randrange(8, rng.choice((64, 1000)))] = rng.randrange(256)
     for content in contents:
         with suppress(SnapshotDamaged):
-            assert Trial.run_on(truth, "database", bytes(content), tmp_path / "trial").salvage.verdict != "exact"
+            assert SalvageTrial.run_on(truth, "database", bytes(content), tmp_path / "trial").salvage.verdict != "exact"
 
 
 def test_the_command_reports_by_kind_and_namespace_and_changes_no_input(
     purged_truth: RealDatabase, tmp_path: Path
 ) -> None:
-    truth, disk = purged_truth, Disk(purged_truth.database, [], random.Random(0))
+    truth, disk = purged_truth, DamageableFile(purged_truth.database, [], random.Random(0))
     disk.zero(disk.leaves[1], *disk.leaves[-8:-2])
     source, target = write_input(truth, "directory", bytes(disk.data), tmp_path), tmp_path / "salvaged.db"
     report = assert_matches_schema("salvage", invoke(["salvage", str(source), str(target), "--json"]).stdout)
@@ -451,7 +451,7 @@ def test_the_command_reports_by_kind_and_namespace_and_changes_no_input(
 
 
 def test_the_mark_is_in_the_file_but_not_in_the_restored_cluster(truth: RealDatabase, tmp_path: Path) -> None:
-    trial = Trial.run(truth, "database", "a leaf page zeroed", 0, tmp_path / "trial")
+    trial = SalvageTrial.run(truth, "database", "a leaf page zeroed", 0, tmp_path / "trial")
     assert read_database_contents(trial.snapshot).salvage_verdict == "inexact"
     assert identify_database_file(trial.snapshot).kind == "salvaged"
     bump = ("--bump-revision=1000000000", "--mark-compacted")
@@ -459,7 +459,7 @@ def test_the_mark_is_in_the_file_but_not_in_the_restored_cluster(truth: RealData
         assert client.put(b"/new", b"x") > 1_000_000_000
         later_snapshot = save_snapshot(client, tmp_path / "later.db")
     assert identify_database_file(later_snapshot).kind == "imported"
-    salvage = Trial.run_on(truth, "snapshot", later_snapshot.read_bytes(), tmp_path / "trial").salvage
+    salvage = SalvageTrial.run_on(truth, "snapshot", later_snapshot.read_bytes(), tmp_path / "trial").salvage
     assert (salvage.verdict, salvage.damage) == ("unverified", [])
 
 

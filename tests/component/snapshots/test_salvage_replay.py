@@ -31,8 +31,8 @@ from tests.support.snapshots.salvage_trials import (
     DAMAGES,
     PAGE_BYTES,
     VERSIONS,
-    Disk,
-    Trial,
+    DamageableFile,
+    SalvageTrial,
     find_mistakes,
     get_release,
     measure_log,
@@ -59,7 +59,7 @@ def get_truth(tmp_path_factory: pytest.TempPathFactory) -> GetTruth:
 
 
 def write_damaged_directory(truth: RealDatabase, damage: str, directory: Path, seed: int = 0) -> Path:
-    disk = Disk(truth.database, truth.older_files, random.Random(seed))
+    disk = DamageableFile(truth.database, truth.older_files, random.Random(seed))
     if damage:
         DAMAGES[damage](disk)
     return write_input(truth, "directory", bytes(disk.data), directory)
@@ -91,7 +91,7 @@ def test_a_complete_log_gives_back_everything_and_the_input_is_unchanged(
     if damage == "missing":
         (source / MEMBER_DB_PATH).unlink()
     files = hash_files(source)
-    trial = Trial.salvage_input(truth, source)
+    trial = SalvageTrial.salvage_input(truth, source)
     assert (trial.salvage.verdict, trial.salvage.certain_keys, trial.doubts) == ("exact", len(truth.keys), {})
     assert (trial.read_keys(), trial.find_false_claims()) == (truth.keys, [])
     assert trial.salvage.damage
@@ -108,7 +108,7 @@ def test_a_purged_log_is_replayed_onto_the_newest_intact_state(
     get_truth: GetTruth, version: str, damage: str, tmp_path: Path
 ) -> None:
     truth = get_truth(version, purges_log=True)
-    trial = Trial.run(truth, "directory", damage, 0, tmp_path / "trial")
+    trial = SalvageTrial.run(truth, "directory", damage, 0, tmp_path / "trial")
     assert (trial.salvage.verdict, trial.salvage.origin) == ("unverified", "database-and-log")
     assert 0 < trial.salvage.certain_keys < len(truth.keys)
     with run_restored_etcd(version, trial.snapshot) as client:
@@ -119,10 +119,10 @@ def test_nothing_is_replayed_onto_a_damaged_database(get_truth: GetTruth, tmp_pa
     truth = get_truth(purges_log=True)
     source = write_damaged_directory(truth, OLDER_DATABASE, tmp_path)
     revision = read_database_contents(source / MEMBER_DB_PATH).revision
-    disk = Disk(source / MEMBER_DB_PATH, [], random.Random(0))
+    disk = DamageableFile(source / MEMBER_DB_PATH, [], random.Random(0))
     disk.zero(disk.leaves[1])
     (source / MEMBER_DB_PATH).write_bytes(disk.data)
-    salvage = Trial.salvage_input(truth, source).salvage
+    salvage = SalvageTrial.salvage_input(truth, source).salvage
     assert (salvage.verdict, salvage.origin, salvage.revision) == ("inexact", "database", revision)
 
 
@@ -132,7 +132,7 @@ def test_nothing_is_replayed_onto_the_database_of_another_cluster(get_truth: Get
         for _ in range(250):  # until the purged log continues its index
             client.put(b"/other", b"x")
     truth = get_truth(purges_log=True)
-    trial = Trial.run_on(truth, "directory", (other_dir / MEMBER_DB_PATH).read_bytes(), tmp_path / "trial")
+    trial = SalvageTrial.run_on(truth, "directory", (other_dir / MEMBER_DB_PATH).read_bytes(), tmp_path / "trial")
     assert (trial.salvage.verdict, list(trial.read_keys())) == ("inexact", [b"/other"])
 
 
@@ -143,7 +143,7 @@ def test_the_last_write_of_a_killed_member_is_kept(tmp_path: Path) -> None:
         client.put(b"/last", b"acknowledged, but not marked as committed")
         truth.keys = read_keys(client)
         shutil.copytree(tmp_path / "data/member/wal", truth.data_dir / "member/wal", ignore=lambda *_: ["0.tmp"])
-    trial = Trial.salvage_input(truth, truth.data_dir)
+    trial = SalvageTrial.salvage_input(truth, truth.data_dir)
     assert (trial.salvage.verdict, trial.read_keys()) == ("exact", truth.keys)
 
 
@@ -160,7 +160,7 @@ def test_damage_in_the_log_before_the_database_is_reported_and_loses_nothing(
         "cannot use none as id": (0, bytes(4096)),
     }[message]
     overwrite_log(source, offset, garbage)
-    trial = Trial.salvage_input(truth, source)
+    trial = SalvageTrial.salvage_input(truth, source)
     assert (trial.salvage.verdict, trial.read_keys()) == ("unverified", truth.keys)
     assert f"the write-ahead log is damaged in 1 place of {list_log_files(source)[0].name}" in trial.salvage.damage
 
@@ -177,7 +177,7 @@ def test_a_log_whose_end_is_lost_confirms_no_key(
     offsets = find_entry_offsets(source)
     last_large_entry = max(start for start, end in pairwise(offsets) if end - start > 1400)
     overwrite_log(source, last_large_entry + 100, garbage * (measure_log(source) - last_large_entry))
-    trial = Trial.salvage_input(truth, source)
+    trial = SalvageTrial.salvage_input(truth, source)
     assert (trial.salvage.verdict, trial.salvage.origin, trial.salvage.certain_keys) == (verdict, "log", 0)
     assert trial.find_false_claims() == []
 
@@ -185,13 +185,13 @@ def test_a_log_whose_end_is_lost_confirms_no_key(
 def test_a_raft_snapshot_shows_that_a_log_has_lost_its_end_without_a_trace(get_truth: GetTruth, tmp_path: Path) -> None:
     source = write_input(get_truth(), "directory", b"", tmp_path)
     overwrite_log(source, find_entry_offsets(source)[200], bytes(measure_log(source)))
-    salvage = Trial.salvage_input(get_truth(), source).salvage
+    salvage = SalvageTrial.salvage_input(get_truth(), source).salvage
     assert (salvage.verdict, salvage.origin, salvage.certain_keys) == ("inexact", "log", 0)
 
 
 def test_a_record_in_the_database_shows_that_a_log_has_lost_its_end(get_truth: GetTruth, tmp_path: Path) -> None:
     truth = get_truth()
-    disk = Disk(truth.database, [], random.Random(0))
+    disk = DamageableFile(truth.database, [], random.Random(0))
     pages = {page: disk.data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] for page in range(disk.meta.pages)}
     roots = [page for page, content in pages.items() if b"consistent_index" in content]
     disk.zero(*roots, *disk.leaves[-12:-2])
@@ -199,19 +199,19 @@ def test_a_record_in_the_database_shows_that_a_log_has_lost_its_end(get_truth: G
     for raft_snapshot in source.glob("member/snap/*.snap"):
         raft_snapshot.unlink()
     overwrite_log(source, find_entry_offsets(source)[-10], bytes(measure_log(source)))
-    salvage = Trial.salvage_input(truth, source).salvage
+    salvage = SalvageTrial.salvage_input(truth, source).salvage
     assert (salvage.verdict, salvage.origin, salvage.certain_keys) == ("inexact", "log", 0)
 
 
 def test_garbage_in_the_unused_end_of_pages_costs_no_key(get_truth: GetTruth, tmp_path: Path) -> None:
     truth = get_truth(purges_log=True)
-    disk = Disk(truth.database, [], random.Random(0))
+    disk = DamageableFile(truth.database, [], random.Random(0))
     page_ends = [(page + 1) * PAGE_BYTES for page in (disk.meta.root, *disk.leaves)]
     unused_ends = [end for end in page_ends if not any(disk.data[end - 200 : end])]
     assert len(unused_ends) > 10
     for end in unused_ends:
         disk.data[end - 100 : end] = disk.rng.randbytes(100)
-    trial = Trial.salvage_input(truth, write_input(truth, "directory", bytes(disk.data), tmp_path))
+    trial = SalvageTrial.salvage_input(truth, write_input(truth, "directory", bytes(disk.data), tmp_path))
     assert trial.find_mistakes() == {}
 
 
@@ -240,7 +240,7 @@ def test_a_salvage_is_never_worse_than_stock_etcd_with_a_manual_trick(
         source, rng = write_damaged_directory(truth, damage, directory, seed), random.Random(seed)
         if log == "damaged":
             overwrite_log(source, rng.randrange(measure_log(source)), rng.choice([bytes(4096), rng.randbytes(8)]))
-        trial = Trial.salvage_input(truth, source, damage)
+        trial = SalvageTrial.salvage_input(truth, source, damage)
         assert trial.find_false_claims() == [], (damage, trial.salvage)
         for trick, keys in try_manual_tricks(version, source):
             own_mistakes, manual_mistakes = trial.find_mistakes(), find_mistakes(keys, truth)

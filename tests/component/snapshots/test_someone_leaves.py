@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.component, pytest.mark.timeout(1200)]
 PAGE, TESTER = "docs/keys.md", "tests/component/snapshots/test_someone_leaves.py"
 
 
-class Machine:
+class WorkerHome:
     """A home directory with the installed program, a cluster file and a signing key."""
 
     def __init__(self, home: Path, environ: dict[str, str], document: dict[str, Any]) -> None:
@@ -70,8 +70,8 @@ class Machine:
 class Team:
     """Two machines with the same cluster, and its stores."""
 
-    ops: Machine
-    alice: Machine
+    ops: WorkerHome
+    alice: WorkerHome
     etcd: SecuredEtcd
     local: SnapshotStore
     bucket: SnapshotStore
@@ -85,7 +85,7 @@ def find_recipient(output: str) -> str:
     return str(recipient)
 
 
-def record_one_change(team: Team, machine: Machine, *stores: SnapshotStore) -> None:
+def record_one_change(team: Team, machine: WorkerHome, *stores: SnapshotStore) -> None:
     """Have a machine store a change in these stores."""
     argv = ["etcd-flows", "continuous-backup", "prod-a"]
     with subprocess.Popen(argv, cwd=machine.home, env=machine.guide.environ) as recorder:
@@ -121,7 +121,7 @@ def team(tmp_path_factory: pytest.TempPathFactory, shared_s3: S3Server, etcd_rel
     ):
         snapshots = {"stores": stores, "continuous": {"interval": "1s"}}
         document = {"name": "prod-a", "endpoints": [etcd.variables["ETCDCTL_ENDPOINTS"]], "snapshots": snapshots}
-        ops, alice = (Machine(root / name, environ, document) for name in ("ops", "alice"))
+        ops, alice = (WorkerHome(root / name, environ, document) for name in ("ops", "alice"))
         recipient = find_recipient(ops.guide.run_commands("age-keygen -o age.key"))
         shutil.copy(ops.home / "age.key", alice.home)
         trusted_keys = [machine.run("snapshots key prod-a")["public_key"] for machine in (ops, alice)]

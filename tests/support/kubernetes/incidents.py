@@ -72,57 +72,57 @@ class Application:
         return f"--cascade={self.rng.choice(['background', 'foreground'])}"
 
 
-class Incident(NamedTuple):
+class IncidentRecipe(NamedTuple):
     """What an operator would type to find and undo an accident."""
 
     selectors: tuple[str, ...]  # of ``history``
     options: tuple[str, ...] = ("--prefix", "/registry/")  # of ``restore-keys --from``
 
 
-def _delete_namespace(application: Application) -> Incident:
+def _delete_namespace(application: Application) -> IncidentRecipe:
     application.kubectl("delete", "namespace", application.name)
-    return Incident(("--namespace", application.name))
+    return IncidentRecipe(("--namespace", application.name))
 
 
-def _delete_tenant(application: Application) -> Incident:
+def _delete_tenant(application: Application) -> IncidentRecipe:
     application.kubectl("delete", "tenant", application.name, application.choose_cascade())
     path = f"/api/v1/namespaces/{application.name}"
     wait_until("the namespace is deleted", lambda: application.api.client.get(path).status_code == 404, 120)
-    return Incident(("--namespace", application.name))
+    return IncidentRecipe(("--namespace", application.name))
 
 
-def _delete_crd(application: Application) -> Incident:
+def _delete_crd(application: Application) -> IncidentRecipe:
     name = application.crd["metadata"]["name"]
     application.kubectl("delete", "crd", name)
-    return Incident(("--resource", application.rng.choice(["crd", name])))
+    return IncidentRecipe(("--resource", application.rng.choice(["crd", name])))
 
 
-def _delete_gadget(application: Application) -> Incident:
+def _delete_gadget(application: Application) -> IncidentRecipe:
     resource = application.crd["metadata"]["name"]
     application.kubectl("delete", resource, "main", application.choose_cascade())
-    return Incident(("--resource", resource, "--namespace", application.name))
+    return IncidentRecipe(("--resource", resource, "--namespace", application.name))
 
 
-def _delete_controller(application: Application) -> Incident:
+def _delete_controller(application: Application) -> IncidentRecipe:
     resource = application.rng.choice(["deployments", "statefulsets", "jobs"])
     name = application.rng.choice(application.kubectl("get", resource, "-oname").split())
     application.kubectl("delete", name, application.choose_cascade())
-    return Incident(("--resource", resource, "--namespace", application.name))
+    return IncidentRecipe(("--resource", resource, "--namespace", application.name))
 
 
-def _delete_services(application: Application) -> Incident:
+def _delete_services(application: Application) -> IncidentRecipe:
     application.kubectl("delete", "services", "--all")
-    return Incident(("--resource", "services", "--namespace", application.name))
+    return IncidentRecipe(("--resource", "services", "--namespace", application.name))
 
 
-def _close_ports(application: Application) -> Incident:
+def _close_ports(application: Application) -> IncidentRecipe:
     application.kubectl("patch", "service", "public", "-p", '{"spec": {"type": "ClusterIP"}}')
     options = ("--resource", "services", "--resource", "ranges", "--on-conflict", "overwrite")
-    return Incident(("--resource", "services", "--namespace", application.name), options)
+    return IncidentRecipe(("--resource", "services", "--namespace", application.name), options)
 
 
 #: Each causes an accident, and returns when kubectl is done; controllers may still be working.
-ACCIDENTS: dict[str, Callable[[Application], Incident]] = {
+ACCIDENTS: dict[str, Callable[[Application], IncidentRecipe]] = {
     "namespace": _delete_namespace,
     "tenant": _delete_tenant,
     "crd": _delete_crd,

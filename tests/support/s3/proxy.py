@@ -42,7 +42,7 @@ class Request:
 
 
 @dataclass
-class Fault:
+class RequestFault:
     """A fault, and the requests that it applies to.
 
     Args:
@@ -96,7 +96,7 @@ class FaultProxy:
     def __init__(self, upstream: str, user: User) -> None:
         self.requests: list[Request] = []
         self._user = user
-        self._faults: list[Fault] = []
+        self._faults: list[RequestFault] = []
         self._lock = threading.Lock()
         self._upstream = urlsplit(upstream).netloc
         proxy = self
@@ -126,9 +126,9 @@ class FaultProxy:
         """The URL for clients."""
         return f"http://127.0.0.1:{self._server.server_address[1]}"
 
-    def add(self, **fault: Any) -> Fault:
-        """Inject a :class:`Fault` from now on. If several apply to a request, the first one added is used."""
-        new_fault = Fault(**fault)
+    def add(self, **fault: Any) -> RequestFault:
+        """Inject a :class:`RequestFault` from now on. If several apply to a request, the first one added is used."""
+        new_fault = RequestFault(**fault)
         with self._lock:
             self._faults.append(new_fault)
         return new_fault
@@ -158,7 +158,7 @@ class FaultProxy:
             fault = next((candidate for candidate in self._faults if candidate.matches(request)), None)
             if fault is not None:
                 fault.times -= 1
-        fault = fault or Fault()
+        fault = fault or RequestFault()
         time.sleep(fault.delay)
         if fault.status:
             _send_error(handler, fault)
@@ -167,7 +167,7 @@ class FaultProxy:
         else:
             self._relay(handler, request, fault)
 
-    def _relay(self, handler: BaseHTTPRequestHandler, request: Request, fault: Fault) -> None:
+    def _relay(self, handler: BaseHTTPRequestHandler, request: Request, fault: RequestFault) -> None:
         status, response_headers, content = self._forward(request, fault)
         if fault.lose:
             _reset_connection(handler)
@@ -186,7 +186,7 @@ class FaultProxy:
         if fault.reset is not None:
             _reset_connection(handler)
 
-    def _forward(self, request: Request, fault: Fault) -> tuple[int, dict[str, str], bytes]:
+    def _forward(self, request: Request, fault: RequestFault) -> tuple[int, dict[str, str], bytes]:
         body = _corrupt(request.body) if fault.corrupt_request and request.body else request.body
         request_headers = {name: value for name, value in request.headers.items() if name not in (*fault.drop, *_HOP)}
         if fault.drop:
@@ -208,7 +208,7 @@ class FaultProxy:
             connection.close()
 
 
-def _send_error(handler: BaseHTTPRequestHandler, fault: Fault) -> None:
+def _send_error(handler: BaseHTTPRequestHandler, fault: RequestFault) -> None:
     error = f"<Error><Code>{fault.code}</Code><Message>no</Message>{fault.extra}</Error>"
     text = f"<?xml version='1.0'?>{fault.body or error}".encode()
     handler.send_response_only(fault.status)

@@ -41,7 +41,7 @@ InputKind = Literal["directory", "database", "snapshot"]
 Mistake = Literal["missing", "stale", "garbage", "returned"]
 
 
-class Disk:
+class DamageableFile:
     """The contents of a database file, which can be damaged, and the pages that it had in use before."""
 
     def __init__(self, path: Path, older_files: list[bytes], rng: random.Random) -> None:
@@ -95,7 +95,7 @@ class Disk:
         return self.rng.sample(range(self.meta.pages), max(1, round(self.meta.pages * share)))
 
 
-DAMAGES: Mapping[str, Callable[[Disk], None]] = {
+DAMAGES: Mapping[str, Callable[[DamageableFile], None]] = {
     "one meta page zeroed": lambda disk: disk.zero(disk.rng.randrange(2)),
     "both meta pages zeroed": lambda disk: disk.zero(0, 1),
     "the root page zeroed": lambda disk: disk.zero(disk.meta.root),
@@ -107,12 +107,12 @@ DAMAGES: Mapping[str, Callable[[Disk], None]] = {
     "garbage in 10 sectors": lambda disk: disk.scramble(*disk.rng.sample(disk.used_pages, 10), size=512),
     "an outdated page": lambda disk: disk.revert(disk.rng.choice(disk.used_pages)),
     "an outdated root or branch page": lambda disk: disk.revert(disk.rng.choice([disk.meta.root, *disk.branches[:2]])),
-    "half of the last writes lost": Disk.lose_last_writes,
+    "half of the last writes lost": DamageableFile.lose_last_writes,
     "1% of all pages zeroed": lambda disk: disk.zero(*disk.sample_pages(0.01)),
     "garbage in 1% of all pages": lambda disk: disk.scramble(*disk.sample_pages(0.01)),
     "the last 10% of the file cut off": lambda disk: disk.truncate(0.9),
     "the last 10% of the pages zeroed": lambda disk: disk.zero(*range(disk.meta.pages * 9 // 10, disk.meta.pages)),
-    "an older copy of the database": Disk.revert_all,
+    "an older copy of the database": DamageableFile.revert_all,
 }
 _OUTDATING_DAMAGES = ("an outdated page", "an outdated root or branch page", "half of the last writes lost")
 
@@ -177,7 +177,7 @@ def find_mistakes(keys: Mapping[bytes, KeyValue], truth: RealDatabase) -> dict[b
 
 
 @dataclass(frozen=True)
-class Trial:
+class SalvageTrial:
     """A salvage, and the file that it has written."""
 
     truth: RealDatabase
@@ -187,22 +187,26 @@ class Trial:
     doubts: dict[bytes, Doubt]
 
     @classmethod
-    def run(cls, truth: RealDatabase, kind: InputKind, damage: str, seed: int, directory: Path) -> Trial:
+    def run(cls, truth: RealDatabase, kind: InputKind, damage: str, seed: int, directory: Path) -> SalvageTrial:
         """Apply one of the :data:`DAMAGES`, or none if ``damage`` is empty, and salvage the result."""
-        disk = Disk(truth.snapshot if kind == "snapshot" else truth.database, truth.older_files, random.Random(seed))
+        disk = DamageableFile(
+            truth.snapshot if kind == "snapshot" else truth.database, truth.older_files, random.Random(seed)
+        )
         if damage:
             DAMAGES[damage](disk)
         return cls.run_on(truth, kind, bytes(disk.data), directory, damage)
 
     @classmethod
-    def run_on(cls, truth: RealDatabase, kind: InputKind, content: bytes, directory: Path, damage: str = "") -> Trial:
+    def run_on(
+        cls, truth: RealDatabase, kind: InputKind, content: bytes, directory: Path, damage: str = ""
+    ) -> SalvageTrial:
         """Salvage a database with this content, in a directory that is emptied first."""
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir()
         return cls.salvage_input(truth, write_input(truth, kind, content, directory), damage)
 
     @classmethod
-    def salvage_input(cls, truth: RealDatabase, source: Path, damage: str = "") -> Trial:
+    def salvage_input(cls, truth: RealDatabase, source: Path, damage: str = "") -> SalvageTrial:
         """Salvage an input into a file next to it."""
         doubts, snapshot = dict[bytes, Doubt](), source.with_name("salvaged.db")
         salvage = salvage_database(source, snapshot, get_release(), doubts.__setitem__)
@@ -267,7 +271,7 @@ def _measure(truths: list[RealDatabase], kind: InputKind, damage: str, seeds: in
     """The wrong keys of each kind in an average trial, and how many of all were listed."""
     mistakes, listed_keys = Counter[Mistake](), 0
     for truth, seed in product(truths, range(seeds)):
-        trial = Trial.run(truth, kind, damage, seed, directory)
+        trial = SalvageTrial.run(truth, kind, damage, seed, directory)
         assert not trial.find_false_claims(), (truth.version, kind, damage, seed)
         wrong_keys = trial.find_mistakes()
         mistakes.update(wrong_keys.values())

@@ -48,7 +48,7 @@ class Data(NamedTuple):
 class _ModelMembers(RunningMembers):
     """Members that answer from a history."""
 
-    history: History
+    history: TimelineHistory
 
     def read_hash(self, name: str, revision: int) -> HashKV | None:
         return self.history.read_hash(revision)
@@ -58,7 +58,7 @@ class _ModelMembers(RunningMembers):
 
 
 @dataclass
-class History:
+class TimelineHistory:
     """A cluster with one store; its methods are the events of a history.
 
     Args:

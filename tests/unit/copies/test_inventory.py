@@ -16,7 +16,7 @@ from tasks.copies.inventory import Decision, build_inventory, list_restore_decis
 from tasks.copies.stored_copies import list_stored_copies
 from tasks.etcd.members import HashKV
 from tests.support.members.member_facts import CURRENT_TIMELINE
-from tests.support.timelines.histories import CREATION, History
+from tests.support.timelines.histories import CREATION, TimelineHistory
 
 NOW = 100.0
 
@@ -280,7 +280,7 @@ def test_a_member_gets_the_timeline_of_the_backups_of_its_cluster() -> None:
 
 
 def test_a_backup_from_a_machine_whose_clock_is_ahead_is_no_rollback() -> None:
-    history = History()
+    history = TimelineHistory()
     history.write(3)
     asked_at = history.now - timedelta(seconds=30)
     member = DataCopy("a", "member", history.data.cluster_id, 0, 5, asked_at.timestamp(), cluster_revision=5)
@@ -306,7 +306,7 @@ def events_of(names: Iterable[str]) -> st.SearchStrategy[list[Event]]:
     return st.lists(st.tuples(st.sampled_from(tuple(names)), st.integers(0, 5)), min_size=8, max_size=30)
 
 
-def apply_event(history: History, name: str, number: int) -> None:
+def apply_event(history: TimelineHistory, name: str, number: int) -> None:
     if name in ("back_up", "confirm"):
         history.back_up(is_confirmed=name == "confirm")
     elif name in ("save_image", "check"):
@@ -317,13 +317,13 @@ def apply_event(history: History, name: str, number: int) -> None:
         getattr(history, name)(number)
 
 
-def assert_heads_have_all_writes(history: History) -> None:
+def assert_heads_have_all_writes(history: TimelineHistory) -> None:
     assert history.required_writes <= history.writes_in([head.name for head in history.inventory.heads])
 
 
 @given(events_of(ALL_EVENTS))
 def test_every_stored_write_is_in_a_head_until_it_is_given_up(events: list[Event]) -> None:
-    history = History()
+    history = TimelineHistory()
     for event in events:
         apply_event(history, *event)
         assert_heads_have_all_writes(history)
@@ -334,7 +334,7 @@ def test_every_stored_write_is_in_a_head_until_it_is_given_up(events: list[Event
 @example([("write", 1), ("back_up", 0), ("reset", 0), ("write", 1), ("prune", 0), ("back_up", 0)])
 def test_without_hashes_a_backup_with_a_lower_revision_is_enough(events: list[Event]) -> None:
     """The known limit: without a hash or such a backup, a reset is not noticed. Here, each one is seen as empty."""
-    history = History(has_hashes=False)
+    history = TimelineHistory(has_hashes=False)
     for name, number in events:
         apply_event(history, name, number)
         if name == "reset":
@@ -348,7 +348,7 @@ def test_without_hashes_a_backup_with_a_lower_revision_is_enough(events: list[Ev
 @example([("write", 1), ("back_up", 0), ("reset", 0), ("write", 5), ("back_up", 0), ("prune", 5)])
 def test_without_hashes_a_check_that_sees_a_lower_revision_is_enough(events: list[Event]) -> None:
     """As above; but a check leaves no snapshot that shows the reset, only its mark."""
-    history = History(has_hashes=False)
+    history = TimelineHistory(has_hashes=False)
     for name, number in events:
         apply_event(history, name, number)
         if name == "reset":
@@ -361,7 +361,7 @@ def test_without_hashes_a_check_that_sees_a_lower_revision_is_enough(events: lis
 
 
 def test_an_equal_hash_ends_a_recorded_difference() -> None:
-    history = History()
+    history = TimelineHistory()
     history.write(3)
     snapshot_id = history.back_up()
     history.save_image()
@@ -378,7 +378,7 @@ def test_an_equal_hash_ends_a_recorded_difference() -> None:
 
 
 def test_a_lower_revision_is_remembered_after_the_marked_snapshot_is_damaged() -> None:
-    history = History(has_hashes=False)
+    history = TimelineHistory(has_hashes=False)
     history.write(3)
     older_id = history.back_up()
     history.write(3)
@@ -393,7 +393,7 @@ def test_a_lower_revision_is_remembered_after_the_marked_snapshot_is_damaged() -
 
 
 def test_repeated_checks_make_no_further_heads_of_one_lost_history() -> None:
-    history = History()
+    history = TimelineHistory()
     for _ in range(6):
         history.write(1)
         history.back_up()
@@ -407,7 +407,7 @@ def test_repeated_checks_make_no_further_heads_of_one_lost_history() -> None:
 
 @given(events_of(OWN_EVENTS), st.booleans())
 def test_there_is_one_head_unless_someone_else_splits_the_history(events: list[Event], has_hashes: bool) -> None:
-    history = History(has_hashes)
+    history = TimelineHistory(has_hashes)
     for event in events:
         apply_event(history, *event)
         (head,) = history.inventory.heads
@@ -418,7 +418,7 @@ def test_there_is_one_head_unless_someone_else_splits_the_history(events: list[E
 def test_a_confirmation_or_a_restore_permanently_leaves_one_head(
     events: list[Event], decision: str, later_events: list[Event]
 ) -> None:
-    history = History()
+    history = TimelineHistory()
     for event in events:
         apply_event(history, *event)
     for event in [(decision, 0), *later_events]:

@@ -197,7 +197,7 @@ snapshots:
 
 
 @dataclass
-class Operator:
+class FindingsReader:
     """Reads the findings about a store, and pastes their commands."""
 
     file: Path
@@ -215,13 +215,13 @@ class Operator:
 
 
 @pytest.fixture
-def operator(tmp_path: Path, store: DirectoryStore) -> Operator:
+def operator(tmp_path: Path, store: DirectoryStore) -> FindingsReader:
     file = tmp_path / "prod-a.yaml"
     file.write_text(CLUSTER)
-    return Operator(file, store)
+    return FindingsReader(file, store)
 
 
-def test_a_stop_is_reported_until_its_command_has_run(operator: Operator, store: DirectoryStore) -> None:
+def test_a_stop_is_reported_until_its_command_has_run(operator: FindingsReader, store: DirectoryStore) -> None:
     add_backups(store, list_days_before(datetime.now(UTC) + DAY, 10))
     result = invoke(["prune-snapshots", str(operator.file)])
     assert (result.exit_code, count_snapshots(store)) == (1, 10)
@@ -235,7 +235,7 @@ def test_a_stop_is_reported_until_its_command_has_run(operator: Operator, store:
 
 @pytest.mark.parametrize("revision", [1000, 1001], ids=["without writes since", "with writes since"])
 def test_future_dated_snapshots_are_reported_until_the_advice_was_followed(
-    operator: Operator, store: DirectoryStore, revision: int
+    operator: FindingsReader, store: DirectoryStore, revision: int
 ) -> None:
     now = datetime.now(UTC)
     add_backups(store, list_days_before(now, 4), keys=5)

@@ -52,7 +52,7 @@ main()
 
 
 @dataclass
-class Site:
+class SignedStore:
     """A cluster file with one store, on a machine that has ``OWN_KEY``."""
 
     file: Path
@@ -81,18 +81,18 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
+def site(tmp_path: Path) -> SignedStore:
     (tmp_path / "state").mkdir(mode=0o700)
     (tmp_path / "state/snapshot-signing.key").touch(mode=0o600)
     (tmp_path / "state/snapshot-signing.key").write_bytes(private_key_to_pem(OWN_KEY.private, None))
-    site = Site(tmp_path / "prod-a.yaml", DirectoryStore("local", tmp_path / "local", "prod-a"))
+    site = SignedStore(tmp_path / "prod-a.yaml", DirectoryStore("local", tmp_path / "local", "prod-a"))
     site.write_file(LEAVING, OWN)
     add_base_snapshot(site.store, YESTERDAY, 10, level="opened", pinned=True)
     add_segments(site.store, make_changes(10, 20, YESTERDAY), make_changes(20, 30, YESTERDAY + MINUTE))
     return site
 
 
-def test_everything_stays_usable_without_the_previous_key(site: Site) -> None:
+def test_everything_stays_usable_without_the_previous_key(site: SignedStore) -> None:
     add_stored_snapshot(site.store, YESTERDAY - MINUTE, 1, key=OWN_KEY, failure="it is damaged")
     add_segments(site.store, *(make_changes(30 + n, 31 + n, YESTERDAY + (2 + n) * MINUTE) for n in range(3)))
     assert pack_and_verify_segments(site.store, read_store_catalog(site.store), datetime.now(UTC), KEY).packed
@@ -108,7 +108,7 @@ def test_everything_stays_usable_without_the_previous_key(site: Site) -> None:
     assert (site.sign_again()["planned"], site.read_objects()) == ({}, signed_objects)
 
 
-def test_the_recorder_does_not_compare_with_a_fingerprint_of_the_previous_key(site: Site) -> None:
+def test_the_recorder_does_not_compare_with_a_fingerprint_of_the_previous_key(site: SignedStore) -> None:
     site.sign_again()
     point = find_resume_point([read_store_catalog(site.store, OWN)], LINEAGE, datetime.now(UTC))
     assert point
@@ -124,7 +124,7 @@ def test_the_recorder_does_not_compare_with_a_fingerprint_of_the_previous_key(si
     ],
     ids=["modified", "signed by an unlisted key", "signed under another name"],
 )
-def test_what_the_key_has_not_signed_is_left_as_it_is(site: Site, forge: Callable[[str, bytes], bytes]) -> None:
+def test_what_the_key_has_not_signed_is_left_as_it_is(site: SignedStore, forge: Callable[[str, bytes], bytes]) -> None:
     for key, data in site.read_objects().items():
         site.store.put(key, forge(key, data))
     objects = site.read_objects()
@@ -141,7 +141,7 @@ def test_what_the_key_has_not_signed_is_left_as_it_is(site: Site, forge: Callabl
     ],
 )
 def test_nothing_is_signed_unless_two_different_keys_are_listed(
-    site: Site, listed_keys: tuple[str, ...], key: str, code: int, text: str
+    site: SignedStore, listed_keys: tuple[str, ...], key: str, code: int, text: str
 ) -> None:
     site.write_file(*listed_keys)
     objects = site.read_objects()
@@ -150,13 +150,13 @@ def test_nothing_is_signed_unless_two_different_keys_are_listed(
 
 
 @pytest.mark.parametrize("directory", ["./empty", "./not/mounted"])
-def test_the_key_is_still_needed_while_another_store_is_out_of_reach(site: Site, directory: str) -> None:
+def test_the_key_is_still_needed_while_another_store_is_out_of_reach(site: SignedStore, directory: str) -> None:
     site.write_file(LEAVING, OWN, other_store=f"{{name: nas, directory: {directory}}}")
     report = site.sign_again(code=1)
     assert (list(report["failed"]), list(report["signed"])) == (["nas"], ["local"])
 
 
-def test_the_key_is_still_needed_while_its_changes_wait_on_this_machine(site: Site) -> None:
+def test_the_key_is_still_needed_while_its_changes_wait_on_this_machine(site: SignedStore) -> None:
     name, data = encode_segment(make_changes(30, 40, YESTERDAY + 2 * MINUTE), None, KEY)
     backlog = prepare_segment_backlog_dir(load_cluster(site.file).cluster) / "local"
     backlog.mkdir(parents=True)
@@ -165,7 +165,7 @@ def test_the_key_is_still_needed_while_its_changes_wait_on_this_machine(site: Si
 
 
 def test_what_the_key_signs_after_the_plan_was_shown_is_reported_and_not_signed(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: SignedStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key = manifest_key(read_store_catalog(site.store).entries[0].id)
     forged, put = sign_object(key, b"forged", KEY), DirectoryStore.put
@@ -183,7 +183,7 @@ def test_what_the_key_signs_after_the_plan_was_shown_is_reported_and_not_signed(
 
 @pytest.mark.parametrize("fault", ["refuses", "drops", "damages"])
 def test_changes_are_not_removed_if_the_store_lacks_their_replacement(
-    site: Site, monkeypatch: pytest.MonkeyPatch, fault: str
+    site: SignedStore, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     objects, put = site.read_objects(), DirectoryStore.put
 
@@ -201,7 +201,7 @@ def test_changes_are_not_removed_if_the_store_lacks_their_replacement(
 
 
 @pytest.mark.parametrize("change_number", [2, 5, 7], ids=["a mark", "the second segment", "the second removal"])
-def test_a_killed_run_loses_nothing_and_the_next_one_finishes(site: Site, change_number: int) -> None:
+def test_a_killed_run_loses_nothing_and_the_next_one_finishes(site: SignedStore, change_number: int) -> None:
     backups = site.describe_backups(f"{LEAVING} {OWN}")
     argv = [sys.executable, "-c", KILLED_AT_CHANGE, str(change_number), "snapshots", "key", str(site.file)]
     killed_run = subprocess.run([*argv, "--sign-again", LEAVING], capture_output=True, check=False)
