@@ -84,7 +84,7 @@ def plan_maintenance(state: ClusterState, options: MaintainCluster) -> Plan:
 
 
 def maintain_without_restarts(cluster: Cluster, options: MaintainCluster) -> MaintenanceReport:
-    """The same for members that another tool manages: they are defragmented while they run."""
+    """Maintain members that another tool manages: they are defragmented while they run."""
     state = inspect_cluster(cluster)
     before = after = survey_databases(cluster)
     plan = plan_online_maintenance(before, cluster, state.facts, options)

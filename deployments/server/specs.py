@@ -232,7 +232,7 @@ def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec
     field_names += [name for name in properties if name not in FIRST_FORM_FIELDS]
     for position, name in enumerate(field_names):
         properties[name]["position"] = position
-    # Closed: a misspelled parameter is rejected immediately, instead of crashing the run in its worker.
+    # The schema is closed: a misspelled parameter is rejected immediately, instead of crashing the run in its worker.
     return {**schema, "properties": {name: properties[name] for name in field_names}, "additionalProperties": False}
 
 

@@ -249,7 +249,10 @@ class MaintainCluster(FlowOptions):
 
 
 def _renewal_schedule(cluster: "Cluster") -> str | None:
-    """Daily; None if the CA's key is kept elsewhere, since every run would be refused once a certificate is due."""
+    """Return a daily schedule; None if the CA's key is kept elsewhere.
+
+    Every run would then be refused once a certificate is due.
+    """
     directory = cluster.pki.state_dir
     if (directory / "ca.crt").exists() and not (directory / "ca.key").exists():
         return None

@@ -78,7 +78,7 @@ class PreflightReport(FindingsReport):
 
     @property
     def artifact_name(self) -> str:
-        """The same as for the preflight checks of other flows."""
+        """The name is the same as for the preflight checks of other flows."""
         return "preflight"
 
     def render(self) -> Iterator[Block]:

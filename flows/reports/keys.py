@@ -72,7 +72,7 @@ class ComparedKey(KeyName):
     snapshot_bytes: int | None
     current_bytes: int | None
     recreated: bool
-    """Deleted and created again since the snapshot."""
+    """Whether the key was deleted and created again since the snapshot."""
 
     def format_diff_line(self) -> str:
         """Format it as a line of a diff: ``~ /registry/secrets/shop/db  (1 KiB -> 2 KiB)``."""

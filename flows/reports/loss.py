@@ -103,7 +103,7 @@ class LossModel(ReportPart):
     leased_keys: int
     """Number of the keys that are dropped with their leases."""
     statements: list[str]
-    """The same as in the text, with revisions."""
+    """The same statements as in the text, with revisions."""
     lines: RenderOnly[tuple[LossLine, ...]] = ()
 
     @classmethod

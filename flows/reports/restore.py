@@ -45,7 +45,7 @@ class RestoredTimeline(ReportPart):
     revision: int
     """The revision of the source, without the last writes from a member's log."""
     first_revision: int
-    """First revision that clients see; 0 if revisions were not raised."""
+    """The first revision that clients see; 0 if revisions were not raised."""
     uuid: str
     """The identity that etcd-flows has given the cluster; it is not etcd's id."""
     clone: bool

@@ -91,7 +91,7 @@ class RemovePreviousSetup(PlainAction):
         shell.run(f"remove_durably {record}\nremove_durably {directory}\n")
 
 
-# Disabled first: after a power cut, no unit starts with half of its files.
+# A unit is disabled first: after a power cut, no unit starts with half of its files.
 _STOP_UNIT_FUNCTION = f"""
 stop() {{
   [ "$(systemctl show -p LoadState --value "$1")" != loaded ] || systemctl_durably disable "$1"

@@ -80,7 +80,7 @@ class Backup:
     comparison: BackupComparison = field(default_factory=BackupComparison, init=False)
     prune_review: PruneReview | None = field(default=None, init=False)
     store_results: StoreResults = field(default_factory=StoreResults, init=False)
-    #: Set by the capture; it does not exist before.
+    #: The capture sets this; it does not exist before.
     snapshot: CompletedBackup = field(init=False)
 
     def open_capture(self, address: MemberAddress) -> AbstractContextManager[SnapshotCapture]:

@@ -310,7 +310,10 @@ def _find_lock_expiry(store: SnapshotStore, catalog: Catalog, snapshot_id: str) 
 
 
 def _find_old_orphans(store: SnapshotStore, catalog: Catalog, now: datetime) -> dict[str, tuple[ObjectInfo, ...]]:
-    """Orphaned objects to remove. Their age counts from the last write: an old snapshot may just be copied here."""
+    """Return the orphaned objects to remove.
+
+    Their age counts from the last write: an old snapshot may just be copied here.
+    """
     old_orphans: dict[str, tuple[ObjectInfo, ...]] = {}
     # Manifests may have been deleted: their data may be the only copy.
     if not catalog.entries or catalog.deleted or catalog.missing:

@@ -61,7 +61,7 @@ class Verdict:
 
     @property
     def member_health(self) -> ClusterHealth:
-        """The same without the stores."""
+        """The cluster's health, without the stores."""
         return self._summarize(self.member_promises, self.member_findings)
 
     def _summarize(self, promises: Sequence[Promise], findings: Iterable[Finding]) -> ClusterHealth:

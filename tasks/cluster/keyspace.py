@@ -41,7 +41,7 @@ from tasks.snapshots.verify.temporary_member import (
 #: needs at most 384 MiB of memory, here and in the member.
 FIRST_PAGE_KEYS, MAX_PAGE_KEYS = 16, 256
 
-#: The same for pages of keys without values.
+#: The same limits for pages of keys without values.
 FIRST_KEYS_ONLY_PAGE, MAX_KEYS_ONLY_PAGE = 1024, 16384
 
 #: Target size of a page in bytes: large enough that round trips hardly matter, small enough not to slow down the

@@ -361,7 +361,7 @@ def remove_duplicates(value: tuple[str, ...]) -> tuple[str, ...]:
 
 
 Port = Annotated[int, Field(ge=1, le=65535)]
-#: Used in ETCD_INITIAL_CLUSTER, certificates (as DNS SAN) and file names.
+#: A member's name is used in ETCD_INITIAL_CLUSTER, certificates (as DNS SAN) and file names.
 MemberName = Annotated[
     str,
     pattern_validator(

@@ -329,7 +329,7 @@ def metrics_textfile_path(cluster_name: str) -> str:
 
 def render_metrics_textfile(cluster_name: str, samples: Iterable[MetricSample]) -> str:
     """Text of the file, in a stable order."""
-    # Imported here, and in parse_metrics_textfile(): takes 40 ms, and most backups publish no metrics.
+    # It is imported here, and in parse_metrics_textfile(): that takes 40 ms, and most backups publish no metrics.
     from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
     registry, all_samples = CollectorRegistry(), tuple(samples)

@@ -90,7 +90,7 @@ def parse_scrape_targets(
     return tuple(ScrapeTarget(name, url, state(name)) for name, url in members)
 
 
-#: Written by each run; shows that Prometheus scrapes the node_exporter that publishes the flows' metrics.
+#: Each run writes this metric, which shows that Prometheus scrapes the node_exporter that publishes the flows' metrics.
 _WRITTEN_METRIC = "etcd_flows_written_timestamp_seconds"
 
 

@@ -249,7 +249,8 @@ def create_ca(settings: PkiSettings, cluster_name: str, now: datetime) -> Certif
                 )
                 state_dir.write_file_atomically(key_path, private_key_to_pem(key, read_ca_passphrase(settings)), 0o600)
             else:
-                # Interrupted between the writes: nothing was signed yet, but check that key and certificate match.
+                # A run was interrupted between the writes: nothing was signed yet, but check that key and certificate
+                # match.
                 staged_ca = parse_ca(staged.read_bytes(), str(staged))
                 key = _load_private_key(key_path.read_bytes(), key_path, settings)
                 _check_key_matches(staged_ca, key, key_path, staged, "move both away, and run again to create a new CA")

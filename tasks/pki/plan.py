@@ -209,7 +209,8 @@ def _plan_host_certificates(
     host: Host, cluster: Cluster, facts: HostFacts, ca: CaDecision, decisions: Sequence[CertificateDecision]
 ) -> Step | None:
     renewals = [decision for decision in decisions if not decision.keep]
-    # Always copied with new certificates: the existing key may belong to another CA, and keys are never read.
+    # The CA's key is always copied with new certificates: the existing key may belong to another CA, and keys are never
+    # read.
     copy_key = cluster.pki.ca_key == "hosts" and (bool(renewals) or not facts.file(host_key_path(host, "ca")).present)
     modes, mode_changes = _find_wrong_permissions(
         host, facts, [decision.leaf for decision in decisions if decision.keep]
@@ -256,7 +257,7 @@ def _summarize_reasons(renewals: Sequence[CertificateDecision]) -> str:
 def _find_wrong_permissions(
     host: Host, facts: HostFacts, kept: Sequence[CertificateSpec]
 ) -> tuple[tuple[FilePermissions, ...], tuple[str, ...]]:
-    """Kept files, and the directory, with a wrong owner or mode; and a line about each for the plan."""
+    """Return the kept files and the directory if owner or mode is wrong, and a line about each for the plan."""
     as_root = facts.login_user == "root" or host.ssh.sudo != "none"
     expected = [(host_cert_path(host, "ca"), 0o644, "root"), (host_key_path(host, "ca"), 0o600, "root")]
     for leaf in kept:

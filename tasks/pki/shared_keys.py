@@ -40,7 +40,8 @@ SHARED_KEY_FILE_MODES = {
 }
 #: The file with the hash of the keys at the last synchronization, and when they were changed.
 LAST_SYNC_FILE = "shared.sha256"
-#: Stored with the remote files: when they were changed, in Unix seconds. It increases with each change on any clock.
+#: This entry is stored with the remote files, and says when they were changed, in Unix seconds. It increases with each
+#: change on any clock.
 CHANGED_AT_KEY = "changed"
 
 

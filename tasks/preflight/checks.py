@@ -252,7 +252,7 @@ def _data_space_finding(cluster: Cluster, host: Host, facts: HostFacts) -> Findi
     text = f"{free / GIB:.1f} GiB free for {data_dir}" if free >= GIB else f"{free / MIB:.0f} MiB free for {data_dir}"
     remedy = f"use a larger disk for {data_dir}, or lower etcd.quota"
     if free < MIN_DATA_FREE_BYTES:
-        # Only a warning for an existing member: the change to be made may be the one that frees up space.
+        # This is only a warning for an existing member: the change to be made may be the one that frees up space.
         level: FindingLevel = "warning" if facts.data_dir.kind == "etcd" else "error"
         return Finding(
             level,

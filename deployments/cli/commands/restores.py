@@ -37,7 +37,7 @@ class RecordedRestore(ReportPart):
     revision: int
     """Newest revision of that data."""
     first_revision: int
-    """First revision that clients saw; 0 if revisions were not raised."""
+    """The first revision that clients saw; 0 if revisions were not raised."""
     requested_by: str
     reason: str
     started: RenderOnly[datetime]

@@ -56,7 +56,7 @@ class CopyReport(Report):
     target: str = Field(serialization_alias="to")
     copied: list[CopyResult]
     changes: int
-    """Copied files with stored changes; none if snapshots were named."""
+    """The number of copied files with stored changes; none if snapshots were named."""
     cluster_name: RenderOnly[str]
 
     def render(self) -> Iterator[Block]:
