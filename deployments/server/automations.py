@@ -28,7 +28,7 @@ from flows.declarations import FLOWS
 from flows.declarations.backups import ContinuousBackup, SnapshotBackup
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import DEPLOYMENT_TAG
-from flows.runtime.prefect.recorders import RECORDER_SILENCE, SUPERSEDED_STATE
+from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 from tasks.config.cluster import Cluster
@@ -305,19 +305,24 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
             (_build_state_change(state, state.value.title(), f"{lost}; {next_step}"),),
         )
 
-    def notify(name: str, flow_names: list[str], quiet: timedelta) -> AutomationSpec:
+    def notify(name: str, flow_names: list[str], run_name: str, quiet: timedelta, label: str) -> AutomationSpec:
+        runs: ResourceLabels = {**_RUNS, "prefect.resource.name": run_name}
         related = [_select_flows(flow_names), _DEPLOYMENT_TAG_LABELS]
-        for_each = ["related:deployment:prefect.resource.id" if quiet else "prefect.resource.id"]
-        trigger = _build_trigger({"prefect.flow-run.Crashed"}, _RUNS, related, quiet=quiet, for_each=for_each)
+        trigger = _build_trigger({"prefect.flow-run.Crashed"}, runs, related, quiet=quiet, for_each=[label])
         return AutomationSpec(f"{AUTOMATION_PREFIX}{name}", trigger, (), "A run of etcd-flows crashed", _CRASH_BODY)
 
     frequent_flows = [options.flow.name for options in (CheckCluster, SnapshotBackup, ContinuousBackup)]
     other_flows = [options.flow.name for options in FLOWS if options.flow.name not in frequent_flows]
+    # All clusters share the recorders' deployment, so only a run's name has its cluster. A run gets that name when it
+    # starts; before that, the cause of a crash is the worker, not the cluster.
+    recorder_name = ContinuousBackup.flow.run_name.format(cluster="*")
+    deployment_id = "related:deployment:prefect.resource.id"
     return (
         silence("no heartbeat", StateType.CRASHED, "heartbeat", "Running", *_STARTING_STATES),
         silence("no heartbeat while being cancelled", StateType.CANCELLED, "Cancelling"),
-        notify("run crashed", other_flows, timedelta(0)),
-        notify("check or backup crashed", frequent_flows, REMINDER_INTERVAL),
+        notify("run crashed", other_flows, "*", timedelta(0), "prefect.resource.id"),
+        notify("check or backup crashed", frequent_flows, f"!{recorder_name}", REMINDER_INTERVAL, deployment_id),
+        notify("continuous backup crashed", frequent_flows, recorder_name, REMINDER_INTERVAL, "prefect.resource.name"),
         _INVALID_PARAMETERS_AUTOMATION,
     )
 
@@ -325,15 +330,15 @@ def crash_automations(silent: timedelta = HEARTBEAT_TIMEOUT) -> tuple[Automation
 def recorder_automations(silent: timedelta = RECORDER_SILENCE) -> tuple[AutomationSpec, ...]:
     """Start a successor for each run of continuous-backup that falls silent, unless it was superseded or skipped.
 
-    A successor that does not reach our code gets one, too. A scheduled run does not, since its predecessor then gets
-    one: while no run can start, the schedule would otherwise add another series of successors each hour.
+    A successor or a cluster's first run that does not reach our code gets one, too. A scheduled run does not, since its
+    predecessor then gets one: while no run can start, the schedule would otherwise add another series each hour.
     """
     signs_of_life = frozenset(f"prefect.flow-run.{name}" for name in ("heartbeat", "Running"))
     endings = {f"prefect.flow-run.{name}" for name in (SUPERSEDED_STATE, SKIPPED_STATE)}
     recorders = [_select_flows([ContinuousBackup.flow.name]), _DEPLOYMENT_TAG_LABELS]
-    successors: list[ResourceLabels] = [
+    unscheduled: list[ResourceLabels] = [
         *recorders,
-        {"prefect.resource.role": "creator", "prefect.resource.id": "prefect.automation.*"},
+        {"prefect.resource.id": ["prefect.automation.*", f"prefect.tag.{FIRST_RECORDER_TAG}"]},
     ]
     start = RunDeployment(
         type="run-deployment",
@@ -345,7 +350,9 @@ def recorder_automations(silent: timedelta = RECORDER_SILENCE) -> tuple[Automati
     )
     stopped = _build_trigger({*signs_of_life, *endings}, _RUNS, recorders, missing=silent, after=signs_of_life)
     taken_by_worker = frozenset({"prefect.flow-run.Pending"})
-    not_started = _build_trigger({"prefect.flow-run.Running"}, _RUNS, successors, missing=silent, after=taken_by_worker)
+    not_started = _build_trigger(
+        {"prefect.flow-run.Running"}, _RUNS, unscheduled, missing=silent, after=taken_by_worker
+    )
     return (
         AutomationSpec(f"{AUTOMATION_PREFIX}continuous backup stopped: start it again", stopped, (start,)),
         AutomationSpec(f"{AUTOMATION_PREFIX}continuous backup did not start: try again", not_started, (start,)),

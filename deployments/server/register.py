@@ -36,6 +36,7 @@ from flows.declarations import FLOWS_BY_NAME
 from flows.declarations.deployments import DEFAULT_WORK_POOL
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.overview import update_overview_page
+from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices, set_form_snapshot_choices
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
@@ -283,7 +284,9 @@ def register_deployments(
             deployment_id = _create_deployment(client, deployment, fields, flows[deployment.flow.entrypoint])
         for change in registration.schedule_changes[name]:
             if change.starts_run and change.desired:
-                client.create_flow_run_from_deployment(UUID(deployment_id), parameters=change.desired["parameters"])
+                client.create_flow_run_from_deployment(
+                    UUID(deployment_id), parameters=change.desired["parameters"], tags=[FIRST_RECORDER_TAG]
+                )
 
     # Schedules first: backups matter most if this is interrupted.
     scheduled = {name for name, deployment in registration.desired.items() if deployment.schedules}

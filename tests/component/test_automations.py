@@ -16,6 +16,7 @@ import httpx
 import pytest
 
 from deployments.server.automations import EVENT_NOTIFICATIONS
+from flows.declarations.backups import ContinuousBackup
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
 from tasks.output.events import EVENT_NAME_PREFIX, RECOVERY_BY_FAULT
@@ -163,6 +164,16 @@ def test_each_crash_of_a_restore_is_told_but_of_a_check_only_the_first(on_call: 
             on_call.start_run(deployment_id, {"type": "CRASHED", "message": "killed"})
     on_call.wait_for("gamma: disaster-restore has crashed on worker w1: killed", 2)
     on_call.wait_for("gamma: check-cluster has crashed on worker w1: killed", 1)
+
+
+def test_the_first_crash_of_each_clusters_recorder_is_told_although_they_share_a_deployment(on_call: OnCall) -> None:
+    deployment_id = on_call.deploy("continuous-backup", "shared")
+    for cluster in ("iota", "iota", "kappa"):
+        fields = {"name": ContinuousBackup().run_name(cluster), "parameters": {"cluster": cluster}}
+        run = on_call.post(f"/deployments/{deployment_id}/create_flow_run", **fields)
+        on_call.post(f"/flow_runs/{run['id']}/set_state", state={"type": "CRASHED"}, force=True)
+    on_call.wait_for("kappa: continuous-backup has crashed", 1)
+    on_call.wait_for("iota: continuous-backup has crashed", 1)
 
 
 def test_the_runs_of_a_lost_worker_end_after_the_time_without_a_heartbeat(on_call: OnCall) -> None:

@@ -224,6 +224,40 @@ def test_a_recorder_is_back_within_five_minutes_and_the_older_of_two_ends(
     assert "last-key" in site.run(*CLI, "snapshots", "get", "real", "at revision 5", "--prefix", "")
 
 
+def test_a_first_recorder_that_cannot_start_is_tried_again_and_a_later_crash_is_told_too(
+    site: WorkerSite, etcd_release_dir: Path
+) -> None:
+    """With the real times, so it waits for four minutes."""
+
+    def list_running_runs() -> list[dict[str, Any]]:
+        return [run for run in site.runs("continuous-backup") if run["state_name"] == "Running"]
+
+    def count_messages() -> int:
+        return sum("real: continuous-backup has crashed" in message["body"] for message in webhook.bodies)
+
+    start_real_cluster(site, etcd_release_dir, continuous={"interval": "2s"})
+    webhook, other_package = Webhook(), site.directory / "packages" / "flows.py"
+    site.run(sys.executable, "-c", SAVE_BLOCK, webhook.url)
+    site.run(*CLI, "deploy", "real", "--notify", "custom-webhook/on-call")
+    deployment = site.request("/deployments/name/continuous-backup/zz.continuous-backup")
+    schedule_url = f"{site.server.url}/deployments/{deployment['id']}/schedules/{deployment['schedules'][0]['id']}"
+    httpx.patch(schedule_url, json={"schedule": {"cron": "0 0 29 2 *"}}).raise_for_status()  # or it would start runs
+    other_package.parent.mkdir()
+    other_package.touch()  # it hides ours, so no run can start
+    search_path = os.pathsep.join([str(other_package.parent), *filter(None, [os.environ.get("PYTHONPATH")])])
+    site.start_worker("first", PYTHONPATH=search_path)
+    wait_until("the first run has crashed", lambda: count_messages() == 1, 180)
+
+    other_package.unlink()
+    wait_until("another run has started", lambda: bool(list_running_runs()), 300)
+    wait_until("changes are stored", lambda: any((site.directory / "backups").rglob("changes/*")), 120)
+
+    (run,) = list_running_runs()
+    os.kill(int(run["infrastructure_pid"].rpartition(":")[2]), signal.SIGKILL)
+    wait_until("that crash is told, too", lambda: count_messages() == 2, 120)
+    webhook.server.shutdown()
+
+
 def test_a_lasting_fault_of_scheduled_runs_is_told_once_with_cluster_cause_and_next_step(
     site: WorkerSite, etcd_release_dir: Path
 ) -> None:

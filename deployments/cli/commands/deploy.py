@@ -132,8 +132,7 @@ def run_deploy(
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
         if not as_json:
             print_blocks([Headline(f"deployments at {url}:"), *plan.render()])
-        if not plan_only:
-            register_deployments(client, plan)
+        # The automations come first: they have to see all events of the first run of continuous-backup.
         automation_changes = automations.register_automations(
             client,
             automations.build_automation_specs(clusters),
@@ -141,6 +140,8 @@ def run_deploy(
             clusters={*remove, *clusters, *(cluster.name for cluster in clusters.values())},
             plan_only=plan_only,
         )
+        if not plan_only:
+            register_deployments(client, plan)
     report = DeployReport(
         applied=not plan_only,
         pool=plan.pool,

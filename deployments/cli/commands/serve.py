@@ -313,10 +313,7 @@ def _register(
         plan = plan_registration(client, clusters, options.pool)
         clusters = {name: cluster for name, cluster in clusters.items() if name not in plan.left}
         print_blocks(plan.render())
-        register_deployments(client, plan, options.limit)
-        unchecked_names = add_missing_lines(client, [cluster.name for cluster in clusters.values()])
-        page = f"artifacts/artifact/{update_overview_page(client)}"
-        print_message(f"all clusters on one page: {format_ui_link(url.removesuffix('/api'), page)}")
+        # The automations come first: they have to see all events of the first run of continuous-backup.
         specs = automations.build_automation_specs(clusters)
         names = {*clusters, *(cluster.name for cluster in clusters.values())}
         try:
@@ -324,6 +321,10 @@ def _register(
         except InputError as error:  # the block can only be created while the server is running
             print_warning(error)
             automations.register_automations(client, specs, "", clusters=names)
+        register_deployments(client, plan, options.limit)
+        unchecked_names = add_missing_lines(client, [cluster.name for cluster in clusters.values()])
+        page = f"artifacts/artifact/{update_overview_page(client)}"
+        print_message(f"all clusters on one page: {format_ui_link(url.removesuffix('/api'), page)}")
         if starts_first_checks:
             _start_checks(client, [file for file, cluster in clusters.items() if cluster.name in unchecked_names])
 

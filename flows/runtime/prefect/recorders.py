@@ -25,6 +25,8 @@ from tasks.run import current_run
 RECORDER_SILENCE = timedelta(minutes=4)
 #: Name of the completed state of a recorder from which a newer run has taken over.
 SUPERSEDED_STATE = "Superseded"
+#: Tag of the run that `serve` or `deploy` starts with a new schedule. Like a successor, it has no living predecessor.
+FIRST_RECORDER_TAG = "first-recorder"
 #: Seconds between two looks for a newer run.
 _POLL_SECONDS = 20.0
 
