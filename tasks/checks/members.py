@@ -5,12 +5,13 @@ from __future__ import annotations
 from tasks.checks.hooks import restore_hook_findings
 from tasks.checks.hosts import host_health_findings
 from tasks.checks.inspection import HealthInspection
-from tasks.checks.latency import member_metrics_findings
+from tasks.checks.latency import NETWORK_CHECK, member_metrics_findings, round_trip_findings
 from tasks.checks.member_health import member_health_findings
+from tasks.etcd.client_port import measure_read_delay
 from tasks.etcd.tasks import get_member_metrics
 from tasks.findings import Finding
 from tasks.messages import Message
-from tasks.parallel import run_on_hosts
+from tasks.parallel import in_thread, run_on_hosts
 from tasks.run import task
 
 
@@ -29,5 +30,21 @@ def member_findings(inspection: HealthInspection) -> list[Finding]:
             findings.append(
                 Finding("warning", "latency", Message("not measured: ", error.message), name, error.remedy or "")
             )
+    findings += _network_findings(inspection)
     findings += restore_hook_findings(inspection.evidence)
     return findings
+
+
+def _network_findings(inspection: HealthInspection) -> list[Finding]:
+    """Measure the round trips to the leader; not while the cluster has a more urgent problem."""
+    cluster, views = inspection.cluster, inspection.views
+    leader_names = [name for name, view in views.items() if view.status.is_leader]
+    if len(views) < 2 or len(leader_names) != 1 or not inspection.advice.is_healthy:
+        return []
+    read_delays, errors = run_on_hosts(map(cluster.member, views), in_thread(measure_read_delay))
+    if errors:
+        return [
+            Finding("skipped", NETWORK_CHECK, Message("not measured: ", error.message), name)
+            for name, error in errors.items()
+        ]
+    return list(round_trip_findings(cluster, leader_names[0], read_delays))

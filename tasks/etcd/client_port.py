@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ssl
+import time
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
+from tasks.bounded_http import read_response
 from tasks.config.cluster import Host, MemberEndpoint
 from tasks.errors import CommandFailed
 from tasks.etcd.endpoints import open_endpoint_http_client
@@ -17,6 +19,8 @@ if TYPE_CHECKING:
     import httpx
 
 _TIMEOUT_SECONDS = 10.0
+#: How often a request is timed. The fastest time counts, so that a busy moment does not decide.
+_TIMED_REQUESTS = 5
 
 
 def open_client_port(member: Host | MemberEndpoint) -> AbstractContextManager[httpx.Client]:
@@ -52,3 +56,31 @@ def scrape_client_port_metrics(host: Host) -> MemberMetrics:
             return scrape_member_metrics(host.name, client)
     except (httpx.HTTPError, ssl.SSLError) as error:
         raise client_port_error(host, "/metrics", str(error)) from error
+
+
+def measure_read_delay(member: Host | MemberEndpoint) -> float:
+    """Return the seconds for which a member waits for the others before it answers a linearizable read.
+
+    ``/health`` makes such a read, and needs no login. The member answers ``/version`` by itself, so the difference is
+    free of the way from this machine.
+
+    Raises:
+        HostError: The member does not serve these pages or is unhealthy, or its host does not allow forwarding.
+    """
+    import httpx
+
+    try:
+        with open_client_port(member) as client:
+            own_seconds = _time_request(client, "/version")
+            return max(0.0, _time_request(client, "/health") - own_seconds)
+    except (httpx.HTTPError, ssl.SSLError) as error:
+        raise client_port_error(member, "/health", str(error)) from error
+
+
+def _time_request(client: httpx.Client, path: str) -> float:
+    durations = []
+    for _ in range(_TIMED_REQUESTS):
+        started = time.monotonic()
+        read_response(client, "GET", path).raise_for_status()
+        durations.append(time.monotonic() - started)
+    return min(durations)

@@ -84,17 +84,13 @@ def load_key_pair_from_host(context: ssl.SSLContext, host: Host, script: str) ->
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 
 
-_FSYNC_METRIC = "etcd_disk_wal_fsync_duration_seconds"
-_ROUND_TRIP_METRIC = "etcd_network_peer_round_trip_time_seconds"
+_FSYNC_BUCKET_METRIC = "etcd_disk_wal_fsync_duration_seconds_bucket"
 _SLOW_WATCHERS_METRIC = "etcd_debugging_mvcc_slow_watcher_total"
 _APPLIED_REQUESTS_METRIC = "etcd_server_apply_duration_seconds_count"
 _SNAPSHOT_METRICS = ("etcd_network_snapshot_receive_inflights_total", "etcd_server_snapshot_apply_in_progress_total")
 _COMPACTION_LABELS = {"op": "Compaction", "success": "true"}
-#: Minimum number of values in a histogram: a busy minute must not decide. Peers measure 240 round trips an hour.
+#: Minimum number of values in a histogram: a busy minute must not decide.
 MIN_HISTOGRAM_SAMPLES = 1000
-#: The quantile that shows the network's round-trip time. The slower half of etcd's probes opens a new connection each
-#: time, which takes three round trips with TLS (source: rafthttp/transport.go, transport.NewTimeoutTransport).
-ROUND_TRIP_QUANTILE = 0.25
 
 
 @dataclass(frozen=True)
@@ -103,8 +99,6 @@ class MemberMetrics:
 
     # Seconds within which 99% of the log's writes were on disk; None if there were too few.
     fsync_p99_seconds: float | None
-    # Seconds within which the slowest peer usually answers on an open connection; None if there were too few probes.
-    round_trip_seconds: float | None
     watchers: int
     slow_watchers: int  # watchers that have not received all events, even after a second
     leases: int
@@ -158,14 +152,13 @@ def parse_member_metrics(name: str, text: str) -> MemberMetrics:
 def _parse_samples(text: str) -> MemberMetrics:
     from prometheus_client.parser import text_string_to_metric_families
 
-    histograms = defaultdict[str, dict[str, dict[float, float]]](lambda: defaultdict(dict))
+    fsync_counts = dict[float, float]()
     values = defaultdict[str, float](float)
     applied_compactions = 0.0
     samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
     for sample in samples:
-        if "le" in sample.labels:
-            peer = sample.labels.get("To", "")
-            histograms[sample.name.removesuffix("_bucket")][peer][float(sample.labels["le"])] = sample.value
+        if sample.name == _FSYNC_BUCKET_METRIC and "le" in sample.labels:
+            fsync_counts[float(sample.labels["le"])] = sample.value
         else:
             values[sample.name] += sample.value
         if sample.name == _APPLIED_REQUESTS_METRIC and sample.labels.items() >= _COMPACTION_LABELS.items():
@@ -180,8 +173,7 @@ def _parse_samples(text: str) -> MemberMetrics:
     # etcd keeps no hash of a compaction that it only resumes at its start, as after a restore (source: store.compact).
     has_compaction_hash = applied_compactions > 0 and 0 < started_compactions <= finished_compactions
     return MemberMetrics(
-        _highest_quantile(histograms[_FSYNC_METRIC], 0.99),
-        _highest_quantile(histograms[_ROUND_TRIP_METRIC], ROUND_TRIP_QUANTILE),
+        _find_quantile(fsync_counts, 0.99),
         count("mvcc_watcher"),
         int(values.get(_SLOW_WATCHERS_METRIC, 0)),
         max(0, leases),
@@ -195,11 +187,9 @@ def _parse_samples(text: str) -> MemberMetrics:
     )
 
 
-def _highest_quantile(histograms: Mapping[str, Mapping[float, float]], share: float) -> float | None:
-    """Return the highest quantile of several histograms, as a bucket's limit; None if all have too few samples."""
-    usable_histograms = [counts for counts in histograms.values() if counts.get(math.inf, 0) >= MIN_HISTOGRAM_SAMPLES]
-    limits = (
-        min(limit for limit, count in counts.items() if count >= share * counts[math.inf])
-        for counts in usable_histograms
-    )
-    return max(limits, default=None)
+def _find_quantile(counts_by_limit: Mapping[float, float], share: float) -> float | None:
+    """Return a quantile of a histogram, as a bucket's limit; None if it has too few samples."""
+    total = counts_by_limit.get(math.inf, 0)
+    if total < MIN_HISTOGRAM_SAMPLES:
+        return None
+    return min(limit for limit, count in counts_by_limit.items() if count >= share * total)

@@ -99,7 +99,7 @@ def get_member_hash(member: MemberAddress, revision: int, seconds: float) -> Has
 
 @task("get-metrics", "metrics {member.name}", is_transient_host_error)
 def get_member_metrics(member: Host | MemberEndpoint) -> MemberMetrics:
-    """Read a member's disk and network latencies, watchers and leases from its metrics; changes nothing."""
+    """Read a member's disk latency, watchers and leases from its metrics; changes nothing."""
     if isinstance(member, MemberEndpoint):
         return scrape_endpoint_metrics(member)
     return read_host_metrics(member)

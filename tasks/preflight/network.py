@@ -278,13 +278,14 @@ def _round_trip_findings(cluster: Cluster, connections: Sequence[ConnectionResul
     heartbeat, election = cluster.etcd.heartbeat_ms, cluster.etcd.election_ms
     if ms <= heartbeat and 10 * ms <= election:
         return
-    suggested_heartbeat = max(heartbeat, math.ceil(ms / 50) * 50)
     text = (
         f"a round trip from {connection.source} to {connection.target.host} takes {ms:.0f} ms; etcd.heartbeat_ms is "
         f"{heartbeat}, etcd.election_ms {election}: the leader may change even when nothing is wrong"
     )
-    remedy = (
-        f"set etcd.heartbeat_ms: {suggested_heartbeat}, etcd.election_ms: "
-        f"{min(10 * suggested_heartbeat, ELECTION_MAX_MS)}"
-    )
-    yield Finding("warning", "connectivity", text, None, remedy)
+    yield Finding("warning", "connectivity", text, None, advise_timeouts(cluster, ms))
+
+
+def advise_timeouts(cluster: Cluster, round_trip_ms: float) -> str:
+    """Return the remedy that sets the heartbeat interval and the election timeout for such a round trip."""
+    heartbeat_ms = max(cluster.etcd.heartbeat_ms, math.ceil(round_trip_ms / 50) * 50)
+    return f"set etcd.heartbeat_ms: {heartbeat_ms}, etcd.election_ms: {min(10 * heartbeat_ms, ELECTION_MAX_MS)}"

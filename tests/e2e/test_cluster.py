@@ -173,7 +173,7 @@ def test_check_reports_no_problem(built_cluster: BuiltCluster) -> None:
     }
     checks = {finding["check"] for finding in answer["findings"]}
     assert {"service", "disk", "clock", "leader", "version", "raft", "database", "membership", "alarms"} <= checks
-    assert {"certificates", "drift", "latency", "data", "backups"} <= checks
+    assert {"certificates", "drift", "latency", "network latency", "data", "backups"} <= checks
     assert [
         describe_tree(host, "/etc", "/opt", "/usr/local", "/var/lib/etcd-flows") for host in built_cluster.hosts
     ] == before
@@ -206,6 +206,18 @@ def test_check_reports_a_stopped_member_a_wrong_mode_and_an_alarm(built_cluster:
     first.exec("etcdctl alarm disarm")
     assert "NOSPACE" in alarm["text"]
     assert "bootstrap-cluster" in alarm["remedy"]
+
+
+def test_check_reports_a_network_that_has_just_become_slow(built_cluster: BuiltCluster) -> None:
+    host = built_cluster.hosts[2]
+    host.slow_down_network(200)
+    findings = problem_findings(built_cluster)
+    host.restore_network_speed()
+    warnings = [
+        finding for finding in findings if (finding["check"], finding["level"]) == ("network latency", "warning")
+    ]
+    assert warnings
+    assert all(host.name == warning["host"] or f"leader, {host.name}," in warning["text"] for warning in warnings)
 
 
 def test_a_second_run_does_nothing_at_all(built_cluster: BuiltCluster) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tasks.etcd.health import ROUND_TRIP_QUANTILE
 from tools.dashboards.panels import (
     Panel,
     Query,
@@ -18,6 +17,9 @@ from tools.dashboards.panels import (
 _FSYNC = "etcd_disk_wal_fsync_duration_seconds"
 _COMMIT = "etcd_disk_backend_commit_duration_seconds"
 _ROUND_TRIP = "etcd_network_peer_round_trip_time_seconds"
+#: The quantile that shows the network's round-trip time. The slower half of etcd's probes opens a new connection each
+#: time, which takes three round trips with TLS (source: rafthttp/transport.go, transport.NewTimeoutTransport).
+ROUND_TRIP_QUANTILE = 0.25
 _IDLE = "none in the selected time range"
 
 

@@ -77,7 +77,7 @@ def probe_third(condition: str, **probe: Any) -> Evidence:
 def probe_single_member(**metrics: Any) -> Evidence:
     """The only member runs, its first write times out, and it has these metrics."""
     error = "failed to publish local member to cluster through raft: etcdserver: request timed out"
-    probe = MemberProbe(process=OLD_PROCESS, metrics=MemberMetrics(None, None, 0, 0, 0, **metrics), last_error=error)
+    probe = MemberProbe(process=OLD_PROCESS, metrics=MemberMetrics(None, 0, 0, 0, **metrics), last_error=error)
     return Evidence(make_state("stalled", cluster=make_cluster(1)), probes={"etcd-01": probe})
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.checks.latency import member_metrics_findings
+from tasks.checks.latency import member_metrics_findings, round_trip_findings
 from tasks.etcd.health import MemberMetrics, parse_member_metrics
 from tests.support.config import etcd_specs as specs
 
@@ -17,13 +17,6 @@ etcd_disk_wal_fsync_duration_seconds_sum 4.2
 etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="0.0004"} 1900
 etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="0.8192"} 2000
 etcd_network_peer_round_trip_time_seconds_bucket{To="a1",le="+Inf"} 2000
-etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.0004"} 200
-etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.0512"} 499
-etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="0.2048"} 1000
-etcd_network_peer_round_trip_time_seconds_bucket{To="b2",le="+Inf"} 1000
-etcd_network_peer_round_trip_time_seconds_bucket{To="c3",le="0.0004"} 2
-etcd_network_peer_round_trip_time_seconds_bucket{To="c3",le="0.8192"} 106
-etcd_network_peer_round_trip_time_seconds_bucket{To="c3",le="+Inf"} 106
 etcd_debugging_mvcc_watcher_total 1.2e+03
 etcd_debugging_mvcc_slow_watcher_total 3
 etcd_debugging_lease_granted_total 12
@@ -32,23 +25,20 @@ etcd_debugging_lease_revoked_total 2
 
 
 def test_latencies_watchers_and_leases_are_parsed_from_the_metrics() -> None:
-    """A few slow probes, those on new connections, or too few say nothing about the timeouts that the network needs."""
-    assert parse_member_metrics("etcd-01", TEXT) == MemberMetrics(0.064, 0.0512, 1200, 3, 10)
-    assert parse_member_metrics("etcd-01", "") == MemberMetrics(None, None, 0, 0, 0)
+    assert parse_member_metrics("etcd-01", TEXT) == MemberMetrics(0.064, 1200, 3, 10)
+    assert parse_member_metrics("etcd-01", "") == MemberMetrics(None, 0, 0, 0)
 
 
 @pytest.mark.parametrize(
     ("vitals", "checks"),
     [
-        (MemberMetrics(0.016, 0.001, 5, 0, 1), ["latency"]),
-        (MemberMetrics(None, None, 0, 0, 0), ["latency"]),
-        (MemberMetrics(0.256, 0.001, 5, 0, 1), ["disk latency"]),
-        (MemberMetrics(0.004, 0.1024, 5, 0, 1), ["latency"]),  # between 51 and 102 ms
-        (MemberMetrics(0.004, 0.2048, 5, 0, 1), ["network latency"]),
-        (MemberMetrics(0.004, 0.001, 5, 2, 1), ["watchers"]),
+        (MemberMetrics(0.016, 5, 0, 1), ["latency"]),
+        (MemberMetrics(None, 0, 0, 0), ["latency"]),
+        (MemberMetrics(0.256, 5, 0, 1), ["disk latency"]),
+        (MemberMetrics(0.004, 5, 2, 1), ["watchers"]),
     ],
 )
-def test_slow_disks_networks_and_watchers_are_reported_with_a_remedy(vitals: MemberMetrics, checks: list[str]) -> None:
+def test_slow_disks_and_watchers_are_reported_with_a_remedy(vitals: MemberMetrics, checks: list[str]) -> None:
     findings = list(member_metrics_findings(specs.make_cluster(), {"etcd-01": vitals}))
     assert [finding.check for finding in findings] == checks
     assert all(finding.remedy for finding in findings if finding.level != "ok")
@@ -61,5 +51,21 @@ def test_a_member_is_applying_until_it_has_reached_its_commit(applied: int, is_a
 
 
 def test_what_was_not_measured_is_not_called_fast_enough() -> None:
-    (finding,) = member_metrics_findings(specs.make_cluster(), {"etcd-01": MemberMetrics(0.004, None, 0, 0, 0)})
-    assert "disks: fast enough, network: too few samples" in str(finding.text)
+    (finding,) = member_metrics_findings(specs.make_cluster(), {"etcd-01": MemberMetrics(None, 0, 0, 0)})
+    assert "disks: too few samples" in str(finding.text)
+
+
+@pytest.mark.parametrize(
+    ("read_delays", "slow_names"),
+    [
+        pytest.param((0.14, 0.28, 0.28), [], id="all are far apart, but within the limit"),
+        pytest.param((0.001, 0.002, 0.2), ["etcd-03"], id="one follower is far away"),
+        pytest.param((0.2, 0.4, 0.4), ["etcd-02", "etcd-03"], id="the leader is far away"),
+    ],
+)
+def test_a_round_trip_is_what_a_follower_waits_longer_than_the_leader(
+    read_delays: tuple[float, ...], slow_names: list[str]
+) -> None:
+    delays_by_name = dict(zip(("etcd-01", "etcd-02", "etcd-03"), read_delays, strict=True))
+    findings = round_trip_findings(specs.make_cluster(), "etcd-01", delays_by_name)
+    assert [finding.host for finding in findings if finding.level == "warning"] == slow_names
