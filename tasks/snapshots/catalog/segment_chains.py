@@ -45,6 +45,10 @@ class SegmentChain:
     def __init__(self, segments: Sequence[ChangeSegment]) -> None:
         self.segments = segments
         self._reached_revisions = list(accumulate((segment.until for segment in segments), max))
+        # The part that ends a catch-up has changes as old as the others, but only their names say so.
+        self._behind_since_by_revision = {
+            segment.until: segment.behind_since for segment in segments if segment.behind_since
+        }
         self._latest_time = max(max(segment.began, segment.ended) for segment in segments) + SEGMENT_TIME_SLACK_SECONDS
         # A clock may have been wrong for a while, so times are compared in the order of revisions.
         self._by_last_revision = sorted(segments, key=segment_sort_key)
@@ -65,7 +69,9 @@ class SegmentChain:
         index = bisect_right(self.segments, revision, key=lambda segment: segment.after)
         while index and self._reached_revisions[index - 1] >= revision:
             index -= 1
-            if _covers_snapshot(manifest, self.segments[index]):
+            segment = self.segments[index]
+            behind_since = self._behind_since_by_revision.get(segment.after, segment.behind_since)
+            if _covers_snapshot(manifest, segment, behind_since):
                 return True
         return False
 
@@ -116,11 +122,15 @@ class SegmentIndex(tuple[ChangeSegment, ...]):
         return tuple(map(SegmentChain, groups))
 
 
-def _covers_snapshot(manifest: Manifest, segment: ChangeSegment) -> bool:
-    """Whether a segment of a snapshot's cluster covers its revision at its time."""
+def _covers_snapshot(manifest: Manifest, segment: ChangeSegment, behind_since: float) -> bool:
+    """Whether a segment of a snapshot's cluster covers its revision at its time.
+
+    Args:
+        behind_since: If the segment is a part of a catch-up: Unix time since which changes were missing; otherwise 0.
+    """
     if not segment.after <= manifest.revision_min <= segment.until:
         return False
-    earliest_change = min(segment.began, segment.behind_since or segment.began)
+    earliest_change = min(segment.began, behind_since or segment.began)
     if earliest_change - SEGMENT_TIME_SLACK_SECONDS > manifest.finished:  # only if nothing had changed in between
         return segment.after == manifest.revision_min and segment.lineage_id < manifest.id
     return manifest.started <= segment.ended + SEGMENT_TIME_SLACK_SECONDS

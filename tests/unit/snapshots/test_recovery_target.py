@@ -343,10 +343,13 @@ def test_past_hours_are_packed(store: DirectoryStore) -> None:
     assert run() == 0
 
 
-def test_the_parts_of_a_catch_up_follow_a_snapshot_from_the_outage_also_after_packing(store: DirectoryStore) -> None:
+@pytest.mark.parametrize("revision", [25, 32], ids=["within a middle part", "within the last part"])
+def test_the_parts_of_a_catch_up_follow_a_snapshot_from_the_outage_also_after_packing(
+    store: DirectoryStore, revision: int
+) -> None:
     outage, resumed = NOW - 600 * MINUTE, NOW.replace(minute=0) - 50 * MINUTE
     add_base_snapshot(store, outage, 10)
-    snapshot_in_outage = add_base_snapshot(store, outage + 60 * MINUTE, 25)
+    snapshot_in_outage = add_base_snapshot(store, outage + 60 * MINUTE, revision)
     add_segments(
         store,
         make_changes(10, 20, outage, ended=resumed.timestamp(), behind_since=outage.timestamp()),
