@@ -1,7 +1,7 @@
 """Flows that take, verify and remove snapshots, and restore data."""
 
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from flows.declarations.options import (
     SNAPSHOT_SELECTOR_HELP,
@@ -20,15 +20,6 @@ from tasks.config.schedule import expand_hashed_cron
 from tasks.errors import InputError
 from tasks.messages import Message, Options, list_options
 from tasks.overrides import Override
-
-if TYPE_CHECKING:
-    from tasks.config.cluster import Cluster
-
-
-def _can_read_snapshots(cluster: "Cluster") -> bool:
-    """Whether there are stores and the worker can decrypt what it stored; otherwise every run would be refused."""
-    encryption = cluster.snapshots.encryption
-    return bool(cluster.snapshots.stores) and (not encryption.recipients or encryption.identity is not None)
 
 
 class SnapshotBackup(FlowOptions):
@@ -149,7 +140,7 @@ class RestoreDrill(FlowOptions):
         deployment="per cluster",
         needs="members",
         examples=("prod-a", "prod-a --snapshot 20261124T1554 --store offsite --scratch /mnt/big"),
-        schedule=lambda cluster: cluster.drill.schedule if _can_read_snapshots(cluster) else None,
+        schedule=lambda cluster: cluster.drill_schedule,
         scheduled_parameters={"snapshot": "random"},
     )
     snapshot: str = option(

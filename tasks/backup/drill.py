@@ -271,7 +271,8 @@ def _write_drill_records(repository: SnapshotRepository, entry: CatalogEntry, ou
 def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> Iterator[None]:
     """Record an error that ends the block as a failed drill, for check-cluster on any machine.
 
-    It says nothing about the snapshot, which stays valid. A drill that lacks a key or a store has not started.
+    It says nothing about the snapshot, which stays valid. A drill that lacks a key or a store has not started,
+    as on a colleague's machine; check-cluster reports that once the scheduled drill is overdue.
     """
     try:
         yield

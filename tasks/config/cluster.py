@@ -280,6 +280,13 @@ class Cluster:
         return self.monitoring.metrics.detail if self.monitoring else "basic"
 
     @property
+    def drill_schedule(self) -> str | None:
+        """When drills run, as cron; None without a schedule, or if the worker has no store or no key to open it."""
+        encryption = self.snapshots.encryption
+        can_open_snapshots = bool(self.snapshots.stores) and (not encryption.enabled or encryption.identity is not None)
+        return self.drill.schedule if can_open_snapshots else None
+
+    @property
     def quorum(self) -> int:
         """Number of members in a majority."""
         return len(self.hosts) // 2 + 1

@@ -30,6 +30,7 @@ from tasks.copies.containment import Purpose, contains
 from tasks.copies.inventory import Inventory
 from tasks.copies.retention_rules import RetentionCandidate, decide_retention
 from tasks.copies.stored_copies import list_stored_copies
+from tasks.snapshots.catalog.drills import list_recorded_drills
 from tasks.snapshots.catalog.model import Catalog, IgnoredManifest
 from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
 from tasks.snapshots.format.manifest import parse_snapshot_id_time
@@ -80,6 +81,7 @@ def may_expire_changes(catalog: Catalog, other_catalogs: Sequence[Catalog], now:
 def list_retention_candidates(catalog: Catalog) -> list[RetentionCandidate]:
     """Return the snapshots of a store, also those whose manifests are ignored, without comparing them."""
     base_ids = find_possible_base_snapshot_ids(catalog)
+    last_drill = next(iter(list_recorded_drills([catalog])), None)
     candidates = [
         RetentionCandidate(
             entry.id,
@@ -90,6 +92,7 @@ def list_retention_candidates(catalog: Catalog) -> list[RetentionCandidate]:
             entry.pinned,
             has_reason=bool(entry.manifest.reason),
             is_base_snapshot=entry.id in base_ids,
+            has_last_drill=last_drill is not None and entry.id == last_drill.snapshot_id,
         )
         for entry in catalog.entries
     ]

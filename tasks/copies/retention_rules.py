@@ -15,6 +15,7 @@ There are three kinds of rules, the strongest first:
    :data:`SAFETY_SNAPSHOT_KEEP_DAYS` after the next restore or re-creation: if the cluster was started empty, it is the
    last one with its data. A manual backup that was given a reason is kept for as long as a safety snapshot: someone
    wants this very state, which no later backup replaces. A snapshot that stored changes start from is kept with them.
+   The backup of the last drill is kept until the next drill, since its result would be deleted with it.
 
 ``max_age`` overrides rule 3, and rule 2 for imported snapshots, but never rule 1.
 
@@ -71,6 +72,7 @@ class RetentionCandidate:
     ends_history: bool = False  # whether the next backup does not contain it, as after a restore or a reset
     has_reason: bool = False  # whether the one who asked for it has said why
     is_base_snapshot: bool = False  # whether stored changes can't be restored without it
+    has_last_drill: bool = False  # whether the record of the store's last drill is next to it
     inventory_reason: str = ""  # why the inventory needs it; empty if it does not
 
     @property
@@ -174,6 +176,8 @@ def _snapshots_kept_by_rules(
         is_recent = now - candidate.taken_at <= timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS)
         if candidate.kind == "manual" and candidate.has_reason and is_recent:
             reasons_by_id.setdefault(candidate.id, []).append(KEPT_FOR_ITS_REASON)
+        if candidate.has_last_drill:
+            reasons_by_id.setdefault(candidate.id, []).append("has the result of the last drill")
     for candidate, reason in _kept_by_time(regular, settings):
         reasons_by_id.setdefault(candidate.id, []).append(reason)
     day_before = [

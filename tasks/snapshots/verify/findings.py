@@ -10,6 +10,7 @@ from tasks.errors import InputError
 from tasks.findings import Finding, FindingLevel
 from tasks.messages import Command, Message, Wording
 from tasks.output.units import format_time, plural
+from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 from tasks.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted, is_unreadable, list_unaccepted_damage
 from tasks.snapshots.catalog.drills import list_recorded_drills
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
@@ -25,25 +26,36 @@ RESTORE_CHECK = "restore"
 
 def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
     """Yield what is known against the backups, and whether anyone can decrypt them. Reads nothing from a store."""
-    backup_command = Command("snapshot-backup", cluster=cluster)
+    now = datetime.now(UTC)
     for record in list_unverified_records(catalogs):
         yield Finding("warning", RESTORE_CHECK, record.text, None, record.remedy(cluster))
-    drills = list_recorded_drills(catalogs)
-    if drills and drills[0].problem:
-        drill = drills[0]
-        text = f"the last drill, with {drill.snapshot_id}, failed at {format_time(drill.ended_at)}: {drill.problem}"
-        remedy = Message(
-            "correct that, and run ",
-            backup_command.in_backticks,
-            " and ",
-            Command("restore-drill", cluster=cluster).in_backticks,
-        )
-        yield Finding("error", RESTORE_CHECK, text, None, remedy)
+    yield from _drill_findings(cluster, catalogs, now)
     yield from decryption_findings(cluster, catalogs)
     yield from _missing_key_findings(cluster, catalogs)
     yield from damage_findings(cluster, catalogs)
     yield from _ignored_manifest_findings(cluster, catalogs)
-    yield from _overdue_findings(cluster, catalogs, datetime.now(UTC))
+    yield from _overdue_findings(cluster, catalogs, now)
+
+
+def _drill_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: datetime) -> Iterator[Finding]:
+    """Yield that the last drill has failed, or that the next is overdue: one that can't start leaves no record."""
+    drill_command = Command("restore-drill", cluster=cluster)
+    last = next(iter(list_recorded_drills(catalogs)), None)
+    if last and last.problem:
+        text = f"the last drill, with {last.snapshot_id}, failed at {format_time(last.ended_at)}: {last.problem}"
+        backup_command = Command("snapshot-backup", cluster=cluster)
+        remedy = Message("correct that, and run ", backup_command.in_backticks, " and ", drill_command.in_backticks)
+        yield Finding("error", RESTORE_CHECK, text, None, remedy)
+        return
+    schedule = cluster.drill_schedule
+    backup_times = [entry.taken_at for catalog in catalogs for entry in catalog.entries if entry.is_regular_backup]
+    if schedule is None or not backup_times:
+        return
+    waiting_since = last.ended_at if last else min(backup_times)
+    if now - waiting_since > max_backup_age_for_cron(schedule):
+        text = f"no drill is recorded since {format_time(waiting_since)}; the scheduled one ({schedule}) is overdue"
+        remedy = Message("run one, which says what it lacks if it can't start: ", drill_command)
+        yield Finding("warning", RESTORE_CHECK, text, None, remedy)
 
 
 def decryption_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:

@@ -58,7 +58,8 @@ class BackupMachine:
         }
         hosts = [{"name": "etcd-01", "address": "192.0.2.11"}]
         pki = {"state_dir": str(self.directory / "state")}
-        self.file.write_text(yaml.safe_dump({"name": "prod-a", "hosts": hosts, "pki": pki, "snapshots": snapshots}))
+        document = {"name": "prod-a", "hosts": hosts, "pki": pki, "snapshots": snapshots}
+        self.file.write_text(yaml.safe_dump({**document, "drill": {"schedule": "never"}}))
 
     def _write_secret(self, name: str, content: str) -> None:
         (self.directory / name).touch(0o600)

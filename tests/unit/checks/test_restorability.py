@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,8 @@ from typing import Any
 import pytest
 
 from tasks.checks.backups import store_lag_findings
-from tasks.snapshots.catalog.sidecars import make_failed_drill_sidecar, write_sidecar
+from tasks.config.restore import DrillSettings
+from tasks.snapshots.catalog.sidecars import VerificationLevel, make_failed_drill_sidecar, write_sidecar
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.findings import stored_backup_findings
@@ -117,3 +119,26 @@ def test_only_the_last_drill_counts(
     add_drills(store, manifest)
     assert [level for level, _ in judge(tmp_path, store)] == levels
     assert not read_store_catalog(store).entries[-1].invalid_reason
+
+
+@pytest.mark.parametrize(
+    ("days_ago", "level", "encryption", "is_overdue"),
+    [
+        pytest.param(10, "restored", {}, False, id="the weekly drill is a little late"),
+        pytest.param(11, "restored", {}, True, id="it was missed"),
+        pytest.param(10, "opened", {}, False, id="the first one is not due yet"),
+        pytest.param(11, "opened", {}, True, id="there has never been one"),
+        pytest.param(11, "opened", {"recipients": (RECIPIENT,)}, False, id="this worker runs none"),
+    ],
+)
+def test_a_drill_that_has_left_no_record_is_reported_once_it_is_overdue(
+    tmp_path: Path, days_ago: int, level: VerificationLevel, encryption: dict[str, Any], is_overdue: bool
+) -> None:
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    add_stored_snapshot(store, NOW - timedelta(days=days_ago), level=level)
+    add_stored_snapshot(store, NOW, level="opened")
+    settings = {"stores": ({"name": "local", "directory": str(tmp_path)},), "encryption": encryption}
+    cluster = replace(sample_cluster(tmp_path / "state", **settings), drill=DrillSettings(schedule="0 5 * * 0"))
+    findings = stored_backup_findings(cluster, [read_store_catalog(store)])
+    texts = [str(finding.text) for finding in findings if finding.level == "warning"]
+    assert any("no drill is recorded since" in text for text in texts) == is_overdue

@@ -104,6 +104,13 @@ def test_a_snapshot_with_a_recorded_difference_outlasts_max_age_until_a_confirma
     assert kept_ids(store) == {confirmed.id}
 
 
+def test_the_result_of_the_last_drill_is_kept_until_the_next_drill(store: DirectoryStore) -> None:
+    add_backup(store, 20, 10, level="restored")
+    drilled = add_backup(store, 10, 20, level="restored")
+    verified_ids = {add_backup(store, days_ago, 30 - days_ago, level="opened").id for days_ago in (1, 0)}
+    assert kept_ids(store, max_age=None) == {drilled.id, *verified_ids}
+
+
 def test_the_highest_revision_is_kept_if_the_local_clock_is_behind(store: DirectoryStore) -> None:
     _, middle, highest = (add_backup(store, days_ago, revision) for days_ago, revision in ((0, 2), (-1, 3), (-2, 4)))
     catalog = read_store_catalog(store)
