@@ -169,7 +169,7 @@ def test_each_crash_of_a_restore_is_told_but_of_a_check_only_the_first(on_call: 
 def test_the_first_crash_of_each_clusters_recorder_is_told_although_they_share_a_deployment(on_call: OnCall) -> None:
     deployment_id = on_call.deploy("continuous-backup", "shared")
     for cluster in ("iota", "iota", "kappa"):
-        fields = {"name": ContinuousBackup().run_name(cluster), "parameters": {"cluster": cluster}}
+        fields = {"name": ContinuousBackup.flow.run_name.format(cluster=cluster), "parameters": {"cluster": cluster}}
         run = on_call.post(f"/deployments/{deployment_id}/create_flow_run", **fields)
         on_call.post(f"/flow_runs/{run['id']}/set_state", state={"type": "CRASHED"}, force=True)
     on_call.wait_for("kappa: continuous-backup has crashed", 1)
