@@ -61,13 +61,13 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     if snapshot_request and is_control_plane_lost(state):
         checks.check_all_hosts_reachable(state, waived_checks)
         owner, request = snapshot_request
-        return bootstrap_control_plane(state, owner, request, options.api_endpoint, plan_only=options.plan_only)
+        return bootstrap_control_plane(state, owner, request, options)
     check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
     if snapshot_request:
         checks.check_all_hosts_reachable(state, waived_checks)
         if not is_created_from_snapshot(state, snapshot_request.owner, snapshot_request.request):
-            return bootstrap_from_snapshot(state, snapshot_request, waived_checks, plan_only=options.plan_only)
+            return bootstrap_from_snapshot(state, snapshot_request, waived_checks, options)
     elif checks.can_only_start_members(state):
         return only_start_stopped_members(state, plan_only=options.plan_only)
     else:

@@ -10,9 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from flows.declarations.clusters import BootstrapCluster
-from flows.reports.common import PlanModel
-from flows.reports.loss import LossModel
-from flows.reports.restore import RestoreReport, report_restore
+from flows.reports.restore import RestoreReport, report_creation_plan, report_restore
 from flows.runtime.apply import apply_plan
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.inspect import refresh_state
@@ -42,36 +40,30 @@ FLOW = BootstrapCluster.flow.name
 
 
 def bootstrap_control_plane(
-    state: ClusterState, owner: Cluster, request: RestoreRequest, endpoint: str, *, plan_only: bool
+    state: ClusterState, owner: Cluster, request: RestoreRequest, options: BootstrapCluster
 ) -> RestoreReport:
     """Restore the control plane on hosts that have kubeadm and a container runtime, but are not nodes.
 
     Args:
         owner: The cluster in whose stores the snapshot is.
-        endpoint: The endpoint of the API, as the operator has given it; empty to choose one.
 
     Raises:
         Refused: A check of the snapshot or a host has failed.
         SnapshotError: The stored keys can't decrypt the snapshot.
     """
     cluster = state.cluster
-    check_control_plane_request(request, endpoint)
+    check_control_plane_request(request, options.api_endpoint)
     with restore_scratch_dir(cluster) as scratch:
         source = fetch_source_of(owner, request, scratch)
-        control_plane = fetch_lost_control_plane(owner, cluster, source, request.choice.store, endpoint)
+        control_plane = fetch_lost_control_plane(owner, cluster, source, request.choice.store, options.api_endpoint)
         check_hosts_can_become_nodes(cluster, control_plane)
         state = refresh_state(state, control_plane.add_manifests(cluster, state.facts))
         restore = prepare_restore(state, source, request, scratch)
         plan = plan_control_plane_restore(restore, control_plane)
         publish_plan(plan)
-        check_needs(restore.cluster, plan, state.facts, plan_only=plan_only)
-        if plan_only:
-            return RestoreReport(
-                plan=PlanModel.from_plan(plan),
-                applied=False,
-                loss=LossModel.from_plan(restore),
-                cluster_argument=restore.cluster.cli_argument,
-            )
+        check_needs(restore.cluster, plan, state.facts, plan_only=options.plan_only)
+        if options.plan_only:
+            return report_creation_plan(restore, plan, options)
 
         def plan_again(facts: Mapping[str, HostFacts]) -> Plan:
             check_hosts_can_become_nodes(cluster, control_plane)

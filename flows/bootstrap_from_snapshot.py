@@ -12,9 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from flows.declarations.clusters import BootstrapCluster
-from flows.reports.common import PlanModel
-from flows.reports.loss import LossModel
-from flows.reports.restore import RestoreReport, report_restore
+from flows.reports.restore import RestoreReport, report_creation_plan, report_restore
 from flows.runtime.apply import apply_plan
 from flows.runtime.load import load_cluster_parameter
 from tasks.bootstrap.checks import run_preflight_for_plan
@@ -52,7 +50,7 @@ class SnapshotRequest(NamedTuple):
 
 
 def bootstrap_from_snapshot(
-    state: ClusterState, snapshot_request: SnapshotRequest, waived_checks: Iterable[str], *, plan_only: bool
+    state: ClusterState, snapshot_request: SnapshotRequest, waived_checks: Iterable[str], options: BootstrapCluster
 ) -> RestoreReport:
     """Create the cluster on hosts that have no data.
 
@@ -70,14 +68,9 @@ def bootstrap_from_snapshot(
         plan = add_waiver_notes(plan, findings)
         publish_plan(plan)
         check_preflight_passed(findings)
-        check_needs(restore.cluster, plan, state.facts, plan_only=plan_only, preflight=findings)
-        if plan_only:
-            return RestoreReport(
-                plan=PlanModel.from_plan(plan),
-                applied=False,
-                loss=LossModel.from_plan(restore),
-                cluster_argument=restore.cluster.cli_argument,
-            )
+        check_needs(restore.cluster, plan, state.facts, plan_only=options.plan_only, preflight=findings)
+        if options.plan_only:
+            return report_creation_plan(restore, plan, options)
 
         outcome = apply_plan(
             restore.cluster,

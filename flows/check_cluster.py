@@ -40,7 +40,9 @@ def check_cluster(cluster: Cluster, options: CheckCluster) -> CheckReport:
         verdict = judge_cluster(inspect_health(cluster), deep=options.deep)
     verdict = verdict.with_findings(publish_member_metrics(cluster, verdict.inspection))
     publish_health(verdict)
-    return CheckReport.from_findings(cluster.name, verdict.findings, verdict.advice, verdict.promises)
+    return CheckReport.from_findings(
+        cluster.name, verdict.findings, verdict.advice, verdict.promises, verdict.minor_findings
+    )
 
 
 def judge_cluster(inspection: HealthInspection, *, deep: bool = False) -> Verdict:

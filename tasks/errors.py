@@ -11,7 +11,10 @@ The command line turns the class into an exit code (:attr:`EtcdFlowsError.exit_c
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+import shlex
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Self, overload
 
 from tasks.host_names import format_host_names
@@ -57,6 +60,7 @@ class EtcdFlowsError(Exception):
         causes: The errors that this one passes on, each with its class, its host and its remedy.
         command: The command that continues the work once that is corrected, if the flow knows it.
         steps, alternatives: The remedy as data; empty unless :meth:`with_steps` has set it.
+        reason: The message without the host's address, which other hosts may share; empty if it names none.
         diagnosis: Name of the diagnosis that it was made from; empty if it is about something else.
         retry_deadline: If a host or a store did not respond: until when (``time.monotonic``) it is worth waiting for.
     """
@@ -67,6 +71,7 @@ class EtcdFlowsError(Exception):
     command: Message = NO_COMMAND
     steps: tuple[NextStep, ...] = ()
     alternatives: tuple[NextStep, ...] = ()
+    reason = ""
     diagnosis = ""
     has_multiline_message = False  # only for lines that we have put together ourselves
     retry_deadline: float | None = None
@@ -240,6 +245,28 @@ class StoreMissing(StoreError):
     """The object, bucket or directory does not exist."""
 
 
+class DirectoryMissing(StoreMissing):
+    """The directory of a store does not exist, and nothing shows that it is on a disk which has to be mounted."""
+
+
+class StoreElsewhere(StoreMissing):
+    """A store is a directory that has no backups here, although some were taken: it is on another machine, or lost."""
+
+    def __init__(self, store: str, directory: Path) -> None:
+        super().__init__(
+            f"store {store} has no backups on this machine, in {directory}",
+            remedy=f"run this on the machine that has them, or mount {directory} here",
+        )
+        self.store, self.directory = store, directory
+
+    @property
+    def new_start(self) -> str:
+        """How to get a store that can be written, if the backups are lost."""
+        return (
+            f"if {self.store} is lost, start it anew: `{shlex.join(['mkdir', '-p', '-m', '700', str(self.directory)])}`"
+        )
+
+
 class StoreConflict(StoreError):
     """The object already exists."""
 
@@ -305,6 +332,16 @@ class MultipleErrors(EtcdFlowsError):
 def join_reasons(errors: Iterable[EtcdFlowsError]) -> Message:
     """Return the different messages of these errors in one line."""
     return join_messages("; ", dict.fromkeys(error.message for error in errors))
+
+
+def describe_host_errors(errors: Mapping[str, EtcdFlowsError]) -> dict[str, Wording]:
+    """Return the message of each host's error; without the address if the messages of several differ only in that."""
+    reason_counts = Counter(error.reason for error in errors.values() if error.reason)
+    message_counts = Counter(error.message for error in errors.values())
+    return {
+        name: error.reason if reason_counts[error.reason] > message_counts[error.message] else error.message
+        for name, error in errors.items()
+    }
 
 
 def join_remedies(errors: Iterable[EtcdFlowsError]) -> Message:

@@ -108,12 +108,22 @@ class CheckReport(FindingsReport):
     members: tuple[str, ...]
     """Names of the members that the steps are about."""
     advice: RenderOnly[Advice]
+    minor_findings: RenderOnly[tuple[Finding, ...]]
 
     @classmethod
     def from_findings(
-        cls, cluster_name: str, findings: Iterable[Finding], advice: Advice, promises: Sequence[Promise]
+        cls,
+        cluster_name: str,
+        findings: Iterable[Finding],
+        advice: Advice,
+        promises: Sequence[Promise],
+        minor_findings: Iterable[Finding] = (),
     ) -> CheckReport:
-        """Create the report from the findings, and from the advice on what to do next."""
+        """Create the report from the findings, and from the advice on what to do next.
+
+        Args:
+            minor_findings: Those that add nothing to the advice; they are shown only with the details.
+        """
         reservation = describe_reservation(promises) if advice.is_healthy else ""
         return cls(
             cluster=cluster_name,
@@ -127,6 +137,7 @@ class CheckReport(FindingsReport):
             members=advice.members,
             alternatives=advice.alternatives,
             advice=advice,
+            minor_findings=tuple(minor_findings),
         )
 
     @property
@@ -187,7 +198,9 @@ class CheckReport(FindingsReport):
         )
 
     def _is_symptom(self, finding: Finding) -> bool:
-        """Whether an error of a member only repeats the diagnosis, and ends with the advised command."""
+        """Whether a finding only repeats the diagnosis, or is an error that ends with the advised command."""
+        if finding in self.minor_findings:
+            return True
         if finding.level != "error" or not self.command:
             return False
         is_about_other_member = self.advice.flow != "disaster-restore" and finding.host not in (None, "", *self.members)

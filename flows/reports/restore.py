@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from pydantic import Field
 
 from flows.declarations.backups import DisasterRestore
+from flows.declarations.clusters import BootstrapCluster
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
 from flows.reports.loss import LossModel
 from tasks.cluster.facts import gather_certificate_facts
@@ -247,12 +248,21 @@ def report_restore_plan(restore: Restore, plan: Plan, options: DisasterRestore) 
     if find_timeline_restored_from(restore.state, source):
         options = DisasterRestore(**vars(options) | {"again": True})
     command = Command(_FLOW, *options.to_cli_args("plan_only", "confirm"), "--confirm", cluster.name, cluster=cluster)
-    loss = LossModel.from_plan(restore)
+    return _report_plan(restore, plan, command)
+
+
+def report_creation_plan(restore: Restore, plan: Plan, options: BootstrapCluster) -> RestoreReport:
+    """The report of ``bootstrap-cluster --from-snapshot --plan``, with the command that applies the plan."""
+    command = Command(options.flow.name, *options.to_cli_args("plan_only"), cluster=restore.cluster)
+    return _report_plan(restore, plan, command)
+
+
+def _report_plan(restore: Restore, plan: Plan, command: Command) -> RestoreReport:
     return RestoreReport(
         plan=PlanModel.from_plan(plan),
         applied=False,
-        loss=loss,
-        cluster_argument=cluster.cli_argument,
+        loss=LossModel.from_plan(restore),
+        cluster_argument=restore.cluster.cli_argument,
         apply_command=command,
     )
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tasks.advice import access, data, hosts, kubeadm, membership, network, other_tools, processes, restore
+from tasks.advice import access, data, host_keys, hosts, kubeadm, membership, network, other_tools, processes, restore
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.steps import add_prerequisites, describe_reasons, describe_stake
@@ -97,6 +97,13 @@ _HOSTS = (
         "Remove its member with `etcdctl`; then join it with kubeadm, etcdadm or kubespray. Unless the others serve "
         "the newest data, first switch it off, and repair them, if necessary with `disaster-restore`.",
         other_tools.advise_on_reset_nodes,
+    ),
+    Diagnosis(
+        "host-key-untrusted",
+        "A host presents an SSH key that is unknown here, or is not the one in the cluster file, as after it was "
+        "reinstalled.",
+        "Compare the fingerprint on its console, run the printed command, and then `check-cluster`.",
+        host_keys.advise_on_untrusted_host_keys,
     ),
     Diagnosis(
         "host-blocked",
@@ -439,7 +446,7 @@ _DATA = (
         "no-data",
         "All hosts respond, and none has data.",
         "`disaster-restore`; on new machines, `bootstrap-cluster` from a snapshot. If no store can be read, bring one "
-        "back, and run `snapshots list`.",
+        "back, and run `check-cluster` again; `snapshots list` shows why backups can't be used.",
         restore.advise_on_empty_hosts,
     ),
     Diagnosis(
@@ -532,6 +539,8 @@ def _complete(evidence: Evidence, advice: Advice) -> Advice:
     headline = advice.headline
     if evidence.is_quorum_lost:
         headline = Message("QUORUM LOST: ", headline)
+    elif evidence.is_seen_down:
+        headline = Message("THE CLUSTER IS DOWN. ", headline)
     elif any(alarm.kind == "CORRUPT" for alarm in evidence.alarms):
         headline = Message("The cluster refuses writes (alarm CORRUPT): ", headline)
     advice = replace(advice, headline=headline, stake=advice.stake or describe_stake(evidence))

@@ -23,6 +23,7 @@ from tasks.findings import Finding
 from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
 from tasks.output.units import describe_revisions, format_date, format_time
+from tasks.snapshots.format.manifest import ManifestMember
 from tasks.timelines import rules
 
 
@@ -42,6 +43,8 @@ class NewestBackup:
         unreadable: Why stores, which may have newer data, can't be read; empty if all were.
         db_bytes: Size of its database.
         changes_seconds: The time that stored changes add to its snapshot.
+        store: Name of a store that has it.
+        members: Of the cluster, when it was taken.
     """
 
     name: str = ""
@@ -55,6 +58,8 @@ class NewestBackup:
     unreadable: tuple[EtcdFlowsError, ...] = ()
     db_bytes: int = 0
     changes_seconds: float = 0.0
+    store: str = ""
+    members: tuple[ManifestMember, ...] = ()
 
     @property
     def taken_at(self) -> float:
@@ -142,10 +147,12 @@ class Evidence:
         state: Has no hosts if only the members' client ports were asked.
         lock_owner: The other run that is changing the hosts, in words.
         probes: The probes of the members that do not serve, by name.
+        closed_members: The members whose host refuses our login, and whose client port refuses connections.
         blocked_connections: One finding for each host and member that it does not reach.
         handshakes: The handshakes between the silent members and their peers.
         have_compactions_differed: During a CORRUPT alarm, whether the hashes of the last compaction are not equal.
         rotation_stage: The next stage of rotate-ca.
+        lacks_ca_key: Whether this machine can't issue certificates, and no backup can bring it the CA.
         backup: None if the cluster file has no store, or if none was read.
         unfinished_nodes: Names of the new nodes of a control plane whose restore is unfinished.
         pending_hooks: Names of the hooks that still have to run after a restore.
@@ -159,10 +166,12 @@ class Evidence:
     state: ClusterState
     lock_owner: str = ""
     probes: Mapping[str, MemberProbe] = field(default_factory=dict)
+    closed_members: tuple[str, ...] = ()
     blocked_connections: tuple[Finding, ...] = ()
     handshakes: tuple[Handshake, ...] = ()
     have_compactions_differed: bool = False
     rotation_stage: str = "trust"
+    lacks_ca_key: bool = False
     backup: NewestBackup | None = None
     unfinished_nodes: tuple[str, ...] = ()
     pending_hooks: tuple[str, ...] = ()
@@ -289,6 +298,16 @@ class Evidence:
         if not self._has_served():
             return False
         return all(self._lacks_quorum(name) for name in self.silent_members)
+
+    @property
+    def is_seen_down(self) -> bool:
+        """Whether too many members refuse connections, or do not run, although their hosts can't all be read."""
+        stopped_names = [name for name, facts in self.state.facts.items() if not facts.service.running]
+        if self.state.views or not self.closed_members:
+            return False
+        if not self.state.has_used_data and not (self.backup and self.backup.name):  # it may be yet to be created
+            return False
+        return len(self.closed_members) + len(stopped_names) > self.cluster.tolerated_failures
 
     def _has_served(self) -> bool:
         facts = self.state.facts

@@ -15,9 +15,11 @@ from tasks.advice.other_tools import list_rejoin_steps
 from tasks.advice.steps import (
     bootstrap_step,
     bring_back_steps,
+    describe_fencing,
     describe_newest_backup,
     describe_reasons,
     join_names,
+    list_store_options,
     remedy_steps,
     start_steps,
 )
@@ -25,7 +27,7 @@ from tasks.cluster import faults
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
 from tasks.config.commands import build_member_command
-from tasks.errors import CommandFailed, EtcdFlowsError
+from tasks.errors import CommandFailed, EtcdFlowsError, describe_host_errors
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import find_unassignable_address
 from tasks.install.host_steps import DataDirChanged
@@ -33,6 +35,7 @@ from tasks.install.unmanaged import StartedByHand
 from tasks.messages import Message, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
+from tasks.overrides import Override
 from tasks.preflight.network import find_missing_addresses, find_taken_ports
 from tasks.timelines import rules
 
@@ -68,7 +71,7 @@ def _select_errors(evidence: Evidence, error_class: type[EtcdFlowsError]) -> dic
 def _advise_on_errors(state: ClusterState, errors: Mapping[str, EtcdFlowsError]) -> Advice | None:
     if not errors:
         return None
-    problems = describe_reasons({name: error.message for name, error in errors.items()})
+    problems = describe_reasons(describe_host_errors(errors))
     if len(problems) == 1:
         advice = Advice(Message(problems[0], "."), members=tuple(errors))
     else:
@@ -273,9 +276,14 @@ def advise_on_unreachable_majority(evidence: Evidence) -> Advice | None:
     with_any_backup = evidence.timelines._replace(store=((1, 1),), store_up=True)  # the restore looks for one
     if not rules.can_skip_unreachable_hosts(with_any_backup):
         return advice
-    text = f"Only if that is impossible, restore the cluster without {join_names(names)}"
     advice = advice.with_details(*describe_newest_backup(evidence.backup))
-    return advice.with_alternatives(run_step(text, state.restore_command()))
+    options = list_store_options(evidence.backup)
+    if not rules.has_split_brain_risk(state.observed):
+        text = f"Only if that is impossible, restore the cluster without {join_names(names)}"
+        return advice.with_alternatives(run_step(text, state.restore_command(*options)))
+    text = f"Only if that is impossible: {describe_fencing(names)}. Then restore the cluster without them"
+    command = state.restore_command(*options, "--accept", Override.OLD_MEMBERS_OFF)
+    return advice.with_alternatives(NextStep("stop", text, command, names))
 
 
 def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:

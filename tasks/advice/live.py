@@ -10,10 +10,10 @@ from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.newest_backup import find_newest_backup, read_backups
-from tasks.advice.renewal import read_next_rotation_stage
+from tasks.advice.renewal import lacks_ca_key, read_next_rotation_stage
 from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
 from tasks.cluster.hashes import get_compaction_hashes
-from tasks.cluster.member_probe import probe_members, source_address_findings, try_handshakes
+from tasks.cluster.member_probe import find_closed_members, probe_members, source_address_findings, try_handshakes
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState
 from tasks.copies.host_copies import read_running_members
@@ -88,8 +88,13 @@ def look_closer(evidence: Evidence) -> Evidence:
     """Add the lock, the members that do not serve, the network and the backups, as far as a diagnosis needs them."""
     state = evidence.state
     evidence = add_lock_owner(evidence)
-    if evidence.lock_owner or not state.facts:
+    if evidence.lock_owner:
         return evidence
+    if not state.views:
+        evidence = replace(evidence, closed_members=find_closed_members(state))
+    if not state.facts:
+        return evidence
+    evidence = replace(evidence, lacks_ca_key=lacks_ca_key(state.cluster))
     if state.facts.keys() - set(state.serving_members):
         evidence = _add_probes(evidence)
     if state.quorum and state.quorum.agrees_despite_alarm:

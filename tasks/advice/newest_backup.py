@@ -79,6 +79,8 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
         unreadable=_find_unreadable_data(repository, entry),
         db_bytes=entry.manifest.db_bytes,
         changes_seconds=entry.as_of - entry.snapshot_time,
+        store=entry.store,
+        members=entry.manifest.members,
     )
 
 

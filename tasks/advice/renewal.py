@@ -8,6 +8,7 @@ from typing import NamedTuple
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.messages import Command, Message
+from tasks.pki.authority import load_ca_without_key
 from tasks.pki.rotation_files import read_ca_rotation
 
 #: How to continue a replacement of the CA, by its next stage.
@@ -34,6 +35,16 @@ def read_next_rotation_stage(cluster: Cluster) -> str:
     with suppress(EtcdFlowsError):  # without the CA's files, rotate-ca names the stage on the machine that has them
         return read_ca_rotation(cluster.pki).next_stage
     return "trust"
+
+
+def lacks_ca_key(cluster: Cluster) -> bool:
+    """Whether only the operator can bring the CA's key to this machine; encrypted backups contain it."""
+    if cluster.is_externally_managed or cluster.snapshots.encryption.enabled:
+        return False
+    with suppress(EtcdFlowsError):  # check-cluster reports files that can't be read
+        authority = load_ca_without_key(cluster)
+        return authority is None or not authority.can_issue
+    return False
 
 
 def advise_renewal(cluster: Cluster, cert_name: str, rotation_stage: str) -> RenewalAdvice:

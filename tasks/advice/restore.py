@@ -6,19 +6,25 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from urllib.parse import urlsplit
 
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
 from tasks.advice.steps import (
     bootstrap_step,
+    check_again_step,
+    describe_fencing,
     describe_newest_backup,
     describe_reasons,
     join_names,
+    list_store_options,
     member_restore_step,
     require_store,
 )
 from tasks.cluster import faults
+from tasks.cluster.fencing import members_outside_cluster_file
 from tasks.cluster.state import ClusterState
+from tasks.errors import StoreElsewhere, join_remedies
 from tasks.hosts.service_logs import is_publish_timeout
 from tasks.messages import NO_CLUSTER, Command, Message, Options, Wording
 from tasks.next_steps import NextStep, run_step
@@ -197,7 +203,8 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
         return _add_restore(evidence, advice, Message("Restore a snapshot from elsewhere, with ", _FILE_OPTION))
     if backup.problems:
         listing = run_step("List its backups", Command("snapshots list", cluster=cluster))
-        advice = Advice("No member has data, and the backups can't be used now.", (listing,), names)
+        next_step = check_again_step(cluster) if backup.unreadable else listing
+        advice = Advice("No member has data, and the backups can't be used now.", (next_step,), names)
         return require_store(advice, backup.problems)
     advice = Advice("No member has data.", members=names, details=describe_newest_backup(backup))
     # A restore also reads databases that have no log.
@@ -206,29 +213,55 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
         advice = replace(advice, stake="no client is served; whatever was written after the newest backup is lost")
     if not _is_new(evidence):
         return _add_restore(evidence, advice, "Restore the newest backup")
-    restore = run_step(
-        "Create the cluster from the newest backup",
-        Command("bootstrap-cluster", "--from-snapshot", "latest", "--plan", cluster=cluster),
-    )
-    creation = run_step(
-        "To create an empty cluster instead",
-        Command("bootstrap-cluster", "--accept", Override.EMPTY_CLUSTER, "--plan", cluster=cluster),
-    )
-    advice = advice.with_steps(restore).with_alternatives(creation)
-    return require_store(advice, backup.unreadable, "it may have newer data") if backup.unreadable else advice
+    return _add_bootstrap_from_backup(evidence, advice, backup)
 
 
-def _add_restore(evidence: Evidence, advice: Advice, text: Wording, *options: str) -> Advice:
-    """Add the step that restores the newest data. It is refused while a store that may have that can't be read."""
-    cluster = evidence.cluster
-    advice = advice.with_steps(run_step(text, Command("disaster-restore", *options, "--plan", cluster=cluster)))
-    if evidence.backup is None or not evidence.backup.unreadable:
-        return advice
-    without_store = run_step(
-        "Only if the store can't be brought back, restore without it",
-        Command("disaster-restore", *options, "--accept", Override.OLDER_DATA, "--plan", cluster=cluster),
+def _add_bootstrap_from_backup(evidence: Evidence, advice: Advice, backup: NewestBackup) -> Advice:
+    """For hosts that were reinstalled, or that take the place of others."""
+    cluster, options = evidence.cluster, ["--from-snapshot", "latest"]
+    if old_members := members_outside_cluster_file(cluster, backup.members):
+        machines = [
+            f"{member.name} at {urlsplit(url).hostname}" for member in old_members for url in member.peer_urls[:1]
+        ]
+        advice = advice.with_steps(NextStep("stop", f"The backup is of other machines: {describe_fencing(machines)}"))
+        options += ["--accept", Override.OLD_MEMBERS_OFF]
+    else:
+        advice = replace(advice, headline=Message("THE CLUSTER IS DOWN. ", advice.headline))
+    advice = _add_restore(
+        evidence, advice, "Create the cluster from the newest backup", *options, flow="bootstrap-cluster"
     )
-    return require_store(advice, evidence.backup.unreadable, "it may have newer data").with_alternatives(without_store)
+    creation = Command("bootstrap-cluster", "--accept", Override.EMPTY_CLUSTER, "--plan", cluster=cluster)
+    return advice.with_alternatives(run_step("To create an empty cluster instead", creation))
+
+
+def _add_restore(
+    evidence: Evidence, advice: Advice, text: Wording, *options: str, flow: str = "disaster-restore"
+) -> Advice:
+    """Add the step that restores the newest data, and what it needs if a store that may have that can't be read."""
+
+    def build_command(*store_options: str) -> Command:
+        return Command(flow, *options, *store_options, "--plan", cluster=evidence.cluster)
+
+    backup = evidence.backup
+    if backup is None or not backup.unreadable:
+        return advice.with_steps(run_step(text, build_command()))
+    if store_options := list_store_options(backup):
+        risk = f"this misses only backups that have not reached {backup.store}"
+        restore = run_step(Message(text, f"; {risk}"), build_command(*store_options))
+        search = NextStep("store", Message("To look for such backups first, ", join_remedies(backup.unreadable)))
+        return advice.with_steps(restore).with_alternatives(search)
+    # The restore is refused until all stores can be read, so only another check knows the command for a part of them.
+    is_any_elsewhere = any(isinstance(error, StoreElsewhere) for error in backup.unreadable)
+    restore = check_again_step(evidence.cluster) if is_any_elsewhere else run_step(text, build_command())
+    advice = require_store(advice.with_steps(restore), backup.unreadable, "it may have newer data")
+    return advice.with_alternatives(_give_up_stores_step(backup, build_command("--accept", Override.OLDER_DATA)))
+
+
+def _give_up_stores_step(backup: NewestBackup, restore: Command) -> NextStep:
+    lost_stores = [error for error in backup.unreadable if isinstance(error, StoreElsewhere)]
+    if backup.stores_missing and len(lost_stores) == len(backup.unreadable):  # the previous data needs a store
+        return NextStep("fix", f"Only {lost_stores[0].new_start}, and restore without its backups", restore)
+    return run_step("Only if the store can't be brought back, restore without it", restore)
 
 
 def _list_salvage_steps(evidence: Evidence) -> list[NextStep]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
 from tasks.advice.evidence import Evidence, NewestBackup
@@ -11,12 +12,13 @@ from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
 from tasks.config.commands import build_member_command
-from tasks.errors import EtcdFlowsError, join_remedies
+from tasks.errors import EtcdFlowsError, StoreElsewhere, join_remedies
 from tasks.install.static_pod_checks import other_manifest_errors
 from tasks.messages import Command, Message, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_size
 from tasks.overrides import Override
+from tasks.pki.renewal import host_cert_path
 from tasks.snapshots.catalog.newer_data import UnusableNewerData
 
 CHOOSE_DATA_STEP = NextStep("choose", "Choose the data to keep")
@@ -46,6 +48,19 @@ def remedy_steps(remedy: Wording | None, names: Iterable[str] = ()) -> tuple[Nex
 def bootstrap_step(cluster: Cluster, text: str) -> NextStep:
     """Return a step that runs bootstrap-cluster, which repairs hosts and starts their members."""
     return run_step(text, Command("bootstrap-cluster", cluster=cluster))
+
+
+def check_again_step(cluster: Cluster) -> NextStep:
+    """Return the step after a correction that lets this machine see more."""
+    return run_step("Check again", Command("check-cluster", cluster=cluster))
+
+
+def describe_fencing(names: Iterable[str]) -> str:
+    """Say what makes ``--accept old-members-off`` true for these machines."""
+    return (
+        f"make sure that {join_names(names)} are wiped, or removed from the network for good; if they are only "
+        "switched off, they would return with their data"
+    )
 
 
 def start_steps(evidence: Evidence) -> tuple[NextStep, ...]:
@@ -99,6 +114,14 @@ def describe_newest_backup(backup: NewestBackup | None) -> tuple[Wording, ...]:
     return (f"newest backup: {backup.text}", *(error.message for error in backup.unreadable))
 
 
+def list_store_options(backup: NewestBackup | None) -> tuple[str, ...]:
+    """Return the option that restores from the store with the newest backup, if the others are not on this machine."""
+    errors = backup.unreadable if backup else ()
+    if not backup or not backup.name or not errors or not all(isinstance(error, StoreElsewhere) for error in errors):
+        return ()
+    return "--store", backup.store
+
+
 def require_store(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str = "") -> Advice:
     """Return the advice, with the errors of stores as details, and a step with their remedies.
 
@@ -108,7 +131,8 @@ def require_store(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str
     task = f"Bring the store back, since {purpose}" if purpose else "Bring the store back"
     if all(isinstance(error, UnusableNewerData) for error in errors):
         task = "Make the newer data in the store usable, if you can"
-    remedies = join_remedies(errors)
+    # A store that can be reached from here is the better chance, and the next check leads to it.
+    remedies = join_remedies([error for error in errors if not isinstance(error, StoreElsewhere)] or errors)
     step = NextStep("store", Message(f"{task}: ", remedies) if remedies else task)
     return advice.with_details(*(error.message for error in errors)).with_steps(step)
 
@@ -120,9 +144,27 @@ def add_prerequisites(evidence: Evidence, advice: Advice) -> Advice:
     backup = evidence.backup
     if backup and backup.stores_missing and "store" not in advice.step_kinds and _stores_data(evidence, advice):
         advice = require_store(advice, backup.problems, "the data that is replaced is stored there")
+    advice = _require_ca_key(evidence, advice)
     for flow in sorted(advice.flows):
         advice = _require_disk_space(evidence, advice, flow)
     return _require_stoppable_pods(evidence, advice)
+
+
+def _require_ca_key(evidence: Evidence, advice: Advice) -> Advice:
+    """Reinstalled hosts need certificates. A new cluster would otherwise get a new CA, which no client trusts."""
+    cluster, facts = evidence.cluster, evidence.state.facts
+    creates_cluster = "--from-snapshot" in advice.command.words
+    if not evidence.lacks_ca_key or not (creates_cluster or advice.flow in {*_JOIN_FLOWS, "disaster-restore"}):
+        return advice
+    hosts = cluster.with_only_hosts(facts).hosts
+    if all(facts[host.name].file(host_cert_path(host, "peer")).present for host in hosts):
+        return advice
+    directory = shlex.quote(str(cluster.pki.state_dir))
+    copy = f"install -d -m 700 {directory} && install -m 600 ca.crt ca.key {directory}"
+    text = f"Hosts need certificates. In the directory with your copy of the CA, run `{copy}`"
+    if creates_cluster:
+        text += "; without it, all clients need certificates of a new CA"
+    return advice.with_steps(NextStep("fix", text))
 
 
 def _require_stoppable_pods(evidence: Evidence, advice: Advice) -> Advice:
@@ -173,6 +215,8 @@ def describe_stake(evidence: Evidence) -> str:
     """Say what the quorum means for clients; empty if it has not changed, or if that is unknown."""
     if evidence.is_quorum_lost:
         return "clients can't write until a majority of the members serves again"
+    if evidence.is_seen_down:
+        return f"{join_names(evidence.closed_members)}: connections to the client port are refused"
     quorum = evidence.state.quorum
     if quorum is None or quorum.unlisted_voters or evidence.alarms:
         return ""

@@ -9,12 +9,13 @@ from typing import NamedTuple
 from tasks.advice.evidence import NewestBackup
 from tasks.advice.live import compare_with_heads
 from tasks.advice.newest_backup import read_backups
+from tasks.advice.steps import list_store_options
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.restorability import restorability_findings
 from tasks.checks.retention import retention_findings
 from tasks.config.cluster import Cluster
 from tasks.copies.missing_data import MissingData, describe_missing_heads, list_pin_reminders
-from tasks.errors import EtcdFlowsError, join_reasons, join_remedies
+from tasks.errors import EtcdFlowsError, StoreElsewhere, join_reasons, join_remedies
 from tasks.findings import Finding
 from tasks.messages import Command, Message, Wording
 from tasks.monitoring.flow_metrics import max_backup_age_seconds
@@ -144,6 +145,10 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
         return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, backup_command))
     if backup.unreadable and all(isinstance(error, UnusableNewerData) for error in backup.unreadable):
         remedy = Message(join_remedies(backup.unreadable), "; a new backup ends this warning: ", backup_command)
+        return Finding("warning", "backups", text, None, remedy)
+    if list_store_options(backup):
+        new_starts = [error.new_start for error in backup.unreadable if isinstance(error, StoreElsewhere)]
+        remedy = Message(join_remedies(backup.unreadable), f"; {'; '.join(new_starts)}, then run: ", backup_command)
         return Finding("warning", "backups", text, None, remedy)
     if backup.unreadable:
         return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, list_command))

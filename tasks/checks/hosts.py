@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError
+from tasks.errors import EtcdFlowsError, describe_host_errors
 from tasks.etcd.health import DISK_FREE_ERROR_BYTES, DISK_FREE_WARNING_BYTES
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
@@ -22,10 +22,11 @@ def host_health_findings(
 ) -> list[Finding]:
     """Return findings about the reachability, service, disk and clock of every host."""
     findings: list[Finding] = []
+    problems = describe_host_errors(errors)
     for host in cluster.hosts:
         if host.name in errors:
-            error = errors[host.name]
-            findings.append(Finding("error", "reachable", error.message, host.name, error.remedy or ""))
+            remedy = errors[host.name].remedy or ""
+            findings.append(Finding("error", "reachable", problems[host.name], host.name, remedy))
             continue
         host_facts = facts[host.name]
         findings += [

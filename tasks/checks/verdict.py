@@ -78,6 +78,25 @@ class Verdict:
         problems = [finding for finding in findings if finding.level in ("error", "warning")]
         return [finding for finding in problems if self.advice.is_healthy or finding.check in _INDEPENDENT_CHECKS]
 
+    @property
+    def minor_findings(self) -> list[Finding]:
+        """Those that the advice has said already, and the warnings that can wait while no member serves."""
+        evidence, advice = self.inspection.evidence, self.advice
+        blocked_names = evidence.state.blocking_errors.keys() & advice.members
+        repeated = [
+            finding for finding in self.findings if finding.check == "reachable" and finding.host in blocked_names
+        ]
+        if self.inspection.views:
+            return repeated
+        # The advice for a restore describes the newest backup. What else is known against the backups stays visible.
+        newest_backup_finding = self.backups.stores.storage[0]
+        other_findings = [finding for finding in self.findings if finding not in self.backups.findings]
+        return [
+            *repeated,
+            newest_backup_finding,
+            *(finding for finding in other_findings if finding.level == "warning"),
+        ]
+
     def with_findings(self, findings: Iterable[Finding]) -> Verdict:
         """Return the verdict with further findings."""
         return replace(self, findings=(*self.findings, *findings))

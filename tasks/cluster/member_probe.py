@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ipaddress
 import shlex
+import socket
 import ssl
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
@@ -202,6 +203,26 @@ def _read_metrics(host: Host) -> MemberMetrics | None:
     with suppress(EtcdFlowsError):
         return read_host_metrics(host)
     return None
+
+
+def find_closed_members(state: ClusterState) -> tuple[str, ...]:
+    """Return the members that refuse connections on their client port, of those whose host we can't log in to.
+
+    Behind a jump host, the member's address may lead to another machine from here, so it is not tried.
+    """
+    hosts = state.cluster.with_only_hosts(state.blocking_errors.keys() - state.facts.keys()).hosts
+    direct_hosts = [host for host in hosts if host.ssh.jump is None]
+    with ContextThreadPool(len(direct_hosts) or 1) as pool:
+        attempts = {host.name: pool.submit(_refuses_connections, host) for host in direct_hosts}
+    return tuple(name for name, attempt in attempts.items() if attempt.result())
+
+
+def _refuses_connections(host: Host) -> bool:
+    try:
+        socket.create_connection((host.address, host.client_port), _READ_TIMEOUT_SECONDS).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)  # a timeout says nothing: a firewall may drop our packets
+    return False
 
 
 class Handshake(NamedTuple):

@@ -11,7 +11,7 @@ from tasks.cluster.hashes import HashesByMember
 from tasks.cluster.member_ids import find_copied_members, find_members_with_other_ids
 from tasks.cluster.quorum import Quorum, find_quorum
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, Refused
+from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, EtcdFlowsError, InputError, Refused
 from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus, match_hosts_to_members
 from tasks.findings import Finding
 from tasks.hosts.adoption_record import find_unfinished_setup
@@ -150,7 +150,7 @@ def build_cluster_state(
     blocking_errors: dict[str, EtcdFlowsError] = {
         name: error
         for name, error in errors.items()
-        if isinstance(error, AccessDenied | CommandFailed | CommandTimeout | Refused)
+        if isinstance(error, AccessDenied | CommandFailed | CommandTimeout | InputError | Refused)
     }
     blocking_errors |= _find_blocking_errors(cluster, facts)
     damaged = _find_corrupt_members(quorum, facts)

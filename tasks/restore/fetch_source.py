@@ -295,7 +295,9 @@ def _describe_stores(repository: SnapshotRepository) -> OtherCopies:
     with suppress(InputError, Refused):  # there may be no regular backup, or it is unclear which is the latest
         members = find_latest_stored_state(repository.catalogs).manifest.members
     catalogs = tuple(repository.catalogs)
-    return OtherCopies(catalogs, tuple(repository.failed), members, tuple(list_unusable_newer_data(catalogs)))
+    read_stores = {catalog.store for catalog in catalogs}
+    unread_stores = tuple(store.name for store in repository.cluster.snapshots.stores if store.name not in read_stores)
+    return OtherCopies(catalogs, unread_stores, members, tuple(list_unusable_newer_data(catalogs)))
 
 
 def read_source_file(cluster: Cluster, path: Path) -> RestoreSource:

@@ -7,6 +7,7 @@ those at the end of a member's log, and ``unknown`` for what could not be read o
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import get_args
 
 from tasks.output.keys import format_key
@@ -30,7 +31,7 @@ _UNREAD_REASONS: dict[UnreadReason, str] = {
     "no-log": "the write-ahead log, which has the last writes, is missing",
     "not-read": "the data was not read",
     "log-not-read": "the end of the write-ahead log was not read",
-    "store": "the store can't be read",
+    "store": "the store was not read",
     "unusable": "the store has newer backups or changes, which can't be used here",
 }
 #: ``{name}`` is the copy that stands against the writes.
@@ -64,9 +65,9 @@ def describe_loss(loss: Loss, *, with_revisions: bool = False) -> list[LossLine]
         lines.append(("lost", "whatever clients write from now on; the members' files were deleted or replaced"))
     lines += [("lost", text) for text in _describe_kept_writes(loss)]
     lines += [("log", _describe_logged_writes(writes)) for writes in loss.logged]
-    if not is_all_data_gone or loss.origin.time is None:
-        lines += [("unknown", text) for text in _describe_doubts(loss)]
-    return lines
+    if is_all_data_gone and loss.origin.time is not None:  # the line above has said all about the members
+        loss = replace(loss, unknown=tuple(copy for copy in loss.unknown if copy.reason != "no-data"))
+    return [*lines, *(("unknown", text) for text in _describe_doubts(loss))]
 
 
 def list_loss_statements(loss: Loss) -> list[str]:
@@ -75,9 +76,9 @@ def list_loss_statements(loss: Loss) -> list[str]:
 
 
 def _is_all_data_gone(loss: Loss) -> bool:
-    """Whether every host is empty, and no snapshot may have other writes."""
+    """Whether every host is empty, and no snapshot that was read may have other writes."""
     has_other_copies = loss.kept_hosts or loss.undone or loss.not_compared
-    return {copy.reason for copy in loss.unknown} == {"no-data"} and not has_other_copies
+    return {copy.reason for copy in loss.unknown} - {"store"} == {"no-data"} and not has_other_copies
 
 
 def _describe_undone_writes(loss: Loss, with_revisions: bool) -> Iterator[str]:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from tasks.cluster.data_dir_reader import DataDirCopy
+from tasks.cluster.fencing import members_outside_cluster_file
 from tasks.cluster.inspect import refresh_state
 from tasks.cluster.member_status import get_member_statuses, hosts_with_running_member
 from tasks.cluster.state import ClusterState
@@ -43,7 +44,7 @@ from tasks.restore.source import RestoreSource
 from tasks.run import task
 from tasks.timelines import rules
 from tasks.timelines.host_timelines import known_timeline_numbers
-from tasks.timelines.previous_copies import DataComparison, UnreadCopy
+from tasks.timelines.previous_copies import DataComparison, UnreadCopy, UnreadReason
 from tasks.timelines.record import Timeline, TimelineSource, new_timeline, new_timeline_number
 
 
@@ -165,11 +166,11 @@ def _compare_source(
     others, restored = source.others, RestoredState(source.name, source.revision, source.path)
     source_dir = source.unstored if isinstance(source.unstored, DataDirCopy) else None
     comparison = others.comparison or compare_named_source(state, restored, others.catalogs, source_dir, scratch)
-    if request.creates_cluster:  # what its hosts lack says nothing about the members that the snapshot is from
+    if request.creates_cluster:  # what its hosts lack says nothing about members on other machines
         names = [member.name for member in others.members if member.name] or ["the previous members"]
-        comparison = replace(
-            comparison, required_hosts=(), unread=tuple(UnreadCopy(name, "not-read") for name in names)
-        )
+        are_reinstalled = others.members and not members_outside_cluster_file(state.cluster, others.members)
+        reason: UnreadReason = "no-data" if are_reinstalled and not request.clone else "not-read"
+        comparison = replace(comparison, required_hosts=(), unread=tuple(UnreadCopy(name, reason) for name in names))
     unread_stores = [UnreadCopy(name, "store") for name in others.unread_stores]
     unread_stores += dict.fromkeys(UnreadCopy(error.store, "unusable") for error in others.unusable_data)
     unread_logs = list(others.unread_logs)

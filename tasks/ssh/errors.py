@@ -22,6 +22,7 @@ from tasks.errors import (
     HostUnreachable,
     MultipleErrors,
     TransientHostError,
+    to_single_line,
 )
 
 NOTHING_RUN_STATE = "nothing was run on the host"
@@ -90,7 +91,9 @@ def is_transient_host_error(error: BaseException) -> bool:
 def _host_error(
     target: SshTarget, reason: str, remedy: str, error_type: type[HostError] = HostUnreachable
 ) -> HostError:
-    return error_type(f"{target.endpoint}: {reason}", host=target.host, remedy=remedy)
+    error = error_type(f"{target.endpoint}: {reason}", host=target.host, remedy=remedy)
+    error.reason = to_single_line(reason)
+    return error
 
 
 _CHECK_HOST_REMEDY = "check that the host is up and that address, port and firewall are right, then run again"

@@ -23,7 +23,7 @@ from typing import Any
 import paramiko
 
 from tasks.config.cluster import bracket_ipv6
-from tasks.errors import AccessDenied, EtcdFlowsError, InputError
+from tasks.errors import AccessDenied, InputError
 
 
 @dataclass(frozen=True)
@@ -74,6 +74,52 @@ class KnownHostKeys:
 
     trusted: tuple[SshPublicKey, ...]
     revoked: tuple[SshPublicKey, ...]
+
+
+class UntrustedHostKey(AccessDenied):
+    """A host has presented a key that is unknown, or that is not the expected one.
+
+    Args:
+        expected_keys: Empty if the host is unknown.
+    """
+
+    def __init__(self, trust: HostKeyTrust, presented_key: SshPublicKey, expected_keys: Sequence[SshPublicKey]) -> None:
+        self.trust, self.presented_key, self.has_changed = trust, presented_key, bool(expected_keys)
+        subject, received = f"the host key of {_describe_endpoint(trust)}", presented_key.fingerprint
+        if expected_keys:
+            source = trust.pin_setting if trust.pinned else trust.known_hosts
+            expected = ", ".join(key.fingerprint for key in expected_keys)
+            message = f"{subject} is not the expected one: received {received}, expected {expected} ({source})"
+            message += "; the host was reinstalled, or another machine is answering"
+        else:
+            message = f"{subject} is unknown: the host sent {received}, {trust.known_hosts} has none"
+        correction = self.manual_correction if trust.pinned else f"run `{self.known_hosts_command}`"
+        remedy = f"compare the fingerprint with `{self.fingerprint_command}` on the host's console; if it is right, "
+        remedy += correction if expected_keys else f"{correction}; or trust first use: ssh.host_keys: accept-new"
+        super().__init__(message, host=trust.host, state="nothing was sent to the host", remedy=remedy)
+
+    @property
+    def fingerprint_command(self) -> str:
+        """The command that shows the fingerprint of such a key on the host itself."""
+        kind = self.presented_key.type.removeprefix("ssh-").partition("-")[0]
+        return shlex.join(["ssh-keygen", "-lf", f"/etc/ssh/ssh_host_{kind}_key.pub"])
+
+    @property
+    def manual_correction(self) -> str:
+        """How to pin the presented key."""
+        return f"set {self.trust.pin_setting} in the cluster file to `{self.presented_key.line}`"
+
+    @property
+    def known_hosts_command(self) -> str:
+        """The command that makes it the host's key in known_hosts. It needs no connection, and so no jump host."""
+        file, name = self.trust.known_hosts, self.trust.known_hosts_name
+        commands = []
+        if not file.parent.is_dir():  # as for a user who has never used ssh
+            commands.append(shlex.join(["mkdir", "-p", "-m", "700", str(file.parent)]))
+        if self.has_changed:
+            commands.append(shlex.join(["ssh-keygen", "-R", name, "-f", str(file)]))
+        commands.append(f"echo {shlex.quote(f'{name} {self.presented_key.line}')} >> {shlex.quote(str(file))}")
+        return " && ".join(commands)
 
 
 def parse_ssh_public_key(text: str) -> SshPublicKey:
@@ -180,10 +226,8 @@ def verify_host_key(trust: HostKeyTrust, presented_key: SshPublicKey) -> None:
         )
     if presented_key in keys.trusted:
         return
-    if keys.trusted:
-        raise _changed_key_error(trust, presented_key, keys.trusted)
-    if not trust.accept_new:
-        raise _unknown_key_error(trust, presented_key)
+    if keys.trusted or not trust.accept_new:
+        raise UntrustedHostKey(trust, presented_key, keys.trusted)
     _store_host_key(trust, presented_key)
 
 
@@ -193,49 +237,6 @@ def _host_key_error(trust: HostKeyTrust, message: str, remedy: str) -> AccessDen
 
 def _describe_endpoint(trust: HostKeyTrust) -> str:
     return f"{trust.role}{bracket_ipv6(trust.address)}:{trust.port}"
-
-
-def _add_key_command(trust: HostKeyTrust, presented_key: SshPublicKey) -> str:
-    """The command that stores a key. It needs no connection: the host may be reachable only through a jump host.
-
-    A user who has never used ssh has no directory for keys yet.
-    """
-    directory = trust.known_hosts.parent
-    create = "" if directory.is_dir() else f"mkdir -p -m 700 {shlex.quote(str(directory))} && "
-    line = f"{trust.known_hosts_name} {presented_key.line}"
-    return f"{create}echo {shlex.quote(line)} >> {shlex.quote(str(trust.known_hosts))}"
-
-
-def _unknown_key_error(trust: HostKeyTrust, presented_key: SshPublicKey) -> EtcdFlowsError:
-    return _host_key_error(
-        trust,
-        f"the host key of {_describe_endpoint(trust)} is unknown: the host sent {presented_key.fingerprint}, "
-        f"{trust.known_hosts} has none",
-        "compare the fingerprint with `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub` on the host's console; "
-        f"if it is right: `{_add_key_command(trust, presented_key)}`, or set {trust.pin_setting} to that key; "
-        "or trust first use: ssh.host_keys: accept-new",
-    )
-
-
-def _changed_key_error(
-    trust: HostKeyTrust, presented_key: SshPublicKey, expected: Sequence[SshPublicKey]
-) -> EtcdFlowsError:
-    source = trust.pin_setting if trust.pinned is not None else str(trust.known_hosts)
-    fingerprints = ", ".join(key.fingerprint for key in expected)
-    if trust.pinned is not None:
-        fix = f"replace {trust.pin_setting} in the cluster file"
-    else:
-        fix = (
-            f"remove the old one with `ssh-keygen -R '{trust.known_hosts_name}' -f {trust.known_hosts}` and add "
-            "the new one"
-        )
-    return _host_key_error(
-        trust,
-        f"the host key of {_describe_endpoint(trust)} is not the expected one: received "
-        f"{presented_key.fingerprint}, expected {fingerprints} "
-        f"({source}); another machine may be answering",
-        f"if the host was reinstalled, check the new key on its console, then {fix}",
-    )
 
 
 def _store_host_key(trust: HostKeyTrust, presented_key: SshPublicKey) -> None:
@@ -258,7 +259,7 @@ def _store_host_key(trust: HostKeyTrust, presented_key: SshPublicKey) -> None:
         if presented_key in known_keys.trusted:
             return
         if known_keys.trusted or known_keys.revoked:
-            raise _changed_key_error(trust, presented_key, known_keys.trusted)
+            raise UntrustedHostKey(trust, presented_key, (*known_keys.trusted, *known_keys.revoked))
         separator = b"" if not text or text.endswith(b"\n") else b"\n"
         file.write(separator + f"{trust.known_hosts_name} {presented_key.line}\n".encode())
         os.fsync(file.fileno())

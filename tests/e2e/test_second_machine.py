@@ -28,6 +28,8 @@ __all__ = ["running_s3"]
 TESTER = "tests/e2e/test_second_machine.py"
 STATE_DIR = ".local/state/etcd-flows/prod-a"
 CLIENT_FILES = ("ca.crt", "client.crt", "client.key")
+MAX_CHECKS = 2
+MAX_CHECK_LINES = 24
 
 
 @dataclass
@@ -59,7 +61,6 @@ class HostsAndBucket:
         shutil.copytree(self.safe, home)
         (home / ".ssh").mkdir(mode=0o700)
         shutil.copy(self.lab.client_key, home / ".ssh/id_ed25519")
-        self.lab.write_known_hosts(home / ".ssh/known_hosts", self.hosts)
         environ = {
             "HOME": str(home),
             "LANG": "C.UTF-8",
@@ -81,6 +82,29 @@ class HostsAndBucket:
         self.hosts = self.lab.boot_fresh_hosts(3)
         for host in self.hosts:
             host.add_user("ubuntu")
+
+    def follow_check(self, reader: DocsRunner) -> str:
+        """Run check-cluster and the numbered steps, until a plan was applied; each command must succeed.
+
+        Returns:
+            The output of all commands.
+        """
+        output = ""
+        for _ in range(MAX_CHECKS):
+            check = reader.run_commands("! etcd-flows check-cluster prod-a")
+            output += check
+            assert re.search("^prod-a: (QUORUM LOST|THE CLUSTER IS DOWN)", check, re.MULTILINE), check
+            assert len(check.splitlines()) <= MAX_CHECK_LINES, check
+            *manual_steps, last_step = re.findall(r"^  \d\. (.*)", check, re.MULTILINE)
+            for command in re.findall("`(.*?)`", " ".join(manual_steps)):
+                if command.startswith("ssh-keygen -lf"):
+                    assert all(host.exec(command).split()[1] in check for host in self.hosts), check
+                else:
+                    output += reader.run_commands(command)
+            if last_step.endswith("--plan"):
+                plan = reader.run_commands(last_step[last_step.index("etcd-flows ") :])
+                return output + plan + reader.run_commands(plan.rpartition("to apply this plan: ")[2])
+        pytest.fail(f"the steps lead to no restore: {output}")
 
     def read_greeting_as_application(self) -> bytes | None:
         """Read a key with the certificate that the first machine has issued."""
@@ -132,12 +156,12 @@ def test_a_second_machine_restores_wiped_members(site: HostsAndBucket) -> None:
         lose_data(host)
 
     second, _ = site.set_up_machine("second")
-    check = second.run_commands("! etcd-flows check-cluster prod-a")
-    assert "newest backup: from" in check
-    assert "the CA's key is neither in" in check
-    output = second.run_chapter("Restore from another machine")
-    assert "was restored successfully" in output
+    output = site.follow_check(second)
+    assert "host key" not in output, "the cluster file has them"
+    assert "the CA's key is neither in" in output
+    assert "whether local had further writes" in output
     assert "clients could write" in output
+    assert "was restored successfully" in second.run_chapter("Restore from another machine")
     assert second.skipped_commands() == []
     assert site.read_greeting_as_application() == b"hello"
 
@@ -150,6 +174,16 @@ def test_a_second_machine_restores_wiped_members(site: HostsAndBucket) -> None:
     file.write_text(file.read_text().replace("trusted_keys:\n", f"trusted_keys:\n    - {public_key}\n"))
     shutil.copy(file, site.directory / "third")
     third.run_commands("etcd-flows disaster-restore prod-a --store offsite --snapshot latest --plan")
+
+
+def test_with_a_copy_of_the_ca_a_new_machine_restores_onto_reinstalled_hosts(site: HostsAndBucket) -> None:
+    site.reinstall_hosts()
+    colleague, home = site.set_up_machine("colleague")
+    for name in ("ca.crt", "ca.key"):
+        shutil.copy(site.directory / "copy-of-ca" / name, home)
+    assert "lost       whatever was written after" in site.follow_check(colleague)
+    assert site.read_greeting_as_application() == b"hello"
+    shutil.copy(home / "prod-a.yaml", site.safe)  # with the new host keys
 
 
 def test_with_encryption_a_new_machine_restores_onto_reinstalled_hosts_with_the_same_ca(site: HostsAndBucket) -> None:
@@ -169,12 +203,12 @@ def test_with_encryption_a_new_machine_restores_onto_reinstalled_hosts_with_the_
 
     for name in ("prod-a.yaml", "age.key"):
         shutil.copy(home / name, site.safe)
-    for name in ("second", "second-again", "third", "copy-of-ca"):
+    for name in ("second", "second-again", "third", "colleague", "copy-of-ca"):
         shutil.rmtree(site.directory / name)
     site.reinstall_hosts()
 
     last, _ = site.set_up_machine("last")
-    output = last.run_commands("etcd-flows bootstrap-cluster prod-a --from-snapshot latest --store offsite")
+    output = site.follow_check(last)
     assert f"recovered the CA from the bundle of snapshot {Path(older_bundle.key).stem}" in output
     assert f"the bundle of {Path(newest_bundle.key).stem} in offsite can't be used" in output
     assert site.read_greeting_as_application() == b"encrypted"

@@ -12,7 +12,15 @@ from typing import TypeVar
 
 from tasks.config.cluster import Cluster
 from tasks.config.snapshots import StoreSettings
-from tasks.errors import InputError, Refused, StoreError, StoreMissing, join_remedies, raise_if_errors
+from tasks.errors import (
+    DirectoryMissing,
+    InputError,
+    Refused,
+    StoreElsewhere,
+    StoreError,
+    join_remedies,
+    raise_if_errors,
+)
 from tasks.local.state_dir import cluster_state_dir
 from tasks.messages import Message, Options
 from tasks.parallel import start_in_daemon_thread
@@ -120,12 +128,11 @@ class SnapshotRepository:
         """The error if a store with possibly newer data failed, or may be on another machine; else None."""
         problems = dict(self.failed)
         if any(catalog.entries for catalog in self.catalogs):
-            for catalog in self.catalogs:
-                if directory := _find_empty_directory(self.cluster, catalog):
-                    problems[catalog.store] = StoreError(
-                        f"{directory} has no backups on this machine",
-                        remedy=f"run this on the machine that has them, or mount {directory} here",
-                    )
+            missing_names = [name for name, error in self.failed.items() if isinstance(error, DirectoryMissing)]
+            empty_names = [catalog.store for catalog in self.catalogs if _is_empty(catalog)]
+            for name in (*missing_names, *empty_names):
+                if directory := _find_directory(self.cluster, name):
+                    problems[name] = StoreElsewhere(name, directory)
         available = [catalog for catalog in self.catalogs if catalog.store not in problems]
         if not problems or not available:
             return None
@@ -163,7 +170,14 @@ def read_repository(
     """
 
     def read(store: SnapshotStore) -> Catalog:
-        return _check_directory_on_this_machine(cluster, read_catalog(store, cluster.name, trusted))
+        try:
+            catalog = read_catalog(store, cluster.name, trusted)
+        except DirectoryMissing:
+            _check_directory_on_this_machine(cluster, store.name)
+            raise
+        if _is_empty(catalog):
+            _check_directory_on_this_machine(cluster, store.name)
+        return catalog
 
     catalogs, failed = run_on_stores(stores, read, patience)
     return SnapshotRepository(cluster, stores, note_missing_keys(list(catalogs.values()), cluster.snapshots), failed)
@@ -195,25 +209,23 @@ def run_on_stores(
     return results, errors
 
 
-def _find_empty_directory(cluster: Cluster, catalog: Catalog) -> Path | None:
-    """A store's directory if it is empty: the real one may be on another machine, or not mounted."""
-    directory = next((store.directory for store in cluster.snapshots.stores if store.name == catalog.store), None)
-    return None if catalog.entries or catalog.ignored or catalog.objects or catalog.segments else directory
+def _find_directory(cluster: Cluster, store_name: str) -> Path | None:
+    return next((store.directory for store in cluster.snapshots.stores if store.name == store_name), None)
 
 
-def _check_directory_on_this_machine(cluster: Cluster, catalog: Catalog) -> Catalog:
-    """Return the catalog, unless its directory is empty and the backups are taken on another machine.
+def _is_empty(catalog: Catalog) -> bool:
+    return not (catalog.entries or catalog.ignored or catalog.objects or catalog.segments)
+
+
+def _check_directory_on_this_machine(cluster: Cluster, store_name: str) -> None:
+    """Check whether a store that is empty or missing here can be the real one.
 
     Raises:
-        StoreMissing: The directory is empty, the cluster file lists a machine that signs, and this one has no key.
+        StoreElsewhere: It is a directory, the cluster file lists a machine that signs, and this one has no key.
     """
-    directory = _find_empty_directory(cluster, catalog)
-    if directory is None or not cluster.snapshots.signing.trusted_keys or load_signing_key(cluster):
-        return catalog
-    raise StoreMissing(
-        f"store {catalog.store}: {directory} has no backups on this machine; they are made on another machine",
-        remedy=f"run this on that machine, or mount {directory} here",
-    )
+    directory = _find_directory(cluster, store_name)
+    if directory and cluster.snapshots.signing.trusted_keys and not load_signing_key(cluster):
+        raise StoreElsewhere(store_name, directory)
 
 
 def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, SnapshotStore]:

@@ -18,7 +18,15 @@ from time import monotonic
 from types import TracebackType
 from typing import Protocol, Self, TypeVar
 
-from tasks.errors import PkiError, StoreConflict, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
+from tasks.errors import (
+    DirectoryMissing,
+    PkiError,
+    StoreConflict,
+    StoreCorrupt,
+    StoreError,
+    StoreMissing,
+    StoreUnavailable,
+)
 from tasks.local.durable import remove_durably
 from tasks.local.state_dir import make_private_dir, write_file_atomically
 from tasks.run import current_run
@@ -249,7 +257,8 @@ class LastSeenRecord:
         """
         directory, recorded, listed_ids = Path(self._where).resolve(), self.newest, list[str]()
         if self._file and not (base := directory.parent).is_dir():
-            raise StoreMissing(
+            is_unmounted = recorded and recorded.mount and not Path(recorded.mount).is_mount()
+            raise (StoreMissing if is_unmounted else DirectoryMissing)(
                 f"store {self._store}: {base} does not exist",
                 state="nothing was read or written",
                 remedy=f"mount its file system, correct the cluster file, or create it: mkdir {shlex.quote(str(base))}",

@@ -261,6 +261,8 @@ class Operator:
         if self._typed_count > MAX_COMMANDS:
             raise Violation(Rule.ADVICE_ENDS, f"the next would be {shlex.join(command)}")
         attempts = [command]
+        if "old-members-off" in command:
+            self._replace_unreachable_hosts()
         result = self._run_advised(command)
         while result.code in REFUSED:
             answers = [words for words in _list_answers(attempts[-1], _join_errors(result)) if words not in attempts]

@@ -377,7 +377,9 @@ def test_members_that_the_cluster_file_lacks_are_added_to_it_first() -> None:
 def test_a_restore_without_unreachable_hosts_is_advised_only_as_a_last_resort() -> None:
     advice = advise(make_cluster_state("runs", "off", "off"))
     assert (advice.headline, list_step_kinds(advice)) == ("QUORUM LOST: 2 of 3 hosts unreachable.", ["bring-back"])
-    assert list_alternatives(advice) == ["etcd-flows disaster-restore prod-a --dead etcd-02 --dead etcd-03 --plan"]
+    assert list_alternatives(advice) == [
+        "etcd-flows disaster-restore prod-a --accept old-members-off --dead etcd-02 --dead etcd-03 --plan"
+    ]
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,11 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from paramiko import AuthenticationException
 
 from tasks.advice.diagnoses import DIAGNOSES, diagnose
 from tasks.advice.evidence import DataDifference, DataSide, Evidence, Membership, NewestBackup
@@ -17,7 +19,7 @@ from tasks.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.copies.data_copy import DataCopy
 from tasks.copies.missing_data import MissingData
-from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable
+from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, StoreElsewhere, StoreError
 from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
 from tasks.etcd.health import MemberMetrics
 from tasks.etcd.members import HashKV, MemberListEntry
@@ -31,6 +33,9 @@ from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
 from tasks.next_steps import NextStep
 from tasks.preflight.probe import ListeningSocket
+from tasks.snapshots.format.manifest import ManifestMember
+from tasks.ssh.errors import SshTarget, classify_ssh_error
+from tasks.ssh.host_keys import HostKeyTrust, SshPublicKey, UntrustedHostKey
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_state_with_versions
 from tests.support.restore.restores import make_cluster
 
@@ -165,6 +170,13 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "started-by-hand": block_third(StartedByHand("in tmux").with_steps([NextStep("stop", "Stop it")])),
     "data-dir-changed": block_third(DataDirChanged("it is elsewhere", remedy="set it again")),
     "node-reset": observe_control_plane("runs, runs, new"),
+    "host-key-untrusted": block_third(
+        UntrustedHostKey(
+            HostKeyTrust(THIRD.name, THIRD.address, 22, None, Path("known_hosts"), accept_new=False),
+            SshPublicKey("ssh-ed25519", b"key"),
+            (),
+        )
+    ),
     "host-blocked": observe("runs, runs, foreign"),
     "disk-not-mounted": observe("runs, runs, unmounted"),
     "disk-unwritable": observe("runs, runs, read-only"),
@@ -568,3 +580,45 @@ def test_a_member_of_another_tool_joins_again_only_if_it_has_moved_and_the_other
     advice = diagnose(Evidence(replace(state, cluster=cluster), probes=probes))
     assert f"etcd-03 lacks its address {old_address}" in advice.headline
     assert ("etcdctl" in advice.flows) == is_removed
+
+
+@pytest.mark.parametrize(
+    ("closed_count", "backup", "is_down"), [(3, BACKUP, True), (2, BACKUP, True), (1, BACKUP, False), (3, None, False)]
+)
+def test_without_a_login_the_cluster_is_down_if_most_members_refuse_connections(
+    closed_count: int, backup: NewestBackup | None, is_down: bool
+) -> None:
+    errors = {
+        host.name: classify_ssh_error(AuthenticationException(), SshTarget(host.name, host.address, "ops"))
+        for host in HOSTS
+    }
+    state = build_cluster_state(CLUSTER, {}, errors)
+    advice = diagnose(Evidence(state, closed_members=tuple(errors)[:closed_count], backup=backup))
+    assert str(advice.headline).startswith("THE CLUSTER IS DOWN") == is_down
+    assert str(advice.text).count("login as ops was refused") == 1
+
+
+LOST_STORE = StoreElsewhere("local", Path("/backups"))
+
+
+@pytest.mark.parametrize(
+    ("conditions", "errors", "command"),
+    [
+        ("emptied, emptied, emptied", [LOST_STORE], "disaster-restore prod-a --store offsite --plan"),
+        ("runs, emptied, emptied", [LOST_STORE], "disaster-restore prod-a --store offsite --plan"),
+        ("new, new, new", [LOST_STORE], "bootstrap-cluster prod-a --from-snapshot latest --store offsite --plan"),
+        ("new, new, new", [LOST_STORE, StoreError("azure does not respond")], "check-cluster prod-a"),
+    ],
+)
+def test_a_store_on_another_machine_is_left_out_once_all_others_can_be_read(
+    conditions: str, errors: list[StoreError], command: str
+) -> None:
+    advice = diagnose(observe(conditions, backup=replace(BACKUP, store="offsite", unreadable=tuple(errors))))
+    assert str(advice.command) == f"etcd-flows {command}"
+
+
+@pytest.mark.parametrize("conditions", ["runs, off, off", "new, new, new"])
+def test_old_members_are_declared_off_only_after_the_step_that_wipes_them(conditions: str) -> None:
+    old_member = ManifestMember(id="beef", name="old", peer_urls=STRANGER.peer_urls, client_urls=(), learner=False)
+    text = str(diagnose(observe(conditions, backup=replace(BACKUP, members=(old_member,)))).text)
+    assert text.index("are wiped") < text.index("--accept old-members-off")

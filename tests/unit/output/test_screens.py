@@ -149,7 +149,7 @@ def make_check_run(conditions: Sequence[Condition]) -> FinishedRun:
         findings.append(Finding("ok", "data", "all members have the same data at revision 100"))
         findings += [Finding("ok", "restart", "it would start again as it runs now", name) for name in state.views]
     verdict = Verdict(HealthInspection(Evidence(state, backup=backup)), findings, backups)
-    report = CheckReport.from_findings(CLUSTER.name, findings, verdict.advice, verdict.promises)
+    report = CheckReport.from_findings(CLUSTER.name, findings, verdict.advice, verdict.promises, verdict.minor_findings)
     return FinishedRun((INSPECTION,), None, report)
 
 

@@ -53,8 +53,8 @@ def test_latest_is_refused_if_a_store_is_a_directory_of_another_machine(
         (cluster.pki.state_dir / SIGNING_KEY_FILE).write_bytes(private_key_to_pem(KEY.private, None))
     with pytest.raises(Refused, match="store local is unavailable") as excinfo:
         fetch_choice(cluster, SnapshotChoice(), tmp_path / "one")
-    assert ("local has no backups on this machine" if exists else "does not exist") in excinfo.value.message
-    assert (f"mount {tmp_path}/local here; if local" if exists else "mount its file system") in str(excinfo.value)
+    assert "local has no backups on this machine" in excinfo.value.message
+    assert f"mount {tmp_path}/local here; if local" in str(excinfo.value)
     assert fetch_choice(cluster, SnapshotChoice(store="offsite"), tmp_path / "two").name == old
     with open_cluster_stores(cluster, "local") as local_only:
         assert len(read_repository(cluster, local_only, TRUSTED).catalogs) == (with_key and exists), (
