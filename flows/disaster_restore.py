@@ -25,7 +25,6 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation, confirm_or_ask_for_approval
 from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.checks.interrupted_restore import report_interrupted_restore
 from tasks.cluster.authority import recover_ca
 from tasks.cluster.data_dir_reader import restore_scratch_dir
 from tasks.cluster.inspect import inspect_cluster
@@ -61,7 +60,7 @@ def _check_options(cluster: Cluster, options: DisasterRestore) -> None:
     check_snapshot_exists(cluster, request.choice)
 
 
-@cluster_flow(DisasterRestore, on_interrupted=report_interrupted_restore, check_options=_check_options)
+@cluster_flow(DisasterRestore, check_options=_check_options)
 def disaster_restore(cluster: Cluster, options: DisasterRestore) -> RestoreReport:
     approval = confirm_or_ask_for_approval(cluster, options)  # None if the run is confirmed
     request = _build_request(options, approval)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -42,15 +43,14 @@ def run_flow_command(
         module_name: The flow's module in ``flows``, which is also the name of its function.
         parameters: The flow's options by name, as in Prefect.
     """
-    cluster_argument = cluster_name
+    has_started = threading.Event()
     try:
         _interrupt_on_signals()
         # Problems in the file are reported before any import that takes time.
         cluster = load_cluster(cluster_name).cluster
-        cluster_argument = cluster.cli_argument
         with show_progress(verbose=verbose, quiet=as_json) as progress:
             api = _find_responding_api(verbose)
-            flow = _import_flow(module_name)
+            flow = _end_with_error_on_signals(_import_flow(module_name), has_started)
             options = flow.options_class.from_parameters(parameters)
             if api:
                 flow.check_input(cluster, options)
@@ -62,14 +62,36 @@ def run_flow_command(
     except EtcdFlowsError as error:
         return print_error(error, as_json=as_json)
     except KeyboardInterrupt:
-        next_step = (
-            Message(Command("check-cluster", cluster=cluster_argument).in_backticks, " shows how to continue")
-            if module_name == "disaster_restore"
-            else "run the same command again"
-        )
-        _print_stderr(Message("interrupted: ", next_step))
-        return 1
+        return print_error(_describe_signal_outside_flow(cluster_name, has_started.is_set()), as_json=as_json)
     return print_report(report, as_json=as_json, verbose=verbose, shown_notes=progress.shown_notes)
+
+
+def _end_with_error_on_signals(flow: DirectFlow[Any, Report], has_started: threading.Event) -> DirectFlow[Any, Report]:
+    """Return a flow that ends after a signal as after any failure, so that the terminal and Prefect show the same.
+
+    Args:
+        has_started: Is set when the flow's own code starts.
+    """
+
+    def function(cluster: Cluster, options: Any) -> Report:
+        _interrupt_on_signals()  # again, since Prefect has taken over SIGTERM
+        try:
+            has_started.set()
+            return flow.function(cluster, options)
+        except KeyboardInterrupt:
+            from flows.runtime.interruption import report_signal  # takes time, and most runs don't need it
+
+            raise report_signal(cluster, options) from None
+
+    return replace(flow, function=function)
+
+
+def _describe_signal_outside_flow(cluster_name: str, has_started: bool) -> EtcdFlowsError:
+    """The error for a signal before the flow's own code has started, or after it has ended."""
+    if not has_started:
+        return EtcdFlowsError("interrupted", state="nothing was changed", remedy="run the same command again")
+    remedy = Message("run: ", Command("check-cluster", cluster=cluster_name))
+    return EtcdFlowsError("interrupted", state="the run has ended, but its result is unknown", remedy=remedy)
 
 
 def _import_flow(module_name: str) -> DirectFlow[Any, Report]:
@@ -110,6 +132,9 @@ def _run_in_prefect(
         state: Any = prefect_flow(cluster=cluster_name, return_state=True, **parameters)
         if not outcomes:
             state.result()  # raises what has prevented the run
+    except KeyboardInterrupt:
+        if not outcomes:
+            raise
     except Exception as error:
         if not outcomes:
             raise

@@ -39,6 +39,7 @@ class SnapshotBackup(FlowOptions):
         examples=("prod-a", "prod-a --reason 'before the upgrade' --requested-by alice"),
         schedule=lambda cluster: cluster.snapshots.schedule if cluster.snapshots.stores else None,
         scheduled_parameters={"kind": "scheduled"},
+        unfinished_work="the new snapshot may be missing in some stores, or in all",
     )
     kind: Literal["manual", "scheduled"] = option(
         "Whether a person or a schedule asked for it; recorded in the manifest.", "manual", flags=()
@@ -67,6 +68,7 @@ class ContinuousBackup(FlowOptions):
         ),
         scheduled_parameters={"minutes": 70},  # so that a run records until the next one has taken over
         always_running=True,
+        unfinished_work="this run stores no more changes",
     )
     minutes: int = option("End after this many minutes.", 60, minimum=1)
 
@@ -85,6 +87,7 @@ class VerifySnapshots(FlowOptions):
         needs="members",
         examples=("prod-a --plan", "prod-a --minutes 20", "prod-a --snapshot latest"),
         schedule=lambda cluster: cluster.snapshots.verify_schedule if cluster.snapshots.stores else None,
+        unfinished_work="some backups may not be verified",
     )
     snapshots: tuple[str, ...] = option(
         "Verify this snapshot, even if it has been verified before. Repeatable.",
@@ -111,6 +114,7 @@ class PruneSnapshots(FlowOptions):
         section="Back up",
         needs="members",
         examples=("prod-a --plan", "prod-a --store offsite"),
+        unfinished_work="some old snapshots may be left",
     )
     store: str = store_option("Remove from this store only; by default from all stores.")
     remove: tuple[str, ...] = option(
@@ -172,6 +176,7 @@ class DisasterRestore(FlowOptions):
             "prod-a --confirm prod-a --reason 'disks lost' --requested-by alice",
             "prod-a --snapshot 'before 2026-11-24T14:30' --confirm prod-a",
         ),
+        unfinished_work="members that it has stopped stay stopped",
     )
     snapshot: str = option(
         f"Snapshot to restore: {SNAPSHOT_SELECTOR_HELP}. By default the newest data, on members or in stores.",
@@ -265,6 +270,7 @@ class RestoreKeys(FlowOptions):
             "prod-a --from 'before 2026-11-24T14:30' --key /registry/secrets/shop/db --on-conflict overwrite",
             "prod-a --apply 68194c310fe4 --confirm prod-a",
         ),
+        unfinished_work="some of the keys may be restored, and others not",
     )
     snapshot: str = option(
         f"Snapshot to compare with: {SNAPSHOT_SELECTOR_HELP}.", "", metavar="WHICH", flags=("--from", "--snapshot")
@@ -398,6 +404,11 @@ class RestoreKeys(FlowOptions):
             return f"compare keys of {cluster_name} with those before {self.undo}"
         return f"compare keys of {cluster_name} with {self.snapshot or 'a snapshot'}"
 
+    @property
+    def unfinished_work(self) -> str:
+        """Empty for a run that only compares keys."""
+        return super().unfinished_work if self.apply else ""
+
 
 class PruneDataDirs(FlowOptions):
     """Remove old data directories that are not in use.
@@ -411,6 +422,7 @@ class PruneDataDirs(FlowOptions):
         run_name="remove old data directories of {cluster}",
         section="Restore",
         examples=("prod-a --plan", "prod-a --keep 1 --confirm prod-a"),
+        unfinished_work="some old data directories may be left",
     )
     keep: int = option(
         "Number of old data directories to keep on each host; 0 also removes the data from before the last restore.",

@@ -56,6 +56,7 @@ class BootstrapCluster(FlowOptions):
             "prod-a.yaml",
             "staging.yaml --from-snapshot latest --from-cluster prod-a.yaml --clone",
         ),
+        unfinished_work="some hosts may not match the cluster file yet",
     )
     plan_only: bool = plan_only_option()
     waive: tuple[str, ...] = waive_option()
@@ -112,6 +113,7 @@ class AdoptCluster(FlowOptions):
         section="Set up",
         needs="setup",
         examples=("prod-a --plan", "prod-a --confirm prod-a"),
+        unfinished_work="some members may still have their previous setup",
     )
     confirm: str = confirm_option()
     accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT)
@@ -131,6 +133,7 @@ class DestroyCluster(FlowOptions):
         section="Set up",
         needs="setup",
         examples=("prod-a --plan", "prod-a --confirm prod-a"),
+        unfinished_work="some members may be removed, and others not",
     )
     confirm: str = confirm_option("nothing is removed")
     delete_data: bool = option(
@@ -154,6 +157,7 @@ class AddMember(FlowOptions):
         run_name="add {member} to {cluster}",
         section="Maintain",
         examples=("prod-a etcd-04 --plan", "prod-a etcd-04 --confirm prod-a"),
+        unfinished_work="the new member may not have joined yet",
     )
     member: str = option("Name of the new member, as in the cluster file.", argument=True)
     confirm: str = confirm_option()
@@ -176,6 +180,7 @@ class RemoveMember(FlowOptions):
         section="Maintain",
         needs="setup",
         examples=("prod-a etcd-05 --plan", "prod-a etcd-05 --confirm prod-a"),
+        unfinished_work="the member may still be listed, or still be installed",
     )
     member: str = option("Name of the member in the cluster file.", argument=True)
     confirm: str = confirm_option()
@@ -195,6 +200,7 @@ class ReplaceMember(FlowOptions):
         section="Restore",
         deployment="shared",
         examples=("prod-a etcd-02 --plan", "prod-a etcd-02 --confirm prod-a"),
+        unfinished_work="the member may be stopped or removed, and not rebuilt yet",
     )
     member: str = option("Name of the member in the cluster file; its host may be a new machine.", argument=True)
     confirm: str = confirm_option()
@@ -219,6 +225,7 @@ class UpgradeCluster(FlowOptions):
         section="Maintain",
         needs="setup",
         examples=("prod-a --plan", "prod-a"),
+        unfinished_work="the members may run different versions",
     )
     downgrade: bool = option("Allow a version that is older than the members'.", False)
     accept: tuple[str, ...] = accept_option(Override.NO_SAFETY_SNAPSHOT, Override.NO_REHEARSAL)
@@ -241,6 +248,7 @@ class MaintainCluster(FlowOptions):
         examples=("prod-a --plan", "prod-a"),
         schedule=lambda cluster: cluster.maintenance.schedule,
         skip_if_late=True,
+        unfinished_work="some databases may not be defragmented, and a full one may still refuse writes",
     )
     every: bool = option("Defragment all members, even if that frees little space.", False, flags=("--all",))
     largest: bool = option("Also list the prefixes with the most data and the most writes; this reads all keys.", False)
@@ -273,6 +281,7 @@ class RenewCertificates(FlowOptions):
         needs="setup",
         examples=("prod-a --plan", "prod-a --all"),
         schedule=_renewal_schedule,
+        unfinished_work="some members may still have their old certificates",
     )
     every: bool = option(
         "Renew all certificates now. If a key was exposed, use rotate-ca instead.", False, flags=("--all",)
@@ -292,6 +301,7 @@ class RotateCa(FlowOptions):
         section="Maintain",
         needs="setup",
         examples=("prod-a --stage trust --plan", "prod-a --stage trust --confirm prod-a"),
+        unfinished_work="some members may not have reached this stage",
     )
     stage: Literal["trust", "issue", "retire"] = option(
         "trust: all members trust a new CA as well. issue: the new CA signs all certificates. retire: the old CA is no "
@@ -340,6 +350,7 @@ class EnableMonitoring(FlowOptions):
         needs="setup",
         examples=("prod-a --plan", "prod-a"),
         applies_to=lambda cluster: cluster.monitoring is not None and cluster.monitoring.host is not None,
+        unfinished_work="monitoring may be incomplete, so that alerts are not sent",
     )
     remove: bool = option("Stop monitoring the cluster: remove it from the host.", False)
     plan_only: bool = plan_only_option()

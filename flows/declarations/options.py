@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, dataclass_transform
 
-from tasks.messages import Wording
+from tasks.messages import Command, Wording
 from tasks.overrides import Override
 
 if TYPE_CHECKING:
@@ -38,6 +38,7 @@ class FlowInfo:
             restart members.
         always_running: Whether a run should be active at all times. Such runs do not use the slots of other scheduled
             runs, do not end during a pause, and are started as soon as they are enabled, and after a crash.
+        unfinished_work: What an interrupted run may leave behind; empty if the flow only reads.
     """
 
     name: str
@@ -52,6 +53,7 @@ class FlowInfo:
     applies_to: Callable[[Cluster], bool] = lambda cluster: True
     skip_if_late: bool = False
     always_running: bool = False
+    unfinished_work: str = ""
 
     @property
     def module_name(self) -> str:
@@ -213,6 +215,16 @@ class FlowOptions:
             for item in value if isinstance(value, tuple) else (value,):
                 words += [declared.cli_flags[0]] if item is True else [declared.cli_flags[0], str(item)]
         return tuple(words)
+
+    def to_command(self, cluster: Cluster) -> Command:
+        """Return the command that runs the flow again with these options."""
+        arguments = [getattr(self, declared.name) for declared in self.options() if declared.argument]
+        return Command(self.flow.name, *arguments, *self.to_cli_args(), cluster=cluster)
+
+    @property
+    def unfinished_work(self) -> str:
+        """What a run with these options may leave behind if it is interrupted; empty if it only reads."""
+        return "" if getattr(self, "plan_only", False) else self.flow.unfinished_work
 
     def run_name(self, cluster_name: str) -> str:
         """Return the name of a run with these options in Prefect's UI."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
@@ -26,7 +26,7 @@ from tasks.config.current_cluster import use_cluster
 from tasks.config.secrets import set_secret_block_reader
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.output.artifacts import publish_blocks
-from tasks.output.progress import emit, report_slow_steps
+from tasks.output.progress import report_slow_steps
 from tasks.output.report import FlowFailed, Report
 from tasks.parallel import start_in_daemon_thread
 from tasks.run import Run, current_run
@@ -41,9 +41,6 @@ ReportT = TypeVar("ReportT", bound=Report)
 #: Maximum seconds until a running flow publishes a snapshot that it has added or removed. That reads all stores.
 STORE_CHANGE_DELAY_SECONDS = 15.0
 
-#: Gets the cluster, and ``was cancelled`` or ``has crashed``. Returns what the run's log and final state report.
-InterruptionHook = Callable[[Cluster, str], EtcdFlowsError]
-
 
 @dataclass(frozen=True)
 class DirectFlow(Generic[OptionsT, ReportT]):
@@ -51,13 +48,11 @@ class DirectFlow(Generic[OptionsT, ReportT]):
 
     Args:
         function: The flow's code; takes the cluster, as its file describes it, and the options.
-        on_interrupted: Called by Prefect if a run is cancelled or has crashed, but not if it is lost with its worker.
         check_options: Raises the errors of ``function`` that show without contacting a host.
     """
 
     options_class: type[OptionsT]
     function: Callable[[Cluster, OptionsT], ReportT]
-    on_interrupted: InterruptionHook | None = None
     check_options: Callable[[Cluster, OptionsT], None] | None = None
 
     def __call__(self, cluster: str, options: OptionsT) -> ReportT:
@@ -68,20 +63,10 @@ class DirectFlow(Generic[OptionsT, ReportT]):
 
         Raises:
             FlowFailed: The flow has run to its end, and the report on the error shows a failure.
-            EtcdFlowsError: The flow was refused, could not continue, or was interrupted with a hook for that; the error
-                says what to do.
+            EtcdFlowsError: The flow was refused or could not continue; the error says what to do.
         """
-        with Run() as run:
-            try:
-                return self.run(cluster, options)
-            except KeyboardInterrupt:
-                if self.on_interrupted is None or not run.changed:
-                    raise
-        with Run() as run, closing(run):
-            emit("warning", "interrupted; looking at what that has left (Ctrl-C ends this, too)")
-            loaded_cluster = load_flow_cluster(cluster, options)
-            with use_cluster(loaded_cluster):
-                raise self.on_interrupted(loaded_cluster, "was interrupted")
+        with Run():
+            return self.run(cluster, options)
 
     def check_input(self, cluster: Cluster, options: OptionsT) -> None:
         """Find typos before a run is created in Prefect, which would show them as failed runs. No host is contacted.
@@ -165,7 +150,6 @@ _skips_prefect: ContextVar[bool] = ContextVar("skips_prefect", default=False)
 
 def cluster_flow(
     declared: type[OptionsT],
-    on_interrupted: InterruptionHook | None = None,
     check_options: Callable[[Cluster, OptionsT], None] | None = None,
 ) -> Callable[[Callable[[Cluster, OptionsT], ReportT]], Flow[..., ReportT]]:
     """Make a function the Prefect flow that is declared; for the arguments, see :class:`DirectFlow`.
@@ -175,7 +159,7 @@ def cluster_flow(
     """
 
     def decorate(function: Callable[[Cluster, OptionsT], ReportT]) -> Flow[..., ReportT]:
-        direct_flow = DirectFlow(declared, function, on_interrupted, check_options)
+        direct_flow = DirectFlow(declared, function, check_options)
         if _skips_prefect.get():
             return cast("Flow[..., ReportT]", direct_flow)
         from flows.runtime.prefect.flow import build_prefect_flow

@@ -112,7 +112,8 @@ def build_steps_task(name: str, label: str, host: Host, steps: Sequence[Step], c
     current_step = steps[0]
 
     def report_failure(error: BaseException) -> None:
-        _report_step_failure(current_step, error)
+        if not context.lock.closed.is_set():  # otherwise the run was interrupted, and says so itself
+            _report_step_failure(current_step, error)
 
     @task(name, label, is_transient_host_error, on_failure=report_failure)
     def apply_steps() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import logging
+import signal
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
@@ -20,9 +21,10 @@ from deployments.cli.command_builder import (
 from deployments.cli.output import print_message, print_report
 from deployments.server.api import PrefectApiError, configure_prefect_client, translate_api_errors
 from flows.declarations import FLOWS, FLOWS_BY_NAME
+from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.links import format_ui_link
-from tasks.errors import InputError, Refused
+from tasks.errors import EtcdFlowsError, InputError, Refused
 from tasks.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.output.blocks import Block, Text, Verbatim
 from tasks.output.report import RenderOnly, Report
@@ -129,15 +131,22 @@ def run_trigger(
     The exit code is that of the run.
     """
     parameters = parse_flow_parameters(words) | ({} if confirm is None else {"confirm": confirm})
+    interruption = EtcdFlowsError("interrupted", state="nothing was started", remedy="run the same command again")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         url = configure_prefect_client()
         from prefect.client.orchestration import get_client
 
         with translate_api_errors(url), get_client(sync_client=True) as client:
             deployment = _find_deployment(client, flow, cluster_name)
+            ui_url = url.removesuffix("/api")
+            interruption = _describe_interruption(
+                "a run may have been started", format_ui_link(ui_url, "runs"), cluster_name
+            )
             run = _start_run(client, UUID(deployment.fields["id"]), {**parameters, "cluster": cluster_name}, key)
+            link = format_ui_link(ui_url, f"runs/flow-run/{run.id}")
+            interruption = _describe_interruption(f"THE RUN GOES ON: {flow} of {cluster_name}", link, cluster_name)
             if not as_json:
-                link = format_ui_link(url.removesuffix("/api"), f"runs/flow-run/{run.id}")
                 print_message(f"{deployment.name}: {link}", stderr=True)
             if not detach:
                 try:
@@ -153,8 +162,7 @@ def run_trigger(
                         ),
                     ) from error
     except KeyboardInterrupt:
-        print_message("stopped waiting: the run continues; to cancel it, use the UI", stderr=True)
-        return 1
+        raise interruption from None
     state = run.state
     report = TriggerReport(
         run=str(run.id),
@@ -165,6 +173,17 @@ def run_trigger(
         is_completed=state is not None and state.is_completed(),
     )
     return print_report(report, as_json=as_json)
+
+
+def _describe_interruption(state: str, link: str, cluster_name: str) -> EtcdFlowsError:
+    """The error for Ctrl-C, which ends only this command, and no run. This machine may have no cluster file."""
+    error = EtcdFlowsError(
+        "interrupted; that does not cancel a run",
+        state=state,
+        remedy=f"do not start it again; follow it to its end, or cancel it, at {link}",
+    )
+    error.command = Command("trigger", CheckCluster.flow.name, cluster_name, cluster=NO_CLUSTER)
+    return error
 
 
 def _find_deployment(client: SyncPrefectClient, flow: str, cluster_name: str) -> RegisteredDeployment:

@@ -28,7 +28,6 @@ from flows.runtime.prefect.recorders import SUPERSEDED_STATE, yield_to_newer_rec
 from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
 from flows.runtime.prefect.schedules import SKIPPED_STATE, scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
-from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.output.errors import render_error
 from tasks.output.plain import format_plain, format_state_message
@@ -51,10 +50,6 @@ class RunnableFlow(Protocol):
     @property
     def function(self) -> Callable[..., Report]:
         """The flow's code."""
-
-    @property
-    def on_interrupted(self) -> Callable[[Cluster, str], EtcdFlowsError] | None:
-        """The hook for a run that is cancelled or has crashed."""
 
     def run(self, cluster: str, options: Any, /) -> Report:
         """Run the flow as part of the current run."""
@@ -89,8 +84,8 @@ def build_prefect_flow(direct_flow: RunnableFlow) -> Flow[..., Any]:
         flow_run_name=lambda: format_flow_run_name(options_class, flow_run.parameters or {}),
         task_runner=ThreadPoolTaskRunner(max_workers=THREADS),
         persist_result=False,
-        on_cancellation=build_interruption_hooks(direct_flow.on_interrupted),
-        on_crashed=build_interruption_hooks(direct_flow.on_interrupted),
+        on_cancellation=build_interruption_hooks(options_class),
+        on_crashed=build_interruption_hooks(options_class),
     )(run)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
@@ -11,14 +10,14 @@ from prefect.client.orchestration import get_client
 from prefect.client.schemas.objects import FlowRun
 from prefect.logging.loggers import flow_run_logger
 
+from flows.declarations.options import FlowOptions
+from flows.runtime.interruption import report_interruption
 from flows.runtime.load import load_cluster_with_keys
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.final_message import replace_final_message, replace_final_message_later
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME
 from flows.runtime.prefect.run import PrefectRun
-from tasks.config.cluster import Cluster
 from tasks.config.current_cluster import use_cluster
-from tasks.errors import EtcdFlowsError
 from tasks.output.blocks import Text
 from tasks.output.errors import render_error
 from tasks.output.plain import format_plain, format_state_message
@@ -40,19 +39,24 @@ class _EndedRun(PrefectRun):
         self.deployed = flow_run.deployment_id is not None
 
 
-def build_interruption_hooks(on_interrupted: Callable[[Cluster, str], EtcdFlowsError] | None) -> list[Any]:
-    """Build Prefect's hooks for a cancelled or crashed run; see :data:`flows.runtime.cluster_flow.InterruptionHook`."""
-    if on_interrupted is None:
+def build_interruption_hooks(options_class: type[FlowOptions]) -> list[Any]:
+    """Build Prefect's hooks for a run that is cancelled or has crashed; they are not called if its worker is lost."""
+    if options_class.flow.always_running:  # another run takes over
         return []
 
     # Prefect passes the arguments by keyword, with exactly these names.
-    def report_interruption(flow: Flow[..., Any], flow_run: FlowRun, state: State[Any]) -> None:
+    def report_ending(flow: Flow[..., Any], flow_run: FlowRun, state: State[Any]) -> None:
         with get_client(sync_client=True) as client:
             flow_run = client.read_flow_run(flow_run.id)  # the one that a worker passes may lack its work pool
+        parameters = dict(flow_run.parameters)
+        cluster_name = str(parameters.pop("cluster"))
+        options = options_class.from_parameters(parameters)
+        if not options.unfinished_work:
+            return
         with _EndedRun(flow_run, flow.name) as run, closing(run):
-            cluster = load_cluster_with_keys(str(flow_run.parameters["cluster"]), "members", flow.name).cluster
+            cluster = load_cluster_with_keys(cluster_name, "members", flow.name).cluster
             with use_cluster(cluster):
-                error = on_interrupted(cluster, "has crashed" if state.is_crashed() else "was cancelled")
+                error = report_interruption(cluster, options, "has crashed" if state.is_crashed() else "was cancelled")
             close_unused_connections()
 
         blocks = list(render_error(error))
@@ -67,4 +71,4 @@ def build_interruption_hooks(on_interrupted: Callable[[Cluster, str], EtcdFlowsE
         else:
             replace_final_message_later(flow_run.id, message)
 
-    return [report_interruption]
+    return [report_ending]

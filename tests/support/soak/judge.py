@@ -109,7 +109,7 @@ def judge_failed_runs(site: SoakSite) -> Iterator[str]:
 
 def _describe_message(flow: str, state_name: str) -> tuple[str, bool]:
     """Return a text in the message about such a run, and whether one about an earlier fault of the day counts."""
-    if state_name == "Crashed":
+    if state_name in ("Crashed", "Interrupted"):
         return f"{flow} has crashed", True
     if state_name == "Refused":
         return f"{flow} has failed", True

@@ -21,14 +21,15 @@ from prefect.server.utilities.user_templates import UserTemplateEnvironment
 from deployments.server.automations import AutomationSpec, build_automation_specs
 from flows.check_cluster import check_cluster
 from flows.continuous_backup import continuous_backup
+from flows.declarations.backups import DisasterRestore
 from flows.disaster_restore import plan_restore
 from flows.restore_drill import restore_drill
 from flows.runtime.cluster_flow import get_direct_flow
+from flows.runtime.interruption import report_interruption
 from flows.runtime.prefect.failures import publish_run_failure
 from flows.snapshot_backup import snapshot_backup
 from flows.verify_snapshots import verify_snapshots
 from tasks.backup.earlier_backups import compare_new_backup
-from tasks.checks.interrupted_restore import report_interrupted_restore
 from tasks.config.load import load_cluster
 from tasks.config.snapshots import SigningSettings
 from tasks.errors import CommandFailed, EtcdFlowsError
@@ -91,7 +92,9 @@ def fail_scheduled_run(_file: Path) -> None:
 
 
 EVENT_SOURCES: dict[str, EventSource] = {
-    "restore.interrupted": lambda file: report_interrupted_restore(load_cluster(str(file)).cluster, "was cancelled"),
+    "restore.interrupted": lambda file: report_interruption(
+        load_cluster(str(file)).cluster, DisasterRestore(), "was cancelled"
+    ),
     "restore.failed": fail_restore,
     "snapshot.failed": run_flow(snapshot_backup),
     "changes.late": run_flow(continuous_backup),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.checks.interrupted_restore import describe_availability
+from flows.runtime.interruption import describe_availability
 from tasks.hosts.lock import wait_for_running_commands
 from tasks.ssh.shell import close_all_connections
 from tests.lab.system import wait_until
