@@ -85,7 +85,7 @@ def advise_on_left_over_alarm(evidence: Evidence) -> Advice | None:
 
 
 def advise_on_full_database(evidence: Evidence) -> Advice | None:
-    """Advise on a NOSPACE alarm. A higher quota needs all members."""
+    """Advise on a NOSPACE alarm. A higher quota is needed only for current keys, and takes all members."""
     state, cluster, alarms = evidence.state, evidence.cluster, evidence.alarms
     if {alarm.kind for alarm in alarms} != {"NOSPACE"} or evidence.member_to_rebuild:
         return None
@@ -93,11 +93,16 @@ def advise_on_full_database(evidence: Evidence) -> Advice | None:
         return None
     full_ids = {alarm.member_id for alarm in alarms}
     names = tuple(name for name, status in state.statuses.items() if status.member_id in full_ids) or tuple(state.views)
-    steps: tuple[NextStep, ...] = (run_step("Free up space", Command("maintain-cluster", cluster=cluster)),)
-    if len(state.views) == len(cluster.members) and not cluster.is_externally_managed:
-        quota = NextStep("fix", "Raise etcd.quota in the cluster file")
-        steps = (quota, bootstrap_step(cluster, "Apply the new quota"))
-    return Advice(f"DATABASE FULL on {join_names(names)}: the cluster refuses writes.", steps, names)
+    headline = f"DATABASE FULL on {join_names(names)}: the cluster refuses writes."
+    can_raise_quota = len(state.views) == len(cluster.members) and not cluster.is_externally_managed
+    if evidence.is_full_without_history and can_raise_quota:
+        steps = (
+            NextStep("fix", "Raise etcd.quota in the cluster file"),
+            bootstrap_step(cluster, "Apply the new quota"),
+        )
+        return Advice(headline, steps, names, details=("the current keys fill it; there is no history to compact",))
+    step = run_step("Free the space of old and deleted values", Command("maintain-cluster", cluster=cluster))
+    return Advice(headline, (step,), names)
 
 
 def advise_on_different_data(evidence: Evidence) -> Advice | None:

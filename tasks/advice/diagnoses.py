@@ -14,7 +14,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from tasks.advice import access, data, host_keys, hosts, kubeadm, membership, network, other_tools, processes, restore
+from tasks.advice import (
+    access,
+    clocks,
+    data,
+    host_keys,
+    hosts,
+    kubeadm,
+    membership,
+    network,
+    other_tools,
+    processes,
+    restore,
+)
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import HEALTHY, Advice
 from tasks.advice.steps import add_prerequisites, describe_reasons, describe_stake
@@ -80,10 +92,22 @@ _THIS_MACHINE = (
 
 _HOSTS = (
     Diagnosis(
+        "clock-wrong",
+        "The clocks of a host and of this machine differ so much that a member's certificate is valid by only one.",
+        "Correct the clock that is wrong; then start stopped members with `bootstrap-cluster`.",
+        clocks.advise_on_wrong_clocks,
+    ),
+    Diagnosis(
         "started-by-hand",
         "An etcd outside of our unit has a member's data open.",
         "Stop that process, and start the unit with `bootstrap-cluster`.",
         hosts.advise_on_etcd_started_by_hand,
+    ),
+    Diagnosis(
+        "database-locked",
+        "A program other than etcd has locked a member's database, so that etcd can't open it.",
+        "Wait until it has ended, or stop it; then start stopped members with `bootstrap-cluster`.",
+        hosts.advise_on_locked_databases,
     ),
     Diagnosis(
         "data-dir-changed",
@@ -353,8 +377,8 @@ _MEMBERS = (
     Diagnosis(
         "database-full",
         "etcd has raised a NOSPACE alarm, and no member has to be rebuilt.",
-        "Raise the quota, and run `bootstrap-cluster`; if a member is down, or another tool manages the cluster, "
-        "`maintain-cluster`.",
+        "`maintain-cluster`, which stores and compacts the history. If there is none, and the current keys fill the "
+        "database, raise the quota, and run `bootstrap-cluster`.",
         data.advise_on_full_database,
     ),
     Diagnosis(

@@ -20,6 +20,7 @@ from tasks.errors import EtcdFlowsError
 from tasks.etcd.errors import LoginFailed, LoginTimedOut, QuorumMissing
 from tasks.etcd.members import Alarm, ClusterView, MemberListEntry, parse_alarms
 from tasks.findings import Finding
+from tasks.install.unmanaged import DatabaseLocked
 from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
 from tasks.output.units import describe_revisions, format_date, format_time
@@ -151,6 +152,7 @@ class Evidence:
         blocked_connections: One finding for each host and member that it does not reach.
         handshakes: The handshakes between the silent members and their peers.
         have_compactions_differed: During a CORRUPT alarm, whether the hashes of the last compaction are not equal.
+        is_full_without_history: During a NOSPACE alarm, whether a compaction and a defragmentation would not help.
         rotation_stage: The next stage of rotate-ca.
         lacks_ca_key: Whether this machine can't issue certificates, and no backup can bring it the CA.
         backup: None if the cluster file has no store, or if none was read.
@@ -170,6 +172,7 @@ class Evidence:
     blocked_connections: tuple[Finding, ...] = ()
     handshakes: tuple[Handshake, ...] = ()
     have_compactions_differed: bool = False
+    is_full_without_history: bool = False
     rotation_stage: str = "trust"
     lacks_ca_key: bool = False
     backup: NewestBackup | None = None
@@ -293,7 +296,10 @@ class Evidence:
             if not state.views:
                 return any(isinstance(error, LoginTimedOut) for error in errors.values())
             return not any(view.status.has_leader for view in state.views.values())
-        if state.views or state.blocking_errors or any(isinstance(error, LoginFailed) for error in errors.values()):
+        if state.views or any(isinstance(error, LoginFailed) for error in errors.values()):
+            return False
+        # On a host that is blocked in another way, a member may serve without our seeing it.
+        if not all(isinstance(error, DatabaseLocked) for error in state.blocking_errors.values()):
             return False
         if not self._has_served():
             return False
@@ -316,6 +322,9 @@ class Evidence:
         return not all(faults.has_never_served(self.cluster.host(name), facts[name]) for name in facts)
 
     def _lacks_quorum(self, name: str) -> bool:
+        blocking_error = self.state.blocking_errors.get(name)
+        if isinstance(blocking_error, DatabaseLocked) and blocking_error.is_in_use:
+            return True  # its etcd waits for the lock
         probe = self.probes.get(name, MemberProbe())
         if probe.serves_anywhere:
             return False

@@ -6,6 +6,7 @@ import ipaddress
 import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from typing import TypeVar
 from urllib.parse import urlsplit
 
 from tasks.advice.evidence import Evidence
@@ -31,13 +32,15 @@ from tasks.errors import CommandFailed, EtcdFlowsError, describe_host_errors
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.service_logs import find_unassignable_address
 from tasks.install.host_steps import DataDirChanged
-from tasks.install.unmanaged import StartedByHand
+from tasks.install.unmanaged import DatabaseLocked, StartedByHand
 from tasks.messages import Message, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
 from tasks.overrides import Override
 from tasks.preflight.network import find_missing_addresses, find_taken_ports
 from tasks.timelines import rules
+
+ErrorT = TypeVar("ErrorT", bound=EtcdFlowsError)
 
 
 def advise_on_etcd_started_by_hand(evidence: Evidence) -> Advice | None:
@@ -48,6 +51,22 @@ def advise_on_etcd_started_by_hand(evidence: Evidence) -> Advice | None:
     details = describe_reasons({name: error.message for name, error in errors.items()})
     advice = Advice(f"etcd was started by hand on {join_names(errors)}.", members=tuple(errors), details=details)
     return advice.with_steps(*(step for error in errors.values() for step in error.steps))
+
+
+def advise_on_locked_databases(evidence: Evidence) -> Advice | None:
+    """Advise to end the programs that have locked databases. They may be writing, so waiting comes first."""
+    errors = _select_errors(evidence, DatabaseLocked)
+    if not errors:
+        return None
+    steps = list[NextStep]()
+    for name, error in errors.items():
+        text = f"On {name}, wait until that program has ended; if nobody needs it, stop it (`kill {error.pid}`)"
+        steps.append(NextStep("stop", text, members=(name,)))
+    if any(name not in evidence.state.serving_members for name in errors):
+        steps.append(bootstrap_step(evidence.cluster, "Start etcd"))
+    details = describe_reasons({name: error.message for name, error in errors.items()})
+    headline = f"Another program has locked etcd's database on {join_names(errors)}."
+    return Advice(headline, tuple(steps), tuple(errors), details=details)
 
 
 def advise_on_changed_data_dir(evidence: Evidence) -> Advice | None:
@@ -64,7 +83,7 @@ def advise_on_blocked_hosts(evidence: Evidence) -> Advice | None:
     return advice
 
 
-def _select_errors(evidence: Evidence, error_class: type[EtcdFlowsError]) -> dict[str, EtcdFlowsError]:
+def _select_errors(evidence: Evidence, error_class: type[ErrorT]) -> dict[str, ErrorT]:
     return {name: error for name, error in evidence.state.blocking_errors.items() if isinstance(error, error_class)}
 
 
@@ -72,10 +91,7 @@ def _advise_on_errors(state: ClusterState, errors: Mapping[str, EtcdFlowsError])
     if not errors:
         return None
     problems = describe_reasons(describe_host_errors(errors))
-    if len(problems) == 1:
-        advice = Advice(Message(problems[0], "."), members=tuple(errors))
-    else:
-        advice = Advice(f"{join_names(errors)} can't be managed now.", members=tuple(errors), details=problems)
+    advice = Advice(Message(problems[0], "."), members=tuple(errors), details=problems[1:])
     names_by_remedy = dict[Wording, list[str]]()
     for name, error in errors.items():
         if error.remedy and not error.steps:

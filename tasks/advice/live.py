@@ -21,6 +21,8 @@ from tasks.copies.missing_data import ClusterComparison, compare_serving_cluster
 from tasks.copies.survey import CopySurvey
 from tasks.errors import EtcdFlowsError, join_reasons
 from tasks.etcd.members import cluster_with_running_settings
+from tasks.etcd.quota import get_running_quota, is_database_full
+from tasks.etcd.tasks import has_revision
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
 from tasks.messages import Message
 from tasks.output.progress import emit
@@ -99,6 +101,8 @@ def look_closer(evidence: Evidence) -> Evidence:
         evidence = _add_probes(evidence)
     if state.quorum and state.quorum.agrees_despite_alarm:
         evidence = replace(evidence, have_compactions_differed=_have_compactions_differed(state, state.quorum))
+    if state.quorum and any(alarm.kind == "NOSPACE" for alarm in evidence.alarms):
+        evidence = replace(evidence, is_full_without_history=_is_full_without_history(state))
     if state.quorum is None:
         rotation_stage = read_next_rotation_stage(state.cluster)
         evidence = replace(evidence, rotation_stage=rotation_stage)
@@ -111,6 +115,18 @@ def _have_compactions_differed(state: ClusterState, quorum: Quorum) -> bool:
     hosts = cluster_with_running_settings(state.cluster, state.facts).with_only_hosts(quorum.healthy).hosts
     with suppress(EtcdFlowsError):  # the advice says what to do if the alarm returns
         return len(set(get_compaction_hashes(hosts).values())) > 1
+    return False
+
+
+def _is_full_without_history(state: ClusterState) -> bool:
+    name = state.serving_members[0]
+    status = state.statuses[name]
+    quota_bytes = status.quota_bytes or get_running_quota(state.facts[name])
+    if not is_database_full(status.db_in_use_bytes, quota_bytes):
+        return False
+    host = cluster_with_running_settings(state.cluster, state.facts).host(name)
+    with suppress(EtcdFlowsError):  # maintain-cluster then finds out, and says so
+        return not has_revision(host, status.revision - 1)
     return False
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from tasks.cluster.clocks import CORRECT_CLOCKS, describe_clock_offsets, find_clock_offsets
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import EtcdFlowsError, describe_host_errors
 from tasks.etcd.health import DISK_FREE_ERROR_BYTES, DISK_FREE_WARNING_BYTES
@@ -86,5 +87,8 @@ def _clock_findings(facts: Mapping[str, HostFacts]) -> Iterator[Finding]:
             fastest,
             "synchronize all hosts with the same time servers (chrony, systemd-timesyncd)",
         )
+    elif common_offsets := find_clock_offsets(facts_with_clock):
+        text = f"{describe_clock_offsets(common_offsets, facts_with_clock)}, so ages of backups may be wrong"
+        yield Finding("warning", "clock", text, None, f"here and on a host, {CORRECT_CLOCKS}")
     else:
         yield Finding("ok", "clock", f"clocks agree within {max(spread, 0):.2f} s (accurate to {accuracy:.2f} s)")

@@ -50,15 +50,7 @@ def raise_quota(cluster: Cluster) -> Wording:
 
 def clear_nospace_alarm(cluster: Cluster) -> Message:
     """Return the remedy for a NOSPACE alarm."""
-    maintain = Command("maintain-cluster", cluster=cluster)
-    if cluster.is_externally_managed:
-        return Message("the database is full; free up space: ", maintain)
-    return Message(
-        "the database is full: ",
-        raise_quota(cluster),
-        ", which needs all members. If one is down, free up space instead: ",
-        maintain,
-    )
+    return Message("the database is full; free up space: ", Command("maintain-cluster", cluster=cluster))
 
 
 def repair_corrupt_data(cluster: Cluster) -> Wording:

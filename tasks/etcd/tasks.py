@@ -83,6 +83,17 @@ def get_cluster_revision(member: MemberAddress) -> int:
         return connection.newest_revision()
 
 
+@task("find-revision", "history {member.name}", is_transient_host_error)
+def has_revision(member: MemberAddress, revision: int) -> bool:
+    """Return whether a past revision can still be read, or was compacted; changes nothing."""
+    with _connect_with_outage_tracking(member) as connection:
+        try:
+            connection.count_keys(revision)
+        except HistoryCompacted:
+            return False
+    return True
+
+
 @task("get-hash", "hash {member.name}", is_transient_host_error)
 def get_member_hash(member: MemberAddress, revision: int, seconds: float) -> HashKV | None:
     """Read the hash of a member's data at a revision, with a timeout in seconds; None if it lacks that revision."""

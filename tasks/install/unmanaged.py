@@ -36,6 +36,18 @@ class StartedByHand(Refused):
     """The host has our unit, but an etcd outside of it uses the data."""
 
 
+class DatabaseLocked(Refused):
+    """A program other than etcd has locked a database of the member.
+
+    Attributes:
+        pid: Its process id.
+        is_in_use: Whether it is the database with which the member starts, which it then can't.
+    """
+
+    pid = 0
+    is_in_use = False
+
+
 def migrate_data_remedy() -> Message:
     """How to move the data of a cluster that can't be adopted to a new one."""
     return Message(
@@ -143,8 +155,10 @@ def member_conflict_errors(cluster: Cluster, host: Host, facts: HostFacts) -> tu
 
 def _other_process_error(host: Host, facts: HostFacts, process: DataDirProcess) -> Refused:
     if process.program and posixpath.basename(process.program).removesuffix(" (deleted)") != "etcd":
-        message = f"{process.program} (process {process.pid}) has the database in {process.directory} open"
-        return Refused(message, host=host.name, remedy="wait until it has ended")
+        message = f"{process.program} (process {process.pid}) has locked the database in {process.directory}"
+        error = DatabaseLocked(message, host=host.name, remedy="wait until it has ended")
+        error.pid, error.is_in_use = process.pid, process.directory == facts.data_dir.path
+        return error
     place = f"process {process.pid}, {_describe_cgroup(process.cgroup)}"
     message = f"etcd was started outside {SYSTEMD_UNIT} ({place}), and has {process.directory} open"
     if process.directory != facts.data_dir.path:

@@ -205,7 +205,7 @@ def make_state_with_alarm() -> ClusterState:
         (make_restored_state("runs runs stopped", FROM_SNAPSHOT), "etcd-03", "bootstrap-cluster"),
         (make_restored_state("runs runs emptied", FROM_SNAPSHOT), "etcd-03", "replace-member"),
         (make_state_with_pending_hook(), "clients may still be stopped", "bootstrap-cluster"),
-        (make_state_with_alarm(), "DATABASE FULL", "bootstrap-cluster"),
+        (make_state_with_alarm(), "DATABASE FULL", "maintain-cluster"),
     ],
 )
 def test_a_repeated_restore_offers_both_ways_while_work_remains(state: ClusterState, finding: str, repair: str) -> None:
