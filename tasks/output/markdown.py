@@ -46,7 +46,7 @@ def _format_block(block: Block) -> str:
             return defuse_markdown(_format_title(block.title) + format_markdown_table(block))
         case CommandLine():
             purpose = f"{defuse_markdown(str(block.purpose))}:\n\n" if block.purpose else ""
-            return purpose + _format_code(str(block.command))
+            return purpose + _format_command(str(block.command))
         case Verbatim():
             return _format_code(block.text, block.language)
 
@@ -58,6 +58,17 @@ def _format_title(title: str) -> str:
 def _format_list(items: Iterable[str]) -> str:
     lines = textwrap.dedent("\n".join(items)).splitlines()
     return "\n".join(f"  * {line.strip()}" if line.startswith(" ") else f"* {line}" for line in lines)
+
+
+def _format_command(command: str) -> str:
+    """Inline code, which wraps: Prefect's UI cuts off the long lines of a code block, and shows no scroll bar."""
+    if len(command.splitlines()) > 1:
+        return _format_code(command)
+    delimiter = "`"
+    while delimiter in command:
+        delimiter += "`"
+    padding = " " if "`" in command else ""
+    return f"{delimiter}{padding}{command}{padding}{delimiter}"
 
 
 def _format_code(text: str, language: str = "") -> str:

@@ -65,7 +65,13 @@ def test_markdown_has_the_narrow_columns_nested_lists_and_commands_as_code() -> 
     html = MarkdownIt().enable("table").render(format_markdown(REPORT.render())).replace("\n", "")
     assert "<tr><td>a|b</td><td>1\u00a0MiB</td></tr>" in html
     assert "<li>one<ul><li>detail</li></ul></li>" in html
-    assert "<pre><code>etcd-flows status</code></pre>" in html
+    assert "<p><code>etcd-flows status</code></p>" in html
+
+
+@pytest.mark.parametrize("command", ["get 'a`b'", "get ``<img src=x>`", "``` [a](http://b)"])
+def test_a_command_is_inline_code_with_exactly_its_text(command: str) -> None:
+    _, paragraph, _ = MarkdownIt().parse(format_markdown([CommandLine(command)]))
+    assert [(token.type, token.content) for token in paragraph.children or ()] == [("code_inline", command)]
 
 
 def test_no_block_lets_a_key_name_become_a_link_or_a_tag() -> None:

@@ -86,7 +86,7 @@ def test_the_markdown_has_the_members_the_phases_and_who_has_asked_why() -> None
     assert "| etcd-01 |" in markdown
     assert "| stop all members | 3.3 |" in markdown
     assert "requested by J. Doe: a bad write" in markdown
-    assert f"\n{UNDO}\n```" in markdown
+    assert f"\n`{UNDO}`\n" in markdown, "inline code wraps; a code block is cut off"
 
 
 def test_a_failed_hook_is_reported_with_the_command_that_runs_it_again() -> None:
