@@ -28,12 +28,14 @@ def advise_on_wrong_clocks(evidence: Evidence) -> Advice | None:
     times = [now, *(now + timedelta(seconds=offset) for offset in offsets.values())]
     if not any(_is_valid_only_at_some(certificate, times) for certificate in _list_certificates(evidence)):
         return None
+    do_all_serve = len(evidence.state.serving_members) == len(evidence.cluster.hosts)
     step = NextStep("fix", f"On {join_names(offsets)} and on this machine, {CORRECT_CLOCKS}", members=tuple(offsets))
     return Advice(
         f"WRONG CLOCK: {describe_clock_offsets(offsets, facts)}.",
         (step, *start_steps(evidence)),
         tuple(offsets),
         details=("certificates that are valid by one clock are not by the other; do not renew them for that",),
+        stake="all members still serve clients" if do_all_serve else "",
     )
 
 

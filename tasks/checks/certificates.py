@@ -23,6 +23,8 @@ from tasks.run import task
 @task("check-certificates")
 def certificate_findings(inspection: HealthInspection) -> list[Finding]:
     """Check the certificates of this machine and of all members; of another tool's, only when they expire."""
+    if inspection.advice.diagnosis == "clock-wrong":
+        return [Finding("skipped", "certificates", "their dates can't be judged while the clocks disagree")]
     if inspection.state is None or inspection.cluster.is_externally_managed:
         member_findings = endpoint_expiry_findings(_list_external_expiries(inspection), inspection.state)
     else:

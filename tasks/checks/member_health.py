@@ -121,6 +121,8 @@ def _database_finding(cluster: Cluster, status: MemberStatus, quota_from_metrics
     text = f"{format_size(status.db_bytes)}, {of_quota}, {format_size(status.db_in_use_bytes)} in use"
     defragment = Command("maintain-cluster", cluster=cluster) if is_fragmented(status) else ""
     if quota and is_database_full(status.db_bytes, quota):
+        if any(alarm.kind == "NOSPACE" for alarm in status.alarms):  # the alarm has the remedy
+            return Finding("error", "database", text, status.name)
         # Deleting keys would not help in time: they use space until the next compaction, hours later.
         return Finding("error", "database", text, status.name, defragment or remedies.raise_quota(cluster))
     if defragment:

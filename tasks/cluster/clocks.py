@@ -34,16 +34,18 @@ def describe_clock_offsets(offsets: Mapping[str, float], all_names: Collection[s
         offsets: From :func:`find_clock_offsets`; not empty.
         all_names: Of all hosts whose clocks were read.
     """
-    names_by_difference = defaultdict[str, list[str]](list)
+    names_by_offset = defaultdict[float, list[str]](list)
     for name, offset in offsets.items():
-        names_by_difference[_format_offset(offset)].append(name)
-    if len(names_by_difference) == 1 and len(offsets) == len(all_names) > 1:
+        similar_offsets = (other for other in names_by_offset if abs(other - offset) < _TOLERANCE_SECONDS)
+        names_by_offset[next(similar_offsets, offset)].append(name)
+    if len(names_by_offset) == 1 and len(offsets) == len(all_names) > 1:
         return f"the time on this machine is {_format_offset(-min(offsets.values()))} all hosts"
     return "; ".join(
-        f"the time on {', '.join(names)} is {difference} this machine"
-        for difference, names in names_by_difference.items()
+        f"the time on {', '.join(names)} is {_format_offset(offset)} this machine"
+        for offset, names in names_by_offset.items()
     )
 
 
 def _format_offset(seconds: float) -> str:
-    return f"{format_age(abs(seconds))} {'ahead of' if seconds > 0 else 'behind'}"
+    whole_minutes = round(abs(seconds) / 60)  # so that a second less does not turn "3 d" into "2 d 23 h"
+    return f"{format_age(whole_minutes * 60)} {'ahead of' if seconds > 0 else 'behind'}"

@@ -168,6 +168,30 @@ def test_an_etcd_that_was_started_by_hand_is_stopped_and_not_adopted(trio: Runni
     assert_recovered(trio)
 
 
+def test_locked_databases_are_named_together_with_the_lost_quorum(trio: RunningCluster) -> None:
+    for host in trio.hosts[:2]:
+        host.exec(f"systemctl stop etcd; systemd-run flock {data_dir(host)}/member/snap/db sleep 1000")
+    trio.hosts[0].exec("systemctl start --no-block etcd")  # it waits for the lock
+    report = expect(trio, "database-locked")
+    assert report["headline"] == "QUORUM LOST: Another program has locked etcd's database on etcd-01, etcd-02."
+    for host, step in zip(trio.hosts[:2], report["steps"], strict=False):
+        host.exec(re.findall("`(.*?)`", step["text"])[0])
+    run_advised_command(trio, report)
+    assert_recovered(trio)
+
+
+def test_a_wrong_clock_is_named_and_no_certificate_is_renewed_for_it(trio: RunningCluster) -> None:
+    """All lab hosts share one clock, so their ``date`` is replaced."""
+    for host in trio.hosts:
+        host.write("/usr/local/bin/date", '#!/bin/sh\nexec /usr/bin/date -d "400 days" "$@"\n', 0o755)
+    report = expect(trio, "clock-wrong")
+    for host in trio.hosts:
+        host.exec("rm /usr/local/bin/date")
+    assert report["headline"] == "WRONG CLOCK: the time on this machine is 400 d behind all hosts."
+    assert list_flows(report) == []
+    assert_recovered(trio)
+
+
 def test_a_host_that_lacks_the_members_address_is_told_so(trio: RunningCluster) -> None:
     host, content = trio.hosts[1], trio.product.file.read_text()
     settings = yaml.safe_load(content)

@@ -150,7 +150,8 @@ def test_backups_and_keys_need_only_ssh(trio: RunningCluster) -> None:
 @pytest.mark.extended  # like maintain-cluster's way out, with which it shares all steps but the restarts
 def test_a_larger_quota_lets_a_full_database_accept_writes_again(trio: RunningCluster) -> None:
     fill_database(trio.hosts[0])
-    assert "NOSPACE" in trio.product.run("check-cluster").stdout
+    report = trio.product.run("check-cluster").json
+    assert (report["diagnosis"], report["command"].split()[1]) == ("database-full", "maintain-cluster")
     trio.update_etcd_settings(quota="128MiB")
     trio.product.bootstrap()
     assert etcdctl(trio.hosts[0], "alarm list") == ""

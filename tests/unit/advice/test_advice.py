@@ -385,7 +385,7 @@ def test_a_restore_without_unreachable_hosts_is_advised_only_as_a_last_resort() 
 @pytest.mark.parametrize(
     ("last", "alarm", "command"),
     [
-        ("runs", "NOSPACE", "etcd-flows bootstrap-cluster prod-a"),  # a larger quota needs all members
+        ("runs", "NOSPACE", "etcd-flows maintain-cluster prod-a"),
         ("off", "NOSPACE", "etcd-flows maintain-cluster prod-a"),
         ("corrupt", "NOSPACE", f"etcd-flows {REPLACE}"),
     ],

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
 from paramiko import AuthenticationException
 
 from tasks.advice.diagnoses import DIAGNOSES, diagnose
@@ -28,10 +30,12 @@ from tasks.hosts.facts import EtcdIds
 from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH, StaticPod
 from tasks.install.host_steps import DataDirChanged, moved_data_dir_errors
 from tasks.install.static_pod_checks import static_pod_errors
-from tasks.install.unmanaged import StartedByHand
+from tasks.install.unmanaged import DatabaseLocked, StartedByHand
 from tasks.kubernetes.api_server import ApiServerStatus
 from tasks.kubernetes.certificates import NodeCertificates
 from tasks.next_steps import NextStep
+from tasks.pki.certificates import create_ca_certificate
+from tasks.pki.renewal import host_cert_path
 from tasks.preflight.probe import ListeningSocket
 from tasks.snapshots.format.manifest import ManifestMember
 from tasks.ssh.errors import SshTarget, classify_ssh_error
@@ -120,6 +124,19 @@ def observe_without_certificates(monkeypatch: pytest.MonkeyPatch) -> Evidence:
     return observe("stalled, stalled, stalled")
 
 
+def observe_clocks(conditions: str, *days_ahead: float, certificate_age_days: int = 0) -> Evidence:
+    """The hosts' clocks are ahead of this machine's, and their peer certificates are valid for a year."""
+    state, issued = make_state(conditions), datetime.now(UTC) - timedelta(days=certificate_age_days)
+    certificate = create_ca_certificate(ec.generate_private_key(ec.SECP256R1()), "prod-a", 365, issued)
+    facts = dict(state.facts)
+    for host, days in zip(HOSTS, days_ahead, strict=True):
+        path = host_cert_path(host, "peer")
+        file = replace(facts[host.name].file(path), content=certificate.public_bytes(Encoding.PEM))
+        files = {**facts[host.name].files, path: file}
+        facts[host.name] = replace(facts[host.name], clock_offset=days * 86400, files=files)
+    return Evidence(replace(state, facts=facts))
+
+
 def on_control_plane(state: ClusterState) -> ClusterState:
     """Return the state with an API server on the first host."""
     pod = StaticPod("/etc/kubernetes/manifests/kube-apiserver.yaml", False, "kube-apiserver", {}, {}, "")
@@ -167,7 +184,9 @@ EXAMPLES: dict[str, Evidence | Callable[[pytest.MonkeyPatch], Evidence]] = {
     "auth-refused": with_state("stalled, stalled, off", member_errors={"etcd-01": AccessDenied("no such user")}),
     "members-not-asked": block_third(EtcdctlUnusable("it is not root's", remedy="install one")),
     "no-response": observe("off, off, off"),
+    "clock-wrong": observe_clocks("runs, runs, runs", 0, 0, 400),
     "started-by-hand": block_third(StartedByHand("in tmux").with_steps([NextStep("stop", "Stop it")])),
+    "database-locked": block_third(DatabaseLocked("bbolt has locked it")),
     "data-dir-changed": block_third(DataDirChanged("it is elsewhere", remedy="set it again")),
     "node-reset": observe_control_plane("runs, runs, new"),
     "host-key-untrusted": block_third(
@@ -315,6 +334,29 @@ def test_a_corrupt_alarm_is_believed_only_about_members_that_were_not_compared(
 ) -> None:
     evidence = compare_during_alarm(conditions, blamed, data)
     assert (diagnose(evidence).diagnosis, list(evidence.damaged_members)) == (diagnosis, damaged)
+
+
+@pytest.mark.parametrize(
+    ("days_ahead", "certificate_age_days", "headline"),
+    [
+        ((0, 400, 0), 0, "WRONG CLOCK: the time on etcd-02 is 400 d ahead of this machine."),
+        ((0, -3, 0), 0, "WRONG CLOCK: the time on etcd-02 is 3 d behind this machine."),
+        ((-730, -730.00001, -729.99999), 730, "WRONG CLOCK: the time on this machine is 730 d ahead of all hosts."),
+        ((730, 730, 730), -730, "WRONG CLOCK: the time on this machine is 730 d behind all hosts."),
+        ((0, 3, 0), 0, "healthy (3/3 members)"),
+        ((0, 3, 0), 400, "healthy (3/3 members)"),  # expired by all clocks, which is another matter
+    ],
+)
+def test_a_clock_is_the_cause_if_it_decides_whether_a_certificate_is_valid(
+    days_ahead: tuple[float, ...], certificate_age_days: int, headline: str
+) -> None:
+    evidence = observe_clocks("runs, runs, runs", *days_ahead, certificate_age_days=certificate_age_days)
+    assert diagnose(evidence).headline == headline
+
+
+def test_a_higher_quota_is_advised_if_there_is_no_history_to_compact() -> None:
+    state = make_state("runs, runs, runs", alarms=[f"memberID:{0xA0} alarm:NOSPACE"])
+    assert diagnose(Evidence(state, is_full_without_history=True)).flow == "bootstrap-cluster"
 
 
 def test_each_restore_that_is_offered_during_a_corrupt_alarm_accepts_it() -> None:
