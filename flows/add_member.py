@@ -13,9 +13,8 @@ from flows.join_member import join_member
 from flows.reports.members import JoinReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.config.cluster import Cluster
-from tasks.preflight.checks import validate_waiver_names
 
 
 @cluster_flow(AddMember)
 def add_member(cluster: Cluster, options: AddMember) -> JoinReport:
-    return join_member(cluster, options, waived=validate_waiver_names(options.waive))
+    return join_member(cluster, options)

@@ -37,7 +37,6 @@ from tasks.kubernetes.certificates import find_outdated_control_planes
 from tasks.pki.authority import CertificateAuthority, load_ca_without_key
 from tasks.plans.model import Phase, Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
-from tasks.preflight.checks import validate_waiver_names
 from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.restore.hooks import pending_hook_names, plan_post_verification_hooks
 from tasks.restore.previous_data import plan_rest_of_interrupted_restore
@@ -51,7 +50,6 @@ FLOW = BootstrapCluster.flow.name
 
 @cluster_flow(BootstrapCluster)
 def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapReport | RestoreReport:
-    waived_checks = validate_waiver_names(options.waive)
     snapshot_request = build_snapshot_request(cluster, options)
 
     state = inspect_cluster(cluster)
@@ -59,19 +57,19 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
     # Members keep their version: only upgrade-cluster changes it.
     state = replace(state, cluster=with_installed_version(state.cluster, state.facts))
     if snapshot_request and is_control_plane_lost(state):
-        checks.check_all_hosts_reachable(state, waived_checks)
+        checks.check_all_hosts_reachable(state, options.accept)
         owner, request = snapshot_request
         return bootstrap_control_plane(state, owner, request, options)
     check_endpoint_can_be_set(state, options.api_endpoint)
     checks.check_bootstrap_can_help(state)
     if snapshot_request:
-        checks.check_all_hosts_reachable(state, waived_checks)
+        checks.check_all_hosts_reachable(state, options.accept)
         if not is_created_from_snapshot(state, snapshot_request.owner, snapshot_request.request):
-            return bootstrap_from_snapshot(state, snapshot_request, waived_checks, options)
+            return bootstrap_from_snapshot(state, snapshot_request, options)
     elif checks.can_only_start_members(state):
         return only_start_stopped_members(state, plan_only=options.plan_only)
     else:
-        checks.check_all_hosts_reachable(state, waived_checks)
+        checks.check_all_hosts_reachable(state, options.accept)
         checks.check_no_backups_ignored(state, options.accept)
     if not options.clone:  # a clone gets a CA of its own
         recover_ca(state.cluster, state.facts, options.store, snapshot_request.owner if snapshot_request else None)
@@ -89,7 +87,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
 
     plan = compute_plan(state.facts)
     checks.check_file_has_all_voters(state, plan)
-    findings = checks.run_preflight_for_plan(state, plan, waived_checks)
+    findings = checks.run_preflight_for_plan(state, plan, options.accept)
     plan = checks.note_kept_version(add_waiver_notes(plan, findings), state, file_version, plan_only=options.plan_only)
     publish_plan(plan)
     check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only, preflight=findings)

@@ -6,7 +6,6 @@ its own identity, and its revisions are not raised, since no client knows them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -50,7 +49,7 @@ class SnapshotRequest(NamedTuple):
 
 
 def bootstrap_from_snapshot(
-    state: ClusterState, snapshot_request: SnapshotRequest, waived_checks: Iterable[str], options: BootstrapCluster
+    state: ClusterState, snapshot_request: SnapshotRequest, options: BootstrapCluster
 ) -> RestoreReport:
     """Create the cluster on hosts that have no data.
 
@@ -64,7 +63,7 @@ def bootstrap_from_snapshot(
             recover_ca(state.cluster, state.facts, request.choice.store, owner)
         restore = prepare_restore(state, source, request, scratch)
         plan = plan_bootstrap_from_snapshot(restore)
-        findings = run_preflight_for_plan(state, plan, waived_checks)
+        findings = run_preflight_for_plan(state, plan, options.accept)
         plan = add_waiver_notes(plan, findings)
         publish_plan(plan)
         check_preflight_passed(findings)

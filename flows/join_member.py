@@ -39,12 +39,8 @@ from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.shared_steps.first_timeline import ClusterIdentity
 
 
-def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived: Collection[str] = ()) -> JoinReport:
-    """Add or replace a member, or resume an interrupted run that does.
-
-    Args:
-        waived: The preflight checks of add-member whose errors are ignored.
-    """
+def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinReport:
+    """Add or replace a member, or resume an interrupted run that does."""
     flow = options.flow.name
     host = find_host(cluster, options.member)
     if not options.plan_only:
@@ -75,7 +71,7 @@ def join_member(cluster: Cluster, options: AddMember | ReplaceMember, *, waived:
     plan = plan_from(join)
     findings: tuple[Finding, ...] = ()
     if not plan.empty and isinstance(options, AddMember):
-        findings = run_join_preflight(reachable, state.facts, waived)
+        findings = run_join_preflight(reachable, state.facts, options.accept)
     elif not plan.empty:
         check_member_network(reachable, host, state.facts, options.accept)
     plan = add_waiver_notes(plan, findings)

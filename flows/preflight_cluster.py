@@ -13,7 +13,6 @@ from flows.reports.checks import PreflightReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.cluster.facts import gather_facts
 from tasks.config.cluster import Cluster
-from tasks.preflight.checks import validate_waiver_names
 from tasks.preflight.run import run_preflight_checks
 from tasks.run import task
 
@@ -22,7 +21,6 @@ inspect_hosts = task("inspect-hosts")(gather_facts)
 
 @cluster_flow(PreflightCluster)
 def preflight_cluster(cluster: Cluster, options: PreflightCluster) -> PreflightReport:
-    waived_checks = validate_waiver_names(options.waive)
     cluster, facts, host_errors = inspect_hosts(cluster)
-    findings = run_preflight_checks(cluster, facts, host_errors, waived_checks)
+    findings = run_preflight_checks(cluster, facts, host_errors, options.accept)
     return PreflightReport(cluster=cluster.name, findings=findings)

@@ -10,10 +10,10 @@ from flows.declarations.options import (
     confirm_option,
     option,
     plan_only_option,
+    preflight_accept_option,
     reason_option,
     requested_by_option,
     store_option,
-    waive_option,
 )
 from tasks.config.schedule import expand_hashed_cron
 from tasks.overrides import Override
@@ -33,9 +33,9 @@ class PreflightCluster(FlowOptions):
         run_name="check the hosts of {cluster} before a bootstrap",
         section="Set up",
         needs="setup",
-        examples=("prod-a.yaml", "prod-a.yaml --waive clock"),
+        examples=("prod-a.yaml", "prod-a.yaml --accept clock"),
     )
-    waive: tuple[str, ...] = waive_option()
+    accept: tuple[str, ...] = preflight_accept_option()
 
 
 class BootstrapCluster(FlowOptions):
@@ -59,7 +59,6 @@ class BootstrapCluster(FlowOptions):
         unfinished_work="some hosts may not match the cluster file yet",
     )
     plan_only: bool = plan_only_option()
-    waive: tuple[str, ...] = waive_option()
     from_snapshot: str = option(
         f"Start with the data of this snapshot: {SNAPSHOT_SELECTOR_HELP}, or the path of a file from `etcdctl "
         "snapshot save` on the "
@@ -81,7 +80,7 @@ class BootstrapCluster(FlowOptions):
         "",
         metavar="HOST:PORT",
     )
-    accept: tuple[str, ...] = accept_option(
+    accept: tuple[str, ...] = preflight_accept_option(
         Override.OTHER_CLUSTER,
         Override.NO_CHECKSUM,
         Override.OTHER_VERSION,
@@ -161,8 +160,7 @@ class AddMember(FlowOptions):
     )
     member: str = option("Name of the new member, as in the cluster file.", argument=True)
     confirm: str = confirm_option()
-    waive: tuple[str, ...] = waive_option()
-    accept: tuple[str, ...] = accept_option(Override.CURRENT_DATA, Override.NO_SAFETY_SNAPSHOT)
+    accept: tuple[str, ...] = preflight_accept_option(Override.CURRENT_DATA, Override.NO_SAFETY_SNAPSHOT)
     plan_only: bool = plan_only_option()
     requested_by: str = requested_by_option("record of the addition")
     reason: str = reason_option("record of the addition")

@@ -6,7 +6,7 @@ Does not import Prefect or pydantic, because ``etcd-flows --help`` loads all dec
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, dataclass_transform
 
@@ -84,6 +84,8 @@ class FlowOption:
         metavar: Placeholder for the value in help texts.
         choices: Values that a form offers. The flow validates them itself, because its error message is more helpful.
         argument: Whether it is a positional argument of the command.
+        former_name: A name that it had in an earlier release. It still works, as a flag and as a parameter, but is
+            shown nowhere.
         type: Type of its value: str, bool, int, float, ``tuple[str, ...]`` or a Literal of words.
     """
 
@@ -94,6 +96,7 @@ class FlowOption:
     choices: Callable[[], Iterable[str]] | None = None
     minimum: int | None = None
     argument: bool = False
+    former_name: str = ""
     name: str = ""
     type: Any = None
 
@@ -109,7 +112,9 @@ class FlowOption:
     @property
     def cli_flags(self) -> tuple[str, ...]:
         """Flags on the command line."""
-        return (f"--{self.name.replace('_', '-')}",) if self.flags is None else self.flags
+        if self.flags is not None:
+            return self.flags
+        return tuple(f"--{name.replace('_', '-')}" for name in (self.name, self.former_name) if name)
 
 
 def option(help: Wording, default: Any = ..., **attributes: Any) -> Any:
@@ -163,10 +168,14 @@ def accept_option(*overrides: Override) -> Any:
     return option(text, (), metavar="CHECK", choices=lambda: [override.value for override in overrides])
 
 
-def waive_option() -> Any:
-    """Declare the option that ignores errors of preflight checks."""
-    text = "Continue even if this preflight check fails. Repeatable."
-    return option(text, (), metavar="CHECK", choices=lambda: resolve_name("tasks.preflight.checks:WAIVABLE_CHECKS"))
+def preflight_accept_option(*overrides: Override) -> Any:
+    """Like :func:`accept_option`, for a flow with preflight checks, which can be overridden, too."""
+
+    def list_choices() -> list[str]:
+        preflight_checks = resolve_name("tasks.preflight.checks:WAIVABLE_CHECKS")
+        return [*(override.value for override in overrides), *preflight_checks]
+
+    return replace(accept_option(), choices=list_choices, former_name="waive")
 
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(option,))
@@ -199,6 +208,9 @@ class FlowOptions:
             parameters: Parameters from Prefect or the command line, with lists for tuples and None for defaults.
         """
         values = {name: tuple(value) if isinstance(value, list) else value for name, value in parameters.items()}
+        for declared in cls.options():
+            if former_values := values.pop(declared.former_name, None):  # only repeatable options were renamed
+                values[declared.name] = (*(values.get(declared.name) or ()), *former_values)
         return cls(**{name: value for name, value in values.items() if value is not None})
 
     def to_cli_args(self, *without: str) -> tuple[str, ...]:

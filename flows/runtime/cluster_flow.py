@@ -7,6 +7,7 @@ direct form with :func:`import_without_prefect`.
 
 from __future__ import annotations
 
+import difflib
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -204,7 +205,9 @@ def check_override_names(options: FlowOptions) -> None:
         known = tuple(declared.choices())
         for word in getattr(options, declared.name):
             if word not in known:
+                similar_names = difflib.get_close_matches(word.lower(), known, 1)
+                remedy = f"did you mean {similar_names[0]}?" if similar_names else "use the name shown in the refusal"
                 raise InputError(
                     f"there is no safety check {word!r}; the ones that you can override are: {', '.join(known)}",
-                    remedy="use the name shown in the refusal",
+                    remedy=remedy,
                 )

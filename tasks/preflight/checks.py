@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import math
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -10,12 +9,12 @@ from dataclasses import replace
 from statistics import median
 
 from tasks.config.cluster import Cluster, Host
-from tasks.errors import EtcdFlowsError, InputError, Refused
+from tasks.errors import EtcdFlowsError, Refused
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts, package_purge_findings
 from tasks.hosts.kinds import get_host_kind
 from tasks.hosts.programs import describe_missing_programs, format_install_remedy
-from tasks.messages import Command, Message, Options, Wording, join_messages
+from tasks.messages import Message, Options, Wording, join_messages
 from tasks.preflight.connectivity import ConnectionResult
 from tasks.preflight.firewall import firewall_findings
 from tasks.preflight.network import connectivity_findings, name_resolution_findings, port_and_address_findings
@@ -375,41 +374,9 @@ def _find_write_obstacle(probe: PathProbe) -> tuple[str, str] | None:
     return None
 
 
-def validate_waiver_names(names: Iterable[str]) -> frozenset[str]:
-    """Check the names of the checks to waive.
-
-    Raises:
-        InputError: There is no check with one of these names.
-    """
-    waiver_names = tuple(names)
-    unknown_names = [name for name in waiver_names if name not in WAIVABLE_CHECKS]
-    if REACHABLE_CHECK in unknown_names:
-        raise InputError(
-            "an unreachable host can't be waived",
-            remedy=Message(
-                "find out why it does not respond. If it is permanently lost, put a new machine in its place and run ",
-                Command("check-cluster").in_backticks,
-                ", which shows how to rebuild the member; a host that was never a member can be deleted from the "
-                "cluster file",
-            ),
-        )
-    if unknown_names:
-        suggestions = difflib.get_close_matches(unknown_names[0].lower(), WAIVABLE_CHECKS, 1)
-        hint = f"did you mean {suggestions[0]}? " if suggestions else ""
-        raise InputError(
-            f"there is no check {', '.join(repr(name) for name in unknown_names)} to waive",
-            remedy=f"{hint}Checks are: {', '.join(WAIVABLE_CHECKS)}",
-        )
-    return frozenset(waiver_names)
-
-
 def apply_waivers(findings: Iterable[Finding], names: Iterable[str]) -> tuple[Finding, ...]:
-    """Mark errors of the named checks as waived. Other findings are unchanged.
-
-    Raises:
-        InputError: There is no check with one of these names.
-    """
-    waived = validate_waiver_names(names)
+    """Mark errors of the named checks as waived; the names are the values of ``--accept``. Others are unchanged."""
+    waived = set(names).intersection(WAIVABLE_CHECKS)
     return tuple(
         replace(finding, level="waived") if finding.level == "error" and finding.check in waived else finding
         for finding in findings
@@ -419,7 +386,9 @@ def apply_waivers(findings: Iterable[Finding], names: Iterable[str]) -> tuple[Fi
 def waived_check_notes(findings: Iterable[Finding]) -> tuple[Wording, ...]:
     """Notes about waived errors, for the plan."""
     return tuple(
-        Message(f"waived by the operator: {finding.check}: {finding.host + ': ' if finding.host else ''}", finding.text)
+        Message(
+            f"accepted by the operator: {finding.check}: {finding.host + ': ' if finding.host else ''}", finding.text
+        )
         for finding in findings
         if finding.level == "waived"
     )
@@ -432,7 +401,7 @@ def preflight_errors(findings: Iterable[Finding]) -> list[Refused]:
             Message(f"{finding.check}: ", finding.text),
             host=finding.host,
             state="nothing was changed on any host",
-            remedy=join_messages("; or ", filter(None, (finding.remedy, Options("--waive", finding.check)))),
+            remedy=join_messages("; or ", filter(None, (finding.remedy, Options("--accept", finding.check)))),
         )
         for finding in findings
         if finding.level == "error" and finding.check != REACHABLE_CHECK

@@ -39,9 +39,6 @@ def run_preflight_checks(
         facts: The facts of the hosts that respond, by name.
         errors: The errors of the other hosts; each becomes a finding.
         waive: Names of the checks whose errors are accepted.
-
-    Raises:
-        InputError: ``waive`` names an unknown check.
     """
     if cluster.is_externally_managed:
         return ()

@@ -39,10 +39,10 @@ def findings_of(result: CliResult, check: str, *levels: str) -> list[FindingJson
 def test_bare_hosts_pass_and_stay_unchanged(fresh_hosts: Fresh, product: ClusterCli) -> None:
     hosts = fresh_hosts(3)
     product.write_cluster_file(hosts)
-    invalid_waiver = product.run("bootstrap-cluster", "--waive", "disk-sped")
+    invalid_waiver = product.run("bootstrap-cluster", "--accept", "disk-sped")
     assert invalid_waiver.code == 2
     assert "did you mean disk-speed?" in invalid_waiver.errors[0]["remedy"]
-    assert "can't be waived" in product.run("bootstrap-cluster", "--waive", "reachable").output
+    assert "no safety check 'reachable'" in product.run("bootstrap-cluster", "--accept", "reachable").output
     hosts[0].add_disk(600)  # the disk is measured where the data will be, also if that is a mount point
     product.write_cluster_file(hosts, etcd={"quota": "100MiB"})
     before = [describe_footprint(host) for host in hosts]
@@ -69,10 +69,10 @@ class WaivedBootstrap:
         self.before = [describe_footprint(host) for host in hosts]
         self.plan_result = product.run("bootstrap-cluster", "--plan", as_json=False)
         self.refusal = product.run("bootstrap-cluster")
-        self.partly_waived = product.run("bootstrap-cluster", "--waive", "disk-space")
+        self.partly_waived = product.run("bootstrap-cluster", "--accept", "disk-space")
         self.after = [describe_footprint(host) for host in hosts]
         hosts[2].exec("systemctl stop squatter")
-        self.result = product.bootstrap("--waive", "disk-space")
+        self.result = product.bootstrap("--waive", "disk-space")  # the name in 0.1.0
 
 
 @pytest.fixture(scope="module")
@@ -112,7 +112,8 @@ def test_a_waiver_lets_the_bootstrap_continue_and_is_recorded(
     (finding,) = [f for f in waived_bootstrap.result.json["preflight"] if f["level"] == "waived"]
     assert (finding["check"], finding["host"]) == ("disk-space", "etcd-01")
     assert any(
-        "waived by the operator: disk-space: etcd-01" in note for note in waived_bootstrap.result.json["plan"]["notes"]
+        "accepted by the operator: disk-space: etcd-01" in note
+        for note in waived_bootstrap.result.json["plan"]["notes"]
     )
     request = urllib.request.Request(  # noqa: S310 - our own server
         f"{prefect_server.url}/artifacts/filter",
@@ -121,7 +122,7 @@ def test_a_waiver_lets_the_bootstrap_continue_and_is_recorded(
     )
     with urllib.request.urlopen(request, timeout=10) as answer:  # noqa: S310
         artifacts_by_key = {artifact["key"]: artifact["data"] for artifact in json.load(answer)[::-1]}
-    assert "waived by the operator" in artifacts_by_key["prod-a-bootstrap-cluster-plan"]
+    assert "accepted by the operator" in artifacts_by_key["prod-a-bootstrap-cluster-plan"]
     assert "waived" in str(artifacts_by_key["prod-a-preflight"])
 
 
@@ -138,13 +139,13 @@ def test_a_converged_cluster_gets_no_preflight(waived_bootstrap: WaivedBootstrap
 @pytest.mark.extended  # its fixture runs four bootstraps
 def test_a_running_member_is_not_disturbed(waived_bootstrap: WaivedBootstrap) -> None:
     before = [host.exec("systemctl show etcd -p MainPID -p NRestarts") for host in waived_bootstrap.hosts]
-    result = waived_bootstrap.product.run_ok("preflight-cluster", "--waive", "disk-space")
+    result = waived_bootstrap.product.run_ok("preflight-cluster", "--accept", "disk-space")
     assert [host.exec("systemctl show etcd -p MainPID -p NRestarts") for host in waived_bootstrap.hosts] == before
     assert {finding["text"] for finding in findings_of(result, "ports")} == {"2379, 2380, 2381: used by the member"}
     assert all("not measured" in finding["text"] for finding in findings_of(result, "disk-speed"))
     assert findings_of(result, "connectivity", "warning", "error") == [], "the members themselves are connected to"
     waived_bootstrap.hosts[0].exec("systemctl stop etcd")
-    result = waived_bootstrap.product.run_ok("preflight-cluster", "--waive", "disk-space")
+    result = waived_bootstrap.product.run_ok("preflight-cluster", "--accept", "disk-space")
     assert findings_of(result, "connectivity", "warning", "error") == [], (
         "the host of a stopped one refuses connections"
     )

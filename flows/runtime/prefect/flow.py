@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import PurePath
 from typing import Annotated, Any, Protocol, get_args, get_origin
 
@@ -103,19 +104,24 @@ def _build_signature(options_class: type[FlowOptions]) -> inspect.Signature:
     """The signature from which Prefect reads parameters, types, defaults and descriptions."""
     kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
     cluster = inspect.Parameter("cluster", kind, annotation=Annotated[str, Field(description=_CLUSTER_HELP)])
-    options = [
-        inspect.Parameter(
-            option.name,
-            kind,
-            default=inspect.Parameter.empty if option.required else _to_json_default(option.default),
-            annotation=Annotated[
-                _build_parameter_type(option),
-                Field(description=format_option_help(option.help, options_class.flow.name), ge=option.minimum),
-            ],
-        )
+    flow_name = options_class.flow.name
+    options = [_build_parameter(option, flow_name) for option in options_class.options()]
+    former_options = [
+        _build_parameter(replace(option, name=option.former_name, help=f"Former name of `{option.name}`."), flow_name)
         for option in options_class.options()
+        if option.former_name
     ]
-    return inspect.Signature([cluster, *options])
+    return inspect.Signature([cluster, *options, *former_options])
+
+
+def _build_parameter(option: FlowOption, flow_name: str) -> inspect.Parameter:
+    field = Field(description=format_option_help(option.help, flow_name), ge=option.minimum)
+    return inspect.Parameter(
+        option.name,
+        inspect.Parameter.POSITIONAL_OR_KEYWORD,
+        default=inspect.Parameter.empty if option.required else _to_json_default(option.default),
+        annotation=Annotated[_build_parameter_type(option), field],
+    )
 
 
 def _build_parameter_type(option: FlowOption) -> Any:

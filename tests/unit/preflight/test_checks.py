@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.config.cluster import Cluster
-from tasks.errors import HostUnreachable, InputError
+from tasks.errors import HostUnreachable
 from tasks.findings import Finding, FindingLevel, worst_finding_level
 from tasks.hosts.facts import DataDirFact, ServiceFact
 from tasks.preflight import run
@@ -18,7 +18,6 @@ from tasks.preflight.checks import (
     WAIVABLE_CHECKS,
     apply_waivers,
     preflight_errors,
-    validate_waiver_names,
     waived_check_notes,
 )
 from tasks.preflight.probe import ListeningSocket, NameLookup
@@ -358,13 +357,9 @@ def test_waivers_touch_errors_of_their_checks_and_nothing_else(findings: list[Fi
     assert (worst_finding_level(result) == "error") == any(finding.level == "error" for finding in result)
 
 
-def test_unknown_waivers_are_refused() -> None:
-    assert validate_waiver_names(["ports", "clock", "ports"]) == {"ports", "clock"}
-    with pytest.raises(InputError) as excinfo:
-        validate_waiver_names(["disk-sped"])
-    assert "did you mean disk-speed?" in str(excinfo.value)
-    with pytest.raises(InputError, match="can't be waived"):
-        validate_waiver_names(["reachable"])
+def test_an_unreachable_host_stays_an_error_whatever_is_accepted() -> None:
+    findings = (Finding("error", "reachable", "no route", "etcd-01"),)
+    assert apply_waivers(findings, ["reachable", "corrupt"]) == findings
 
 
 @pytest.mark.parametrize("outcome", ["timeout", "no-route", "refused"])
