@@ -28,6 +28,7 @@ from tasks.overrides import Override
 from tasks.plans.executor import stop_with_state
 from tasks.plans.model import Plan, Stage, make_plan
 from tasks.plans.render import publish_plan
+from tasks.preflight.checks import WAIVABLE_CHECKS
 from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.restore import phases
 from tasks.restore.checks import check_hosts_can_restore
@@ -111,14 +112,14 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     name = options.from_snapshot
     if not name:
         # Without a snapshot, the safety snapshot is still taken before a full database is compacted.
-        overrides = {*options.accept} - {Override.NO_SAFETY_SNAPSHOT, Override.EMPTY_CLUSTER}
+        overrides = {*options.accept} - {Override.NO_SAFETY_SNAPSHOT, Override.EMPTY_CLUSTER, *WAIVABLE_CHECKS}
         if options.from_cluster or options.store or options.clone or overrides:
             raise InputError(
                 Message(
                     list_options("--from-cluster", "--store", "--clone"),
                     " and ",
                     Options("--accept"),
-                    f" (except {Override.NO_SAFETY_SNAPSHOT} and {Override.EMPTY_CLUSTER}) require ",
+                    f" (except {Override.NO_SAFETY_SNAPSHOT}, {Override.EMPTY_CLUSTER} and preflight checks) require ",
                     Options("--from-snapshot"),
                 ),
                 remedy=Message("add ", Options("--from-snapshot", "latest"), ", or omit these options"),

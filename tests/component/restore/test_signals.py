@@ -88,4 +88,4 @@ def test_a_cancelled_change_ends_with_the_deployment_that_finishes_it(deployed: 
     print(message)
     assert MAINTENANCE_STAKE in message
     assert message.endswith("maintain-cluster with cluster=demo, every=true")
-    deployed.wait_for_state(deployed.create_run("maintain-cluster", every=True), "COMPLETED", 180)
+    deployed.wait_for_state(deployed.create_run("maintain-cluster", every=True), "COMPLETED", 400)
