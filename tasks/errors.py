@@ -262,8 +262,9 @@ class StoreElsewhere(StoreMissing):
     @property
     def new_start(self) -> str:
         """How to get a store that can be written, if the backups are lost."""
+        creation = shlex.join(["mkdir", "-p", "-m", "700", str(self.directory)])
         return (
-            f"if {self.store} is lost, start it anew: `{shlex.join(['mkdir', '-p', '-m', '700', str(self.directory)])}`"
+            f"if {self.store} is lost, start it anew with `{creation}`, or with another directory in the cluster file"
         )
 
 

@@ -564,7 +564,7 @@ def _complete(evidence: Evidence, advice: Advice) -> Advice:
     if evidence.is_quorum_lost:
         headline = Message("QUORUM LOST: ", headline)
     elif evidence.is_seen_down:
-        headline = Message("THE CLUSTER IS DOWN. ", headline)
+        headline = Message("THE CLUSTER SEEMS TO BE DOWN. ", headline)
     elif any(alarm.kind == "CORRUPT" for alarm in evidence.alarms):
         headline = Message("The cluster refuses writes (alarm CORRUPT): ", headline)
     advice = replace(advice, headline=headline, stake=advice.stake or describe_stake(evidence))

@@ -44,7 +44,7 @@ class NewestBackup:
         unreadable: Why stores, which may have newer data, can't be read; empty if all were.
         db_bytes: Size of its database.
         changes_seconds: The time that stored changes add to its snapshot.
-        store: Name of a store that has it.
+        stores: Names of the stores that were read, and have backups.
         members: Of the cluster, when it was taken.
     """
 
@@ -59,7 +59,7 @@ class NewestBackup:
     unreadable: tuple[EtcdFlowsError, ...] = ()
     db_bytes: int = 0
     changes_seconds: float = 0.0
-    store: str = ""
+    stores: tuple[str, ...] = ()
     members: tuple[ManifestMember, ...] = ()
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Collection
 
@@ -51,13 +52,14 @@ def _describe_correction(cluster: Cluster, errors: Collection[UntrustedHostKey])
         replacements = dict.fromkeys(
             f"s|{str(error.trust.pinned).split()[1]}|{error.presented_key.line.split()[1]}|" for error in pin_errors
         )
-        commands.append(shlex.join(["sed", "-i.bak", ";".join(replacements), str(cluster.source)]))
-    return f"trust the keys: `{' && '.join(commands)}`"
+        commands.append(shlex.join(["sed", "-i.bak", ";".join(replacements), os.path.realpath(str(cluster.source))]))
+    where = " in the cluster file, and later in its copies" if pin_errors else ""
+    return f"trust the keys{where}: `{' && '.join(commands)}`"
 
 
 def _can_replace_pin(cluster: Cluster, error: UntrustedHostKey) -> bool:
-    """Whether replacing the old key's text changes only this pin: hosts that were cloned may have had the same key."""
+    """Whether replacing the old key's text changes only this pin: hosts may have shared keys, or swapped them."""
     pinned_key = str(error.trust.pinned)
-    sharing_hosts = [host for host in cluster.hosts if host.ssh.host_key == pinned_key]
+    sharing_hosts = [host for host in cluster.hosts if host.ssh.host_key in (pinned_key, error.presented_key.line)]
     has_same_type = pinned_key.split()[0] == error.presented_key.type
     return cluster.source is not None and has_same_type and len(sharing_hosts) <= 1

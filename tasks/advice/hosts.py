@@ -297,7 +297,7 @@ def advise_on_unreachable_majority(evidence: Evidence) -> Advice | None:
     if not rules.has_split_brain_risk(state.observed):
         text = f"Only if that is impossible, restore the cluster without {join_names(names)}"
         return advice.with_alternatives(run_step(text, state.restore_command(*options)))
-    text = f"Only if that is impossible: {describe_fencing(names)}. Then restore the cluster without them"
+    text = f"Only if that is impossible: {describe_fencing(names)}. Then restore the cluster"
     command = state.restore_command(*options, "--accept", Override.OLD_MEMBERS_OFF)
     return advice.with_alternatives(NextStep("stop", text, command, names))
 

@@ -79,7 +79,7 @@ def summarize_backups(repository: SnapshotRepository) -> NewestBackup:
         unreadable=_find_unreadable_data(repository, entry),
         db_bytes=entry.manifest.db_bytes,
         changes_seconds=entry.as_of - entry.snapshot_time,
-        store=entry.store,
+        stores=tuple(catalog.store for catalog in catalogs if catalog.entries),
         members=entry.manifest.members,
     )
 

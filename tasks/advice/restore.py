@@ -205,7 +205,8 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
         listing = run_step("List its backups", Command("snapshots list", cluster=cluster))
         next_step = check_again_step(cluster) if backup.unreadable else listing
         advice = Advice("No member has data, and the backups can't be used now.", (next_step,), names)
-        return require_store(advice, backup.problems)
+        from_file = NextStep("fix", Message("If they are lost, restore a snapshot from elsewhere, with ", _FILE_OPTION))
+        return require_store(advice, backup.problems).with_alternatives(from_file)
     advice = Advice("No member has data.", members=names, details=describe_newest_backup(backup))
     # A restore also reads databases that have no log.
     has_files = any(directory.has_data for facts in evidence.state.facts.values() for directory in facts.data_dir.all)
@@ -217,19 +218,20 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
 
 
 def _add_bootstrap_from_backup(evidence: Evidence, advice: Advice, backup: NewestBackup) -> Advice:
-    """For hosts that were reinstalled, or that take the place of others."""
-    cluster, options = evidence.cluster, ["--from-snapshot", "latest"]
+    """Advise on hosts that were reinstalled, or that take the place of others."""
+    cluster, source = evidence.cluster, ("--from-snapshot", "latest")
+    text = "Create the cluster from the newest backup"
     if old_members := members_outside_cluster_file(cluster, backup.members):
-        machines = [
-            f"{member.name} at {urlsplit(url).hostname}" for member in old_members for url in member.peer_urls[:1]
-        ]
-        advice = advice.with_steps(NextStep("stop", f"The backup is of other machines: {describe_fencing(machines)}"))
-        options += ["--accept", Override.OLD_MEMBERS_OFF]
+        addresses = [str(urlsplit(url).hostname) for member in old_members for url in member.peer_urls[:1]]
+        fencing = f"The backup is of other machines. If these hosts replace them: {describe_fencing(addresses)}"
+        advice = advice.with_steps(NextStep("stop", fencing))
+        options = (*source, "--accept", Override.OLD_MEMBERS_OFF)
+        advice = _add_restore(evidence, advice, text, *options, flow="bootstrap-cluster")
+        clone = Command("bootstrap-cluster", *source, "--clone", *list_store_options(backup), "--plan", cluster=cluster)
+        advice = advice.with_alternatives(run_step("To create a copy next to the old cluster instead", clone))
     else:
-        advice = replace(advice, headline=Message("THE CLUSTER IS DOWN. ", advice.headline))
-    advice = _add_restore(
-        evidence, advice, "Create the cluster from the newest backup", *options, flow="bootstrap-cluster"
-    )
+        advice = replace(advice, headline="THE CLUSTER IS DOWN. No member has data.")
+        advice = _add_restore(evidence, advice, text, *source, flow="bootstrap-cluster")
     creation = Command("bootstrap-cluster", "--accept", Override.EMPTY_CLUSTER, "--plan", cluster=cluster)
     return advice.with_alternatives(run_step("To create an empty cluster instead", creation))
 
@@ -238,29 +240,27 @@ def _add_restore(
     evidence: Evidence, advice: Advice, text: Wording, *options: str, flow: str = "disaster-restore"
 ) -> Advice:
     """Add the step that restores the newest data, and what it needs if a store that may have that can't be read."""
-
-    def build_command(*store_options: str) -> Command:
-        return Command(flow, *options, *store_options, "--plan", cluster=evidence.cluster)
-
-    backup = evidence.backup
+    cluster, backup = evidence.cluster, evidence.backup
+    store_options = list_store_options(backup)
+    restore = Command(flow, *options, *store_options, "--plan", cluster=cluster)
     if backup is None or not backup.unreadable:
-        return advice.with_steps(run_step(text, build_command()))
-    if store_options := list_store_options(backup):
-        risk = f"this misses only backups that have not reached {backup.store}"
-        restore = run_step(Message(text, f"; {risk}"), build_command(*store_options))
+        return advice.with_steps(run_step(text, restore))
+    if store_options:
+        risk = f"; this misses only backups that have not reached {' or '.join(backup.stores)}"
         search = NextStep("store", Message("To look for such backups first, ", join_remedies(backup.unreadable)))
-        return advice.with_steps(restore).with_alternatives(search)
-    # The restore is refused until all stores can be read, so only another check knows the command for a part of them.
+        return advice.with_steps(run_step(Message(text, risk), restore)).with_alternatives(search)
+    # If a store stays away, the restore needs an option, which the next check knows.
     is_any_elsewhere = any(isinstance(error, StoreElsewhere) for error in backup.unreadable)
-    restore = check_again_step(evidence.cluster) if is_any_elsewhere else run_step(text, build_command())
-    advice = require_store(advice.with_steps(restore), backup.unreadable, "it may have newer data")
-    return advice.with_alternatives(_give_up_stores_step(backup, build_command("--accept", Override.OLDER_DATA)))
+    advice = advice.with_steps(check_again_step(cluster) if is_any_elsewhere else run_step(text, restore))
+    advice = require_store(advice, backup.unreadable, "it may have newer data")
+    without_stores = Command(flow, *options, "--accept", Override.OLDER_DATA, "--plan", cluster=cluster)
+    return advice.with_alternatives(_give_up_stores_step(backup, without_stores))
 
 
 def _give_up_stores_step(backup: NewestBackup, restore: Command) -> NextStep:
     lost_stores = [error for error in backup.unreadable if isinstance(error, StoreElsewhere)]
     if backup.stores_missing and len(lost_stores) == len(backup.unreadable):  # the previous data needs a store
-        return NextStep("fix", f"Only {lost_stores[0].new_start}, and restore without its backups", restore)
+        return NextStep("fix", f"Only {lost_stores[0].new_start}; then restore without its backups", restore)
     return run_step("Only if the store can't be brought back, restore without it", restore)
 
 

@@ -18,6 +18,7 @@ from tasks.messages import Command, Message, Wording
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import format_size
 from tasks.overrides import Override
+from tasks.pki.plan import missing_ca_key_remedy
 from tasks.pki.renewal import host_cert_path
 from tasks.snapshots.catalog.newer_data import UnusableNewerData
 
@@ -58,8 +59,8 @@ def check_again_step(cluster: Cluster) -> NextStep:
 def describe_fencing(names: Iterable[str]) -> str:
     """Say what makes ``--accept old-members-off`` true for these machines."""
     return (
-        f"make sure that {join_names(names)} are wiped, or removed from the network for good; if they are only "
-        "switched off, they would return with their data"
+        f"remove {join_names(names)} from the network for good, since switching off is not enough, and keep the disks "
+        "until the restore has succeeded"
     )
 
 
@@ -115,11 +116,13 @@ def describe_newest_backup(backup: NewestBackup | None) -> tuple[Wording, ...]:
 
 
 def list_store_options(backup: NewestBackup | None) -> tuple[str, ...]:
-    """Return the option that restores from the store with the newest backup, if the others are not on this machine."""
+    """Return the options that restore without the stores that are not on this machine, if nothing else is unread."""
     errors = backup.unreadable if backup else ()
     if not backup or not backup.name or not errors or not all(isinstance(error, StoreElsewhere) for error in errors):
         return ()
-    return "--store", backup.store
+    if len(backup.stores) == 1:
+        return "--store", backup.stores[0]
+    return "--accept", Override.OLDER_DATA  # so that a damaged copy can be fetched from another store
 
 
 def require_store(advice: Advice, errors: Sequence[EtcdFlowsError], purpose: str = "") -> Advice:
@@ -154,16 +157,17 @@ def _require_ca_key(evidence: Evidence, advice: Advice) -> Advice:
     """Reinstalled hosts need certificates. A new cluster would otherwise get a new CA, which no client trusts."""
     cluster, facts = evidence.cluster, evidence.state.facts
     creates_cluster = "--from-snapshot" in advice.command.words
-    if not evidence.lacks_ca_key or not (creates_cluster or advice.flow in {*_JOIN_FLOWS, "disaster-restore"}):
+    if not evidence.lacks_ca_key or not (creates_cluster or advice.flows & {*_JOIN_FLOWS, "disaster-restore"}):
         return advice
-    hosts = cluster.with_only_hosts(facts).hosts
-    if all(facts[host.name].file(host_cert_path(host, "peer")).present for host in hosts):
+    reachable = cluster.with_only_hosts(facts)
+    if all(facts[host.name].file(host_cert_path(host, "peer")).present for host in reachable.hosts):
         return advice
+    if not creates_cluster:
+        remedy = missing_ca_key_remedy(reachable, facts)
+        return advice.with_steps(NextStep("fix", Message("A host needs certificates, so ", remedy)))
     directory = shlex.quote(str(cluster.pki.state_dir))
     copy = f"install -d -m 700 {directory} && install -m 600 ca.crt ca.key {directory}"
-    text = f"Hosts need certificates. In the directory with your copy of the CA, run `{copy}`"
-    if creates_cluster:
-        text += "; without it, all clients need certificates of a new CA"
+    text = f"In the directory with your copy of the CA, run `{copy}`; without it, all clients need new certificates"
     return advice.with_steps(NextStep("fix", text))
 
 
@@ -216,7 +220,10 @@ def describe_stake(evidence: Evidence) -> str:
     if evidence.is_quorum_lost:
         return "clients can't write until a majority of the members serves again"
     if evidence.is_seen_down:
-        return f"{join_names(evidence.closed_members)}: connections to the client port are refused"
+        return f"{join_names(evidence.closed_members)}: connections from this machine to the client port are refused"
+    unread_names = evidence.state.blocking_errors.keys() - evidence.state.facts.keys()
+    if unread_names and not evidence.state.views:
+        return "it is unknown whether the cluster serves, since hosts could not be checked"
     quorum = evidence.state.quorum
     if quorum is None or quorum.unlisted_voters or evidence.alarms:
         return ""

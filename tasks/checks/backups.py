@@ -148,7 +148,7 @@ def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Find
         return Finding("warning", "backups", text, None, remedy)
     if list_store_options(backup):
         new_starts = [error.new_start for error in backup.unreadable if isinstance(error, StoreElsewhere)]
-        remedy = Message(join_remedies(backup.unreadable), f"; {'; '.join(new_starts)}, then run: ", backup_command)
+        remedy = Message(join_remedies(backup.unreadable), f"; {'; '.join(new_starts)}; then run: ", backup_command)
         return Finding("warning", "backups", text, None, remedy)
     if backup.unreadable:
         return Finding("warning", "backups", text, None, _run_after_remedies(backup.unreadable, list_command))

@@ -208,10 +208,11 @@ def _read_metrics(host: Host) -> MemberMetrics | None:
 def find_closed_members(state: ClusterState) -> tuple[str, ...]:
     """Return the members that refuse connections on their client port, of those whose host we can't log in to.
 
-    Behind a jump host, the member's address may lead to another machine from here, so it is not tried.
+    If SSH takes another way, as through a jump host, the member's address may lead to another machine from here, so
+    it is not tried.
     """
     hosts = state.cluster.with_only_hosts(state.blocking_errors.keys() - state.facts.keys()).hosts
-    direct_hosts = [host for host in hosts if host.ssh.jump is None]
+    direct_hosts = [host for host in hosts if host.ssh.jump is None and host.ssh.address == host.address]
     with ContextThreadPool(len(direct_hosts) or 1) as pool:
         attempts = {host.name: pool.submit(_refuses_connections, host) for host in direct_hosts}
     return tuple(name for name, attempt in attempts.items() if attempt.result())

@@ -57,7 +57,10 @@ def describe_loss(loss: Loss, *, with_revisions: bool = False) -> list[LossLine]
     is_all_data_gone = _is_all_data_gone(loss)
     lines = [("undone", text) for text in _describe_undone_writes(loss, with_revisions)]
     if is_all_data_gone and loss.origin.time is not None:
-        lines.append(("lost", f"whatever was written after {format_time(loss.origin.time)}; the members' data is gone"))
+        writes = f"whatever was written after {format_time(loss.origin.time)}"
+        if unread_stores := [copy.name for copy in loss.unknown if copy.reason == "store"]:
+            writes += f", unless {' or '.join(unread_stores)} has it"
+        lines.append(("lost", f"{writes}; the members' data is gone"))
     if loss.dropped_key_count:
         leased_keys = describe_leased_keys(loss.origin.dropped_leases)
         lines.append(("lost", f"keys with a lease, which clients have to create again: {leased_keys}"))

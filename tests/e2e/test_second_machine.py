@@ -93,7 +93,7 @@ class HostsAndBucket:
         for _ in range(MAX_CHECKS):
             check = reader.run_commands("! etcd-flows check-cluster prod-a")
             output += check
-            assert re.search("^prod-a: (QUORUM LOST|THE CLUSTER IS DOWN)", check, re.MULTILINE), check
+            assert re.search("^prod-a: (QUORUM LOST|THE CLUSTER .* DOWN)", check, re.MULTILINE), check
             assert len(check.splitlines()) <= MAX_CHECK_LINES, check
             *manual_steps, last_step = re.findall(r"^  \d\. (.*)", check, re.MULTILINE)
             for command in re.findall("`(.*?)`", " ".join(manual_steps)):

@@ -202,6 +202,13 @@ class LastSeenSnapshot:
     mount: str = ""  # a directory's mount point; empty if that is / or unknown
 
 
+def _is_unused_mount_point(path: str) -> bool:
+    """Whether it is an empty directory. A record that was copied from another machine may name any other one."""
+    with suppress(OSError):
+        return bool(path) and not Path(path).is_mount() and not any(Path(path).iterdir())
+    return False
+
+
 class LastSeenRecord:
     """The newest snapshot that this machine has listed in a store, recorded in a file.
 
@@ -257,8 +264,8 @@ class LastSeenRecord:
         """
         directory, recorded, listed_ids = Path(self._where).resolve(), self.newest, list[str]()
         if self._file and not (base := directory.parent).is_dir():
-            is_unmounted = recorded and recorded.mount and not Path(recorded.mount).is_mount()
-            raise (StoreMissing if is_unmounted else DirectoryMissing)(
+            error_class = StoreMissing if recorded and _is_unused_mount_point(recorded.mount) else DirectoryMissing
+            raise error_class(
                 f"store {self._store}: {base} does not exist",
                 state="nothing was read or written",
                 remedy=f"mount its file system, correct the cluster file, or create it: mkdir {shlex.quote(str(base))}",

@@ -636,7 +636,7 @@ def test_without_a_login_the_cluster_is_down_if_most_members_refuse_connections(
     }
     state = build_cluster_state(CLUSTER, {}, errors)
     advice = diagnose(Evidence(state, closed_members=tuple(errors)[:closed_count], backup=backup))
-    assert str(advice.headline).startswith("THE CLUSTER IS DOWN") == is_down
+    assert str(advice.headline).startswith("THE CLUSTER SEEMS TO BE DOWN") == is_down
     assert str(advice.text).count("login as ops was refused") == 1
 
 
@@ -655,12 +655,12 @@ LOST_STORE = StoreElsewhere("local", Path("/backups"))
 def test_a_store_on_another_machine_is_left_out_once_all_others_can_be_read(
     conditions: str, errors: list[StoreError], command: str
 ) -> None:
-    advice = diagnose(observe(conditions, backup=replace(BACKUP, store="offsite", unreadable=tuple(errors))))
+    advice = diagnose(observe(conditions, backup=replace(BACKUP, stores=("offsite",), unreadable=tuple(errors))))
     assert str(advice.command) == f"etcd-flows {command}"
 
 
 @pytest.mark.parametrize("conditions", ["runs, off, off", "new, new, new"])
-def test_old_members_are_declared_off_only_after_the_step_that_wipes_them(conditions: str) -> None:
+def test_old_members_are_declared_off_only_after_the_step_that_removes_them(conditions: str) -> None:
     old_member = ManifestMember(id="beef", name="old", peer_urls=STRANGER.peer_urls, client_urls=(), learner=False)
     text = str(diagnose(observe(conditions, backup=replace(BACKUP, members=(old_member,)))).text)
-    assert text.index("are wiped") < text.index("--accept old-members-off")
+    assert text.index("from the network for good") < text.index("--accept old-members-off")
