@@ -1,4 +1,4 @@
-"""The service of docs/operations.md on a real host: installed as the page says, confined, back after a power cut."""
+"""The service of docs/operations.md on a real host: installed, confined, back after a power cut, and uninstalled."""
 
 from __future__ import annotations
 
@@ -53,3 +53,8 @@ def test_serve_backs_up_by_schedule_before_and_after_a_power_cut(
     host.exec(f"systemctl stop {UNIT}", timeout=150)
     assert host.exec(f"systemctl show {UNIT} -p Result --value").strip() == "success"
     assert host.exec("pgrep -u etcd-flows", check=False) == ""
+
+    machine.run_documented_commands("uninstall")
+    assert "prod-a/ca.key" in host.exec("tar -tzf /root/etcd-flows-keys.tar.gz")
+    assert host.exec("find /etc /opt /usr/local /var/lib -name 'etcd-flows*' -prune") == ""
+    assert member.exec("systemctl is-active etcd").strip() == "active"
