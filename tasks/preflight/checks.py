@@ -368,6 +368,9 @@ def _find_write_obstacle(probe: PathProbe) -> tuple[str, str] | None:
             f"/etc/fstab), {alternative}"
         )
         return f"{probe.mount} is mounted read-only", remedy
+    if not probe.is_reachable:
+        remedy = "let that user enter them; if etcd's unit has DynamicUser, give it a fixed User, one host at a time"
+        return f"the owner of {probe.existing_path} may not enter the directories above it", remedy
     if not probe.writable:
         remedy = f"check its owner, mode and attributes (lsattr), {alternative}; {_DISK_ERROR_REMEDY}"
         return f"nothing can be created in {probe.existing_path}", remedy

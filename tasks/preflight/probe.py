@@ -207,6 +207,7 @@ def _parse_paths(lines: FactLines, paths: tuple[str, ...]) -> dict[str, PathProb
             existing_path=existing_paths[int(number)],
             directory=kind == "dir",
             writable=write == "yes",
+            is_reachable=write != "unreachable",
             mount=mount,
             options=options.get(mount, frozenset()),
             free_bytes=int(free) if free.isdigit() else None,
@@ -263,6 +264,7 @@ class PathProbe:
     mount: ForeignText
     options: frozenset[str]  # mount options; empty if unknown
     free_bytes: int | None  # free on that filesystem, None if unknown
+    is_reachable: bool = True  # whether its owner may enter all directories above it
 
 
 @dataclass(frozen=True)

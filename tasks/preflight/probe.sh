@@ -71,9 +71,12 @@ look_paths() {
     near=${near:-/}
     [ ! -d "$near" ] || kind=dir
     # access(2) and the mount options don't show that a disk became read-only after an error (seen with ext4, Linux 6.18).
-    # Root needs none of the permissions that the owner may lack.
+    # Root needs none of the permissions that the owner may lack; but work in the directory runs as its owner.
     if [ -w "$near" ]; then
-      case $([ "$me" != 0 ] || as_owner "$near" touch -c -r "$near" "$near" 2>&1) in '' | *[Pp]ermi*) write=yes ;; esac
+      case $([ "$me" != 0 ] || as_owner "$near" touch -c -r "$near" "$near" 2>&1) in
+        '') write=yes ;;
+        *[Pp]ermi*) if as_owner "$near" test -e "$near"; then write=yes; else write=unreachable; fi ;;
+      esac
     fi
     printf 'path\t%s\t%s\t%s\n' "$number" "$kind" "$write"
     set -- "$@" "$near"

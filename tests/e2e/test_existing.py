@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -517,3 +518,21 @@ def test_commands_keep_working_when_the_copy_of_the_client_certificate_has_expir
     assert not any(key_line in result.output for result in results)
     files = [path for path in product.directory.rglob("*") if path.is_file()]
     assert [path for path in files if key_line.encode() in path.read_bytes()] == []
+
+
+@pytest.mark.extended  # few units have this setting
+def test_the_check_names_a_data_directory_that_a_restore_could_not_reach(
+    lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
+) -> None:
+    """With DynamicUser, systemd keeps it below /var/lib/private, which only root may enter outside the unit."""
+    files = {
+        path: text.replace("User=etcd", "DynamicUser=yes\nStateDirectory=db").replace("/srv/data", "/var/lib/db")
+        for path, text in other_units.WITHOUT_TLS.files.items()
+    }
+    hosts, product = lab.boot_fresh_hosts(1), make_product()
+    other_units.install_cluster(replace(other_units.WITHOUT_TLS, files=files), hosts, etcd_binaries(VERSION))
+    settings = {"existing": "db.service", "data_dir": "/var/lib/db", "client_scheme": "http", "peer_scheme": "http"}
+    product.write_cluster_file(hosts, etcd=settings)
+    findings = product.run("check-cluster").json["findings"]
+    (error,) = (finding for finding in findings if finding["level"] == "error")
+    assert "the owner of /var/lib/private/db may not enter" in error["text"]
