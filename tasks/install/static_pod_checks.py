@@ -19,10 +19,10 @@ def static_pod_errors(host: Host, facts: HostFacts) -> tuple[Refused, ...]:
     etcd_pod = find_pod_by_manifest(facts.static_pods, host.existing)
     if etcd_pod is None:
         return ()
-    if error := _different_data_error(host, facts, etcd_pod):
-        return (error,)
     # Their remedy restarts the member, so while that runs, they must not keep the other members from being repaired.
-    manifest_errors = () if facts.service.running else other_manifest_errors(host, facts)
+    manifest_errors = () if facts.service.running else tuple(other_manifest_errors(host, facts))
+    if _different_data_error(host, facts, etcd_pod):  # which data directory is right is not known yet
+        return manifest_errors
     return (*manifest_errors, *_data_dir_errors(host, facts, etcd_pod))
 
 
@@ -39,7 +39,7 @@ def _different_data_error(host: Host, facts: HostFacts, etcd_pod: StaticPod) -> 
         f"the kubelet runs one of several manifests that give etcd different data: {choices}",
         host=host.name,
         remedy=f"keep the one whose data was written last, as {host.existing}, and move the others out of that "
-        f"directory; to see which that is, run on the host: {shlex.join(['ls', '-lt', '--full-time', *wal_dirs])}",
+        f"directory; to see which that is, run `{shlex.join(['ls', '-lt', '--full-time', *wal_dirs])}` on {host.name}",
     )
 
 
@@ -47,6 +47,9 @@ def other_manifest_errors(host: Host, facts: HostFacts) -> Iterator[Refused]:
     """Yield why pods can't be stopped by moving their manifests away: the kubelet would run a copy, on the old data."""
     etcd_pod = find_pod_by_manifest(facts.static_pods, host.existing)
     if etcd_pod is None:
+        return
+    if error := _different_data_error(host, facts, etcd_pod):
+        yield error
         return
     directory = posixpath.dirname(host.existing)
     usual_paths = {etcd_pod.name: host.existing, **{name: f"{directory}/{name}.yaml" for name in CONTROL_PLANE_PODS}}

@@ -50,9 +50,17 @@ class StaticPodHost(OtherSetupHost):
         return f"{REPORT_FUNCTIONS}report_pod\nreport_manifests"
 
     def report_next_start_script(self, facts: HostFacts) -> str:
-        """The kubelet restarts a pod whose manifest has changed, so the next start has the same settings."""
+        """The kubelet restarts a pod whose manifest has changed, so the next start has the same settings.
+
+        It may run a copy of the manifest instead, so only the volumes that all copies have are compared.
+        """
         pod = find_pod_by_manifest(facts.static_pods, self.host.existing)
-        mounts = [(path, host_path) for path, host_path in (pod.mounts.items() if pod else ()) if host_path]
+        copies = [other for other in facts.static_pods if pod and other.name == pod.name and not other.stopped]
+        mounts = [
+            (path, host_path)
+            for path, host_path in (pod.mounts.items() if pod else ())
+            if host_path and all(copy.mounts.get(path) == host_path for copy in copies)
+        ]
         paths = [posixpath.normpath(path) for mount in mounts for path in mount]
         return f"etcd_find\nreport_pod_start {shlex.join(paths)}\n"
 

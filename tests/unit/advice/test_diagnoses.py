@@ -157,8 +157,10 @@ def observe_other_tool(conditions: str, existing: str, name: str, **changes: Any
     return Evidence(replace(state, cluster=cluster, facts={**state.facts, name: facts}))
 
 
-def observe_copied_manifest(conditions: str) -> Evidence:
-    pods = tuple(StaticPod(f"{KUBEADM_MANIFEST_PATH}{end}", False, "etcd", {}, {}, "") for end in ("", ".bak"))
+def observe_copied_manifest(conditions: str, data_dir: str = "/var/lib/etcd") -> Evidence:
+    """The manifest of etcd-02 mounts ``data_dir``, and its copy mounts the directory of the cluster file."""
+    copy = StaticPod(f"{KUBEADM_MANIFEST_PATH}.bak", False, "etcd", {"data-dir": "/a"}, {"/a": "/var/lib/etcd"}, "")
+    pods = (replace(copy, path=KUBEADM_MANIFEST_PATH, mounts={"/a": data_dir}), copy)
     evidence = observe_other_tool(conditions, KUBEADM_MANIFEST_PATH, "etcd-02", static_pods=pods)
     host, facts = evidence.cluster.host("etcd-02"), evidence.state.facts["etcd-02"]
     blocking_errors = dict(zip([host.name], static_pod_errors(host, facts), strict=False))
@@ -583,9 +585,13 @@ def test_the_member_of_a_lost_node_is_removed_and_not_replaced() -> None:
         ("emptied, runs, emptied", True),
     ],
 )
-def test_a_copy_of_a_manifest_is_not_moved_while_the_quorum_needs_its_member(conditions: str, is_moved: bool) -> None:
-    advice = diagnose(replace(observe_copied_manifest(conditions), backup=BACKUP))
+@pytest.mark.parametrize("data_dir", ["/var/lib/etcd", "/var/lib/restored"], ids=["the same data", "other data"])
+def test_a_copy_of_a_manifest_is_not_moved_while_the_quorum_needs_its_member(
+    conditions: str, is_moved: bool, data_dir: str
+) -> None:
+    advice = diagnose(replace(observe_copied_manifest(conditions, data_dir), backup=BACKUP))
     assert ("etcd.yaml.bak" in advice.text) == is_moved, advice.text
+    assert ("whose data was written last" in advice.text) == (is_moved and data_dir != "/var/lib/etcd")
 
 
 @pytest.mark.parametrize(
