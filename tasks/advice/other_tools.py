@@ -30,6 +30,7 @@ from tasks.pki.renewal import read_host_certificates
 from tasks.untrusted_input import to_printable_text
 
 _ETCDADM_PKI = "/etc/etcd/pki"
+_KUBESPRAY_PKI = "/etc/ssl/etcd/ssl"
 _KUBESPRAY_PLAYBOOK = "kubespray's cluster.yml"
 
 
@@ -39,7 +40,7 @@ def identify_tool(state: ClusterState) -> Literal["etcdadm", "kubespray", ""]:
         certificate = (facts.service.environ or {}).get("ETCD_PEER_CERT_FILE", "")
         if certificate == f"{_ETCDADM_PKI}/peer.crt":
             return "etcdadm"
-        if certificate.startswith("/etc/ssl/etcd/ssl/member-"):
+        if certificate.startswith(f"{_KUBESPRAY_PKI}/member-"):
             return "kubespray"
     return ""
 
@@ -95,7 +96,11 @@ def list_rejoin_steps(state: ClusterState, name: str) -> tuple[NextStep, ...]:
 def _describe_member_join(state: ClusterState, name: str) -> str:
     other_host, tool = state.cluster.host(state.serving_members[0]), identify_tool(state)
     if tool == "kubespray":
-        return f"Run {_KUBESPRAY_PLAYBOOK} for all hosts of etcd, with the current address of {name} in its inventory"
+        # It takes the CA from the first host of its inventory, and gives all members a new one if that has none.
+        return (
+            f"Copy {_KUBESPRAY_PKI} from {other_host.name} to {name}, or kubespray may replace the CA of all members; "
+            f"then run {_KUBESPRAY_PLAYBOOK} for all hosts of etcd, with the current address of {name} in its inventory"
+        )
     host = state.cluster.host(name)
     if not tool or not _has_one_ip_address(host):
         return f"Set up etcd on {name} as on {other_host.name}, without data, and check again"

@@ -598,7 +598,7 @@ def test_a_copy_of_a_manifest_is_not_moved_while_the_quorum_needs_its_member(
     ("certificate", "join"),
     [
         ("/etc/etcd/pki/peer.crt", f"--name etcd-03 --bind-address {THIRD.address} --version"),
-        ("/etc/ssl/etcd/ssl/member-a.pem", "kubespray's cluster.yml"),
+        ("/etc/ssl/etcd/ssl/member-a.pem", "Copy /etc/ssl/etcd/ssl from etcd-01 to etcd-03"),
         ("/srv/peer.pem", "Set up etcd on etcd-03 as on etcd-01"),
     ],
 )
