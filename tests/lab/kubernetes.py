@@ -208,6 +208,12 @@ def install_node(host: LabHost, release: Release) -> None:
     _install(host, release)
 
 
+def set_up_routing(host: LabHost) -> None:
+    """Give a node a default route, and let it forward packets. That lasts as long as its network cards."""
+    run("ip", "-n", host.namespace, "route", "add", "default", "via", "198.18.0.1")
+    run_in_namespace(host.namespace, lambda: Path("/proc/sys/net/ipv4/ip_forward").write_text("1"))
+
+
 def _prepare(host: LabHost) -> None:
     host.exec("systemctl stop containerd")
     host.add_disk(8192, "/var/lib/containerd")  # the host's root disk is an overlay, which can't be nested
@@ -219,8 +225,8 @@ def _prepare(host: LabHost) -> None:
     for name, value in _KERNEL.items():
         host.write(f"/etc/kernel-settings/{name}", f"{value}\n")
     host.write("/etc/fstab", "".join(f"/etc/kernel-settings/{name} /proc/sys/{name} none bind\n" for name in _KERNEL))
-    host.exec("ip route add default via 198.18.0.1 && systemctl start containerd && systemctl enable kubelet")
-    run_in_namespace(host.namespace, lambda: Path("/proc/sys/net/ipv4/ip_forward").write_text("1"))
+    set_up_routing(host)
+    host.exec("systemctl start containerd && systemctl enable kubelet")
     _import_programs(host, PAUSE_IMAGE, [_SLEEP], "sleep", "infinity")
     host.exec(f"ctr -n k8s.io images tag {PAUSE_IMAGE} {PAUSE_IMAGE}.1")  # kubeadm 1.34 looks for this one
 
