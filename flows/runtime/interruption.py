@@ -60,7 +60,7 @@ def report_interruption(cluster: Cluster, options: FlowOptions, ending: str) -> 
     aftermath = _inspect_aftermath(cluster)
     if isinstance(options, DisasterRestore):
         return _report_interrupted_restore(cluster, ending, aftermath)
-    # Not the advice: its command repairs the cluster, but does not finish this work, and may even undo it.
+    # The command of the advice would repair the cluster, but not finish this work, and may even undo it.
     return EtcdFlowsError(
         f"{options.flow.name} {ending}; {aftermath.availability}",
         state=join_messages("; ", filter(None, (options.unfinished_work, aftermath.advice.stake))),

@@ -80,7 +80,7 @@ class Verdict:
 
     @property
     def minor_findings(self) -> list[Finding]:
-        """Those that the advice has said already, and the warnings that can wait while no member serves."""
+        """The findings that the advice has said already, and the warnings that can wait while no member serves."""
         evidence, advice = self.inspection.evidence, self.advice
         blocked_names = evidence.state.blocking_errors.keys() & advice.members
         repeated = [
