@@ -53,6 +53,8 @@ WIDTH, HEIGHT = 1300, 760
 WIDE_WIDTH = 1920
 #: The height for the list of snapshots, which would otherwise open upwards and cover the name of its field.
 TALL_HEIGHT = 860
+#: As wide as a README, and high enough for the graph to draw its labels in full size.
+README_WINDOW: ViewportSize = {"width": 800, "height": 760}
 #: In this window, the approval's required fields have to be visible without scrolling.
 LAPTOP_WINDOW: ViewportSize = {"width": 1440, "height": 900}
 
@@ -264,14 +266,28 @@ def restore(pictures: Pictures) -> None:
     page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
     pictures.open_artifact(f"{CLUSTER}-restore")
     pictures.take("ui-report", "clients could write", "Members")
+    undo_command = page.locator("code", has_text="snapshot=").first
+    expect(undo_command).to_be_in_viewport(ratio=1)  # not cut off
 
 
 def restore_by_api(pictures: Pictures) -> None:
     """Run a restore that is confirmed, and so waits for no approval."""
     pictures.site.run("trigger", "disaster-restore", CLUSTER, "-p", "snapshot=latest", "-p", f"confirm={CLUSTER}")
-    pictures.open_page(f"runs/flow-run/{pictures.wait_for_restore_state('COMPLETED')['id']}")
-    pictures.page.wait_for_timeout(GRAPH_MS)
-    pictures.take("ui-restore-done", f"restore {CLUSTER} from latest", "Task runs")
+    show_graph(pictures, pictures.wait_for_restore_state("COMPLETED")["id"])
+
+
+def show_graph(pictures: Pictures, run: str) -> None:
+    """Take the README's picture: only the graph of a run, which fills the window."""
+    page = pictures.page
+    page.set_viewport_size(README_WINDOW)
+    pictures.open_page(f"runs/flow-run/{run}")
+    page.locator("button:has(svg.lucide-expand)").last.click()
+    page.wait_for_timeout(GRAPH_MS)
+    page.locator("button:has(svg.lucide-crosshair)").last.click()
+    page.mouse.move(0, 0)  # no tooltip
+    page.wait_for_timeout(GRAPH_MS)
+    pictures.take("ui-restore-done")
+    page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
 
 
 def list_deployments(pictures: Pictures) -> None:
