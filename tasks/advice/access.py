@@ -70,9 +70,10 @@ def advise_on_no_response(evidence: Evidence) -> Advice | None:
             return None
         steps = (
             NextStep("bring-back", "Check the network and DNS of this machine", members=names),
-            NextStep("bring-back", "If the hosts are down, bring them back", members=names),
+            NextStep("bring-back", "If the hosts are down, bring them back, and check again", members=names),
         )
-        replacement = NextStep("new-machine", "If they are lost, put new machines in their place", members=names)
+        text = "If the hosts are lost, put new machines into the cluster file, and check again"
+        replacement = NextStep("new-machine", text, members=names)
         return Advice("No host responds, so the state of the cluster is unknown.", steps, names, (replacement,))
     if state.views or evidence.is_quorum_lost:
         return None

@@ -79,7 +79,7 @@ def find_cluster_file(path_or_name: str | Path, environ: Mapping[str, str]) -> P
         raise _file_error(name, f"several files have that name: {names}", "give the path of one of them")
     known_names = sorted({path.stem for path in [*_list_directory(Path()), *files] if path.suffix in _SUFFIXES})
     close_matches = difflib.get_close_matches(name, known_names, 1)
-    searched = ", ".join(str(directory) for directory in (".", *search_dirs))
+    searched = ", ".join(("the current directory", *map(str, search_dirs)))
     hint = (
         f"did you mean {close_matches[0]}?"
         if close_matches

@@ -141,7 +141,9 @@ def test_a_second_machine_restores_wiped_members(site: HostsAndBucket) -> None:
     first.run_commands(bootstrap[-1])
     etcdctl(site.hosts[0], "put greeting hello")
     stores, backup = first.chapter("Back up to S3")
-    update_snapshot_settings(home / "prod-a.yaml", yaml.safe_load(first.substitute(stores.text))["snapshots"])
+    # The shell has given init the path of this user's home, which a colleague's machine lacks.
+    settings = yaml.safe_load(first.substitute(stores.text).replace("~/", f"{home}/"))["snapshots"]
+    update_snapshot_settings(home / "prod-a.yaml", settings)
     assert "add this line" not in first.run_commands(backup.commands[0]), "init has listed this machine"
     check = first.run_commands("etcd-flows check-cluster prod-a")
     assert "prod-a: healthy" in check
@@ -190,7 +192,7 @@ def test_with_encryption_a_new_machine_restores_onto_reinstalled_hosts_with_the_
     second, home = site.set_up_machine("second-again")
     shutil.copytree(site.directory / "second" / STATE_DIR, home / STATE_DIR)
     shutil.copy(site.directory / "copy-of-ca/ca.key", home / STATE_DIR)
-    (home / "backups").mkdir()
+    (site.directory / "first/backups").mkdir(parents=True)
     (recipient,) = re.findall(r"age1\w+", second.run_commands("age-keygen -o age.key"))
     encryption = {"recipients": [recipient], "identity": "file:age.key"}
     update_snapshot_settings(home / "prod-a.yaml", {"encryption": encryption})
@@ -203,7 +205,7 @@ def test_with_encryption_a_new_machine_restores_onto_reinstalled_hosts_with_the_
 
     for name in ("prod-a.yaml", "age.key"):
         shutil.copy(home / name, site.safe)
-    for name in ("second", "second-again", "third", "colleague", "copy-of-ca"):
+    for name in ("first", "second", "second-again", "third", "colleague", "copy-of-ca"):
         shutil.rmtree(site.directory / name)
     site.reinstall_hosts()
 

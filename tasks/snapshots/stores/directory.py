@@ -324,8 +324,8 @@ class DirectoryStore:
 
     def _walk_files(self, prefix: str) -> Iterator[ObjectInfo]:
         with self.translate_errors(f"list {self.where}"):
-            self._base.parent.stat()  # otherwise an unmounted file system would look like an empty store
             self.record.check_directory_mounted()
+            self._base.parent.stat()  # without a record, an unmounted file system would look like an empty store
 
             def should_visit(key: str) -> bool:
                 return (key.startswith(prefix) or prefix.startswith(f"{key}/")) and is_valid_object_key(key)
