@@ -255,7 +255,7 @@ class StoreElsewhere(StoreMissing):
     def __init__(self, store: str, directory: Path) -> None:
         super().__init__(
             f"store {store} has no backups on this machine, in {directory}",
-            remedy=f"run this on the machine that has them, or mount {directory} here",
+            remedy=f"use the machine that has the store {store}, or mount {directory} here",
         )
         self.store, self.directory = store, directory
 

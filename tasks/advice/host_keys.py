@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from tasks.advice.evidence import Evidence
 from tasks.advice.model import Advice
-from tasks.advice.steps import check_again_step, describe_reasons, join_names
+from tasks.advice.steps import describe_reasons, join_names, recheck_step
 from tasks.config.cluster import Cluster
 from tasks.next_steps import NextStep
 from tasks.ssh.host_keys import UntrustedHostKey
@@ -34,7 +34,7 @@ def advise_on_untrusted_host_keys(evidence: Evidence) -> Advice | None:
     commands = " or ".join(dict.fromkeys(f"`{error.fingerprint_command}`" for error in errors.values()))
     comparison = NextStep("fix", f"Compare each fingerprint with {commands} on that machine's console", members=names)
     correction = NextStep("fix", f"If they are equal, {_describe_correction(cluster, errors.values())}", members=names)
-    return Advice(headline, (comparison, correction, check_again_step(cluster)), names, details=details)
+    return Advice(headline, (comparison, correction, recheck_step(cluster)), names, details=details)
 
 
 def _describe_correction(cluster: Cluster, errors: Collection[UntrustedHostKey]) -> str:
@@ -53,8 +53,8 @@ def _describe_correction(cluster: Cluster, errors: Collection[UntrustedHostKey])
             f"s|{str(error.trust.pinned).split()[1]}|{error.presented_key.line.split()[1]}|" for error in pin_errors
         )
         commands.append(shlex.join(["sed", "-i.bak", ";".join(replacements), os.path.realpath(str(cluster.source))]))
-    where = " in the cluster file, and later in its copies" if pin_errors else ""
-    return f"trust the keys{where}: `{' && '.join(commands)}`"
+    task = "put the new keys into the cluster file (and later into its copies)" if pin_errors else "trust the keys"
+    return f"{task}: `{' && '.join(commands)}`"
 
 
 def _can_replace_pin(cluster: Cluster, error: UntrustedHostKey) -> bool:

@@ -12,13 +12,13 @@ from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
 from tasks.advice.steps import (
     bootstrap_step,
-    check_again_step,
     describe_fencing,
     describe_newest_backup,
     describe_reasons,
     join_names,
     list_store_options,
     member_restore_step,
+    recheck_step,
     require_store,
 )
 from tasks.cluster import faults
@@ -203,7 +203,7 @@ def advise_on_empty_hosts(evidence: Evidence) -> Advice | None:
         return _add_restore(evidence, advice, Message("Restore a snapshot from elsewhere, with ", _FILE_OPTION))
     if backup.problems:
         listing = run_step("List its backups", Command("snapshots list", cluster=cluster))
-        next_step = check_again_step(cluster) if backup.unreadable else listing
+        next_step = recheck_step(cluster) if backup.unreadable else listing
         advice = Advice("No member has data, and the backups can't be used now.", (next_step,), names)
         from_file = NextStep("fix", Message("If they are lost, restore a snapshot from elsewhere, with ", _FILE_OPTION))
         return require_store(advice, backup.problems).with_alternatives(from_file)
@@ -246,12 +246,12 @@ def _add_restore(
     if backup is None or not backup.unreadable:
         return advice.with_steps(run_step(text, restore))
     if store_options:
-        risk = f"; this misses only backups that have not reached {' or '.join(backup.stores)}"
-        search = NextStep("store", Message("To look for such backups first, ", join_remedies(backup.unreadable)))
+        risk = f"; backups that never reached the store {' or '.join(backup.stores)} are missed"
+        search = NextStep("store", Message("To look for such backups first: ", join_remedies(backup.unreadable)))
         return advice.with_steps(run_step(Message(text, risk), restore)).with_alternatives(search)
     # If a store stays away, the restore needs an option, which the next check knows.
     is_any_elsewhere = any(isinstance(error, StoreElsewhere) for error in backup.unreadable)
-    advice = advice.with_steps(check_again_step(cluster) if is_any_elsewhere else run_step(text, restore))
+    advice = advice.with_steps(recheck_step(cluster) if is_any_elsewhere else run_step(text, restore))
     advice = require_store(advice, backup.unreadable, "it may have newer data")
     without_stores = Command(flow, *options, "--accept", Override.OLDER_DATA, "--plan", cluster=cluster)
     return advice.with_alternatives(_give_up_stores_step(backup, without_stores))

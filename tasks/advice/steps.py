@@ -51,7 +51,7 @@ def bootstrap_step(cluster: Cluster, text: str) -> NextStep:
     return run_step(text, Command("bootstrap-cluster", cluster=cluster))
 
 
-def check_again_step(cluster: Cluster) -> NextStep:
+def recheck_step(cluster: Cluster) -> NextStep:
     """Return the step after a correction that lets this machine see more."""
     return run_step("Check again", Command("check-cluster", cluster=cluster))
 

@@ -59,7 +59,7 @@ def describe_loss(loss: Loss, *, with_revisions: bool = False) -> list[LossLine]
     if is_all_data_gone and loss.origin.time is not None:
         writes = f"whatever was written after {format_time(loss.origin.time)}"
         if unread_stores := [copy.name for copy in loss.unknown if copy.reason == "store"]:
-            writes += f", unless {' or '.join(unread_stores)} has it"
+            writes += f", unless the store {' or '.join(unread_stores)} has it"
         lines.append(("lost", f"{writes}; the members' data is gone"))
     if loss.dropped_key_count:
         leased_keys = describe_leased_keys(loss.origin.dropped_leases)

@@ -129,9 +129,7 @@ def finish_with_majority(restore: Restore) -> Recovery:
                 error.command = Command("check-cluster", cluster=context.cluster)
             raise
 
-    return Recovery(
-        "the restore is finished without hosts that have stopped responding, if they are a minority", finish
-    )
+    return Recovery("the restore continues without hosts that have stopped responding, if they are a minority", finish)
 
 
 def _finish_without_lost_hosts(restore: Restore, context: RunContext, error: EtcdFlowsError) -> None:

@@ -84,7 +84,7 @@ def _describe_missing_quorum(state: ClusterState) -> str:
 def _describe_outage(restore: Restore) -> str:
     count, member_names = len(restore.cluster.hosts), restore.data.member_names
     if restore.request.creates_cluster:
-        text = "none; the members are started one by one"
+        text = "no member is stopped; the new ones are started one by one"
     elif not any(host_facts.service.running for host_facts in restore.state.facts.values()):
         text = f"until a majority runs; starts {plural(count, 'member')}, one by one"
     elif restore.state.quorum is None:

@@ -40,7 +40,7 @@ ALL = "etcd-01 etcd-02 etcd-03"
 STOP = "-- on failure: the run stops; no member was stopped"
 ROLL_BACK = "-- on failure: the members are started on their previous data"
 ROLL_BACK_SOME = "-- on failure: the members that have previous data are started on it"
-FINISH = "-- on failure: the restore is finished without hosts that have stopped responding, if they are a minority"
+FINISH = "-- on failure: the restore continues without hosts that have stopped responding, if they are a minority"
 FAIL_LATER = "-- on failure: the run continues, and then fails; the previous data stays on the hosts"
 WARN = "-- on failure: the run continues with a warning"
 
