@@ -269,7 +269,9 @@ def find_expired_segments(catalog: Catalog, settings: ContinuousBackupSettings, 
 def _check_named_snapshots_removable(catalog: Catalog, decisions: RetentionDecisions, named: Collection[str]) -> None:
     for decision in decisions.with_verdict("keep"):
         if decision.id in named:
-            remedy: Wording = "unpin it first" if decision.candidate.pinned else "take or verify a newer one first"
+            remedy: Wording = "take or verify a newer one first"
+            if decision.candidate.pinned:
+                remedy = "unpin it first" if len(decision.reasons) == 1 else Message("unpin it, and ", remedy)
             if decision.candidate.inventory_reason:
                 confirmation = Command("snapshot-backup", "--accept", Override.CURRENT_DATA)
                 remedy = Message("if the cluster's data is right, confirm that first: ", confirmation)

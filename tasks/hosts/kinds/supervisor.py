@@ -96,13 +96,14 @@ up() {{ ctl pid >/dev/null 2>&1; }}
         if lines.first("service_supervisor") in (None, "none"):
             return ServiceFact(known=False)
         status = lines.first_text("service_supervisor").split()
-        state = status[1] if len(status) > 1 and status[0] == "etcd" else "STOPPED"
+        does_supervisord_run = len(status) > 1 and status[0] == "etcd"
+        state = status[1] if does_supervisord_run else "STOPPED"
         pid = re.search(r" pid (\d+)", lines.first_text("service_supervisor"))
         report = lines.first_text("service_failure")
         return ServiceFact(
             known=True,
             active=_ACTIVE_STATE_BY_SUPERVISOR_STATE.get(state, "inactive"),
-            enabled=True,  # autostart=true
+            enabled=does_supervisord_run,  # disabling a member shuts it down
             main_pid=int(pid[1]) if pid else 0,
             failure=explain_service_failure(report) if report else "",
             exits=lines.first("service_exits") == "yes",
