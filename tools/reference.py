@@ -243,7 +243,7 @@ def _usage(declaration: type[FlowOptions]) -> Iterator[str]:
         f"Start it in the UI, through the API, or with `etcd-flows trigger {name} CLUSTER -p PARAMETER=VALUE`."
     )
     if cron := declaration.flow.schedule(_example()):
-        sentences.append(f"It can also run on a schedule; in `deployments/clusters/full.yaml`, at `{cron}` (UTC).")
+        sentences.append(f"It also runs on [a schedule](../automation.md#change-the-schedule), such as `{cron}`.")
     if daily_parameters := declaration.flow.daily_parameters:
         sentences.append(f"A second schedule runs it once a day with `{'`, `'.join(daily_parameters)}`.")
     if name in UNLOCKED:

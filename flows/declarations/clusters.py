@@ -312,7 +312,7 @@ class RotateCa(FlowOptions):
 class CheckCluster(FlowOptions):
     """Check members, data, backups, certificates and disks.
 
-    Drift is what differs between the hosts and the cluster file. Exit code 1 if a check finds an error.
+    Exit code 1 if a check finds an error.
     """
 
     flow = FlowInfo(
