@@ -33,6 +33,7 @@ from tasks.copies.missing_data import (
 from tasks.copies.restore_choice import build_restore_command
 from tasks.copies.survey import may_have_been_restored_from
 from tasks.etcd.errors import is_auth_error, list_auth_steps
+from tasks.etcd.quota import format_still_full_remedy
 from tasks.messages import Command, Message
 from tasks.next_steps import NextStep, run_step
 from tasks.output.units import plural
@@ -94,15 +95,25 @@ def advise_on_full_database(evidence: Evidence) -> Advice | None:
     full_ids = {alarm.member_id for alarm in alarms}
     names = tuple(name for name, status in state.statuses.items() if status.member_id in full_ids) or tuple(state.views)
     headline = f"DATABASE FULL on {join_names(names)}: the cluster refuses writes."
-    can_raise_quota = len(state.views) == len(cluster.members) and not cluster.is_externally_managed
-    if evidence.is_full_without_history and can_raise_quota:
-        steps = (
-            NextStep("fix", "Raise etcd.quota in the cluster file"),
-            bootstrap_step(cluster, "Apply the new quota"),
-        )
-        return Advice(headline, steps, names, details=("the current keys fill it; there is no history to compact",))
-    step = run_step("Free the space of old and deleted values", Command("maintain-cluster", cluster=cluster))
-    return Advice(headline, (step,), names)
+    missing_names = [member.name for member in cluster.members if member.name not in state.views]
+    can_raise_quota = not missing_names and not cluster.is_externally_managed
+    if evidence.is_full_without_history:
+        details = ("the current keys fill it; there is no history to compact",)
+        if can_raise_quota:
+            change = NextStep("fix", "Raise etcd.quota in the cluster file")
+            return Advice(headline, (change, bootstrap_step(cluster, "Apply the new quota")), names, details=details)
+        full_bytes = max(status.db_bytes for status in state.statuses.values())
+        remedy = format_still_full_remedy(cluster, full_bytes, missing_names)
+        return Advice(headline, remedy_steps(remedy), names, details=details)
+    text = "Free the space of old and deleted values"
+    if not cluster.snapshots.stores:
+        text += "; they are LOST, since no store for snapshots is configured"
+    maintenance = run_step(text, Command("maintain-cluster", cluster=cluster))
+    if not can_raise_quota:
+        return Advice(headline, (maintenance,), names)
+    bootstrap = Command("bootstrap-cluster", cluster=cluster)
+    larger_quota = Message("To keep them in etcd, double etcd.quota in the cluster file, then run: ", bootstrap)
+    return Advice(headline, (maintenance,), names, remedy_steps(larger_quota))
 
 
 def advise_on_different_data(evidence: Evidence) -> Advice | None:

@@ -377,8 +377,8 @@ _MEMBERS = (
     Diagnosis(
         "database-full",
         "etcd has raised a NOSPACE alarm, and no member has to be rebuilt.",
-        "`maintain-cluster`, which stores and compacts the history. If there is none, and the current keys fill the "
-        "database, raise the quota, and run `bootstrap-cluster`.",
+        "`maintain-cluster`, which compacts the history, and stores it first if there is a store. To keep it in etcd, "
+        "or if the current keys fill the database, raise the quota, and run `bootstrap-cluster`.",
         data.advise_on_full_database,
     ),
     Diagnosis(

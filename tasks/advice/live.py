@@ -22,7 +22,7 @@ from tasks.copies.survey import CopySurvey
 from tasks.errors import EtcdFlowsError, join_reasons
 from tasks.etcd.members import cluster_with_running_settings
 from tasks.etcd.quota import get_running_quota, is_database_full
-from tasks.etcd.tasks import has_revision
+from tasks.etcd.tasks import get_member_metrics, has_revision
 from tasks.hosts.lock import BACKUP_FLOW_NAMES, read_lock_owners
 from tasks.messages import Message
 from tasks.output.progress import emit
@@ -121,12 +121,12 @@ def _have_compactions_differed(state: ClusterState, quorum: Quorum) -> bool:
 def _is_full_without_history(state: ClusterState) -> bool:
     name = state.serving_members[0]
     status = state.statuses[name]
-    quota_bytes = status.quota_bytes or get_running_quota(state.facts[name])
-    if not is_database_full(status.db_in_use_bytes, quota_bytes):
-        return False
     host = cluster_with_running_settings(state.cluster, state.facts).host(name)
     with suppress(EtcdFlowsError):  # maintain-cluster then finds out, and says so
-        return not has_revision(host, status.revision - 1)
+        # For another tool's etcd 3.5, only the metrics may have the quota.
+        quota_bytes = status.quota_bytes or get_running_quota(state.facts[name]) or get_member_metrics(host).quota
+        if quota_bytes and is_database_full(status.db_in_use_bytes, quota_bytes):
+            return not has_revision(host, status.revision - 1)
     return False
 
 

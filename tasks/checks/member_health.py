@@ -188,7 +188,7 @@ def _alarm_finding(cluster: Cluster, views: Mapping[str, ClusterView]) -> Findin
         return Finding("ok", "alarms", "none")
     if any("CORRUPT" in alarm for alarm in alarms):
         return Finding("error", "alarms", "; ".join(alarms), None, remedies.repair_corrupt_data(cluster))
-    return Finding("error", "alarms", "; ".join(alarms), None, remedies.clear_nospace_alarm(cluster))
+    return Finding("error", "alarms", "; ".join(alarms), None, remedies.clear_nospace_alarm())
 
 
 def _reported_error_findings(cluster: Cluster, name: str, view: ClusterView) -> Iterator[Finding]:

@@ -48,9 +48,9 @@ def raise_quota(cluster: Cluster) -> Wording:
     return Message("raise etcd.quota in the cluster file, then run ", Command("bootstrap-cluster", cluster=cluster))
 
 
-def clear_nospace_alarm(cluster: Cluster) -> Message:
-    """Return the remedy for a NOSPACE alarm."""
-    return Message("the database is full; free up space: ", Command("maintain-cluster", cluster=cluster))
+def clear_nospace_alarm() -> str:
+    """Return the remedy for a NOSPACE alarm. Only the diagnosis knows whether a compaction would help."""
+    return "the database is full: follow the steps at the top of this report"
 
 
 def repair_corrupt_data(cluster: Cluster) -> Wording:

@@ -5,12 +5,12 @@ At its quota, etcd raises a NOSPACE alarm and refuses all writes until the alarm
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from tasks.config.cluster import Cluster
 from tasks.config.values import format_size_setting
 from tasks.errors import Refused
-from tasks.etcd.members import MemberStatus
+from tasks.etcd.members import MemberStatus, lost_member_remedy
 from tasks.hosts.facts import HostFacts
 from tasks.messages import Command, Message, Wording
 from tasks.output.units import format_size
@@ -43,6 +43,32 @@ def format_quota_remedy(cluster: Cluster, quota_bytes: float) -> Wording:
         return f"raise --quota-backend-bytes to {size} or more on all members"
     command = Command("bootstrap-cluster", cluster=cluster)
     return Message(f"set etcd.quota to {size} or more in the cluster file, then run: ", command)
+
+
+def format_larger_quota_remedy(cluster: Cluster, full_bytes: int) -> Wording:
+    """Say how a database that is full at this size accepts writes again, with a larger quota."""
+    remedy: Wording = format_quota_remedy(cluster, 2 * full_bytes)
+    if cluster.is_externally_managed:  # otherwise, the remedy's command also clears the alarm
+        remedy += Message(", then run: ", Command("maintain-cluster", cluster=cluster))
+    return remedy
+
+
+def format_still_full_remedy(cluster: Cluster, full_bytes: int, missing_names: Sequence[str]) -> Wording:
+    """Say what to do about a database that its current keys fill, so that a compaction does not help.
+
+    Args:
+        full_bytes: Its size.
+        missing_names: The members that do not respond.
+    """
+    remedy = format_larger_quota_remedy(cluster, full_bytes)
+    if cluster.is_externally_managed:
+        largest = Command("maintain-cluster", "--largest", "--plan", cluster=cluster)
+        return Message("delete keys (", largest.in_backticks, " lists the largest prefixes), or ", remedy)
+    if missing_names:
+        name = missing_names[0]
+        condition = f". This works only while all members are running. If {name} is permanently lost, "
+        return Message(remedy, condition, lost_member_remedy(cluster, name, len(cluster.hosts)))
+    return remedy
 
 
 def quota_too_low_errors(

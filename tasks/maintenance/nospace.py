@@ -20,8 +20,13 @@ from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, HealthCheckFailed, HostError, SnapshotError
 from tasks.etcd.errors import DatabaseFull
-from tasks.etcd.members import MemberStatus, lost_member_remedy
-from tasks.etcd.quota import format_quota_remedy, is_database_full, is_database_nearly_full
+from tasks.etcd.members import MemberStatus
+from tasks.etcd.quota import (
+    format_larger_quota_remedy,
+    format_still_full_remedy,
+    is_database_full,
+    is_database_nearly_full,
+)
 from tasks.hosts.facts import HostFacts
 from tasks.maintenance.defragment import DEFRAGMENT_TIMEOUT_SECONDS
 from tasks.maintenance.online import (
@@ -30,7 +35,7 @@ from tasks.maintenance.online import (
     plan_member_defragmentation,
     wait_until_serving,
 )
-from tasks.messages import Command, Message, Options, Wording, join_messages
+from tasks.messages import Message, Options, Wording, join_messages
 from tasks.output.progress import emit
 from tasks.output.units import format_size
 from tasks.overrides import Override
@@ -100,7 +105,7 @@ def _plan_freeing_space(
         return Stage(*phases, on_failure=Recovery(stop_summary, _stop_with_alarm))
 
     is_needed = is_database_full(largest_bytes, survey.quota_bytes)
-    alternative = "" if survey.missing else _format_larger_quota_remedy(cluster, survey.quota_bytes or largest_bytes)
+    alternative = "" if survey.missing else format_larger_quota_remedy(cluster, survey.quota_bytes or largest_bytes)
     snapshot = SnapshotBeforeCompaction(is_needed, alternative)
     store = Step(first_name, "store-history", "store a snapshot, which has the history of all keys", snapshot)
     store_phase = ClusterPhase(
@@ -230,22 +235,6 @@ def still_full_error(cluster: Cluster, survey: DatabaseSurvey, status: MemberSta
     """The error for a member whose database is full even after the compaction and the defragmentation."""
     quota_bytes = status.quota_bytes or survey.quota_bytes
     of_quota = f" of {format_size(quota_bytes)}" if quota_bytes else ""
-    remedy: Wording = _format_larger_quota_remedy(cluster, status.db_bytes)
-    if cluster.is_externally_managed:
-        largest = Command("maintain-cluster", "--largest", "--plan", cluster=cluster)
-        remedy = Message("delete keys (", largest.in_backticks, " lists the largest prefixes), or ", remedy)
-    elif survey.missing:
-        name = survey.missing[0]
-        replace_remedy = lost_member_remedy(cluster, name, len(cluster.hosts))
-        remedy += Message(
-            f". This works only while all members are running. If {name} is permanently lost, ", replace_remedy
-        )
+    remedy = format_still_full_remedy(cluster, status.db_bytes, survey.missing)
     message = f"the database is still full: {format_size(status.db_bytes)}{of_quota}"
     return HealthCheckFailed(message, host=status.name, state=NOSPACE_STATE, remedy=remedy)
-
-
-def _format_larger_quota_remedy(cluster: Cluster, full_bytes: int) -> Wording:
-    remedy: Wording = format_quota_remedy(cluster, 2 * full_bytes)
-    if cluster.is_externally_managed:  # otherwise, the remedy's command also clears the alarm
-        remedy += Message(", then run: ", Command("maintain-cluster", cluster=cluster))
-    return remedy

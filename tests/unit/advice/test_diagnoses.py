@@ -361,6 +361,24 @@ def test_a_higher_quota_is_advised_if_there_is_no_history_to_compact() -> None:
     assert diagnose(Evidence(state, is_full_without_history=True)).flow == "bootstrap-cluster"
 
 
+@pytest.mark.parametrize(
+    ("last", "has_history", "expected", "offers_quota"),
+    [
+        ("runs", True, "they are LOST", True),
+        ("off", True, "they are LOST", False),
+        ("off", False, "set etcd.quota to", False),
+    ],
+)
+def test_the_advice_for_a_full_database_without_a_store_names_what_helps_and_what_it_costs(
+    last: str, has_history: bool, expected: str, offers_quota: bool
+) -> None:
+    state = make_state(f"runs, runs, {last}", alarms=[f"memberID:{0xA0} alarm:NOSPACE"])
+    advice = diagnose(Evidence(state, is_full_without_history=not has_history))
+    assert expected in advice.steps[0].text
+    assert (advice.flow == "maintain-cluster") == has_history
+    assert any("double etcd.quota" in step.text for step in advice.alternatives) == offers_quota
+
+
 def test_each_restore_that_is_offered_during_a_corrupt_alarm_accepts_it() -> None:
     sides = (DataSide(("etcd-01",), 9, 0), DataSide(("etcd-02",), 9, 0))
     evidence = compare_during_alarm("runs, runs, stopped", THIRD.name, "ab-")
