@@ -37,6 +37,7 @@ from tasks.pki.rotation_files import (
 )
 from tasks.plans.model import Plan, make_plan
 from tasks.plans.render import publish_plan
+from tasks.run import current_run
 from tasks.shared_steps.rolling import plan_certificate_rollout
 
 FLOW = RotateCa.flow.name
@@ -66,6 +67,7 @@ def rotate_ca(cluster: Cluster, options: RotateCa) -> PlannedReport:
     if options.plan_only:
         return PlannedReport(plan=PlanModel.from_plan(plan), applied=False)
 
+    current_run().changed.add("members")  # the rotation starts with this machine's files, before the lock is taken
     # This machine's files: first the new CA, so that no host trusts one whose key is lost; its ca.crt follows the
     # hosts.
     save_rotation_stage(cluster.pki, rotation, stage)

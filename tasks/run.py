@@ -169,6 +169,7 @@ class Run:
         shown_warnings: Those that :func:`warn_once` has shown.
         superseded: Set when a newer run has taken over the work of one that should always be running.
         has_told_fault: Whether it has sent an event about a fault.
+        was_interrupted: Whether a signal has ended its work; the operator is waiting for its error.
         is_plan_only: Whether it only shows a plan, and so must not even record what it has seen.
         has_ui: Whether what it publishes is shown in Prefect's UI.
         url: Its page in Prefect's UI; empty if there is none.
@@ -179,6 +180,7 @@ class Run:
     """
 
     has_told_fault = False
+    was_interrupted = False
     is_plan_only = False
     has_ui = False
     url = ""

@@ -407,7 +407,8 @@ class RestoreKeys(FlowOptions):
     @property
     def unfinished_work(self) -> str:
         """Empty for a run that only compares keys."""
-        return super().unfinished_work if self.apply else ""
+        writes_keys = self.apply or (self.undelete and self.confirm)
+        return super().unfinished_work if writes_keys else ""
 
 
 class PruneDataDirs(FlowOptions):

@@ -107,12 +107,16 @@ class DirectFlow(Generic[OptionsT, ReportT]):
 
 @contextmanager
 def _keep_overview_current(cluster: Cluster) -> Iterator[None]:
-    """Show a flow's changes in Prefect's UI when it has ended, failed or waits for approval; not if it is cancelled."""
+    """Show a flow's changes in Prefect's UI when it has ended, failed or waits for approval.
+
+    That takes a whole check, so it is left out if the run is cancelled or interrupted.
+    """
     try:
         with _publish_store_changes(cluster):
             yield
     except (EtcdFlowsError, ApprovalNeeded):
-        _update_overview(cluster)
+        if not current_run().was_interrupted:
+            _update_overview(cluster)
         raise
     _update_overview(cluster)
 

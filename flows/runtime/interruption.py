@@ -38,6 +38,7 @@ def report_signal(cluster: Cluster, options: FlowOptions) -> EtcdFlowsError:
 
     The cluster is inspected only if the run has started to change it. Another signal ends that.
     """
+    current_run().was_interrupted = True
     changed, headline = current_run().changed, f"{options.flow.name} was interrupted"
     if "members" not in changed:
         state = (changed and options.unfinished_work) or "nothing was changed"
