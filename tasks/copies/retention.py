@@ -92,7 +92,7 @@ def list_retention_candidates(catalog: Catalog) -> list[RetentionCandidate]:
             entry.pinned,
             has_reason=bool(entry.manifest.reason),
             is_base_snapshot=entry.id in base_ids,
-            has_last_drill=last_drill is not None and entry.id == last_drill.snapshot_id,
+            last_drill_at=last_drill.ended_at if last_drill and entry.id == last_drill.snapshot_id else None,
         )
         for entry in catalog.entries
     ]

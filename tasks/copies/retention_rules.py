@@ -15,7 +15,8 @@ There are three kinds of rules, the strongest first:
    :data:`SAFETY_SNAPSHOT_KEEP_DAYS` after the next restore or re-creation: if the cluster was started empty, it is the
    last one with its data. A manual backup that was given a reason is kept for as long as a safety snapshot: someone
    wants this very state, which no later backup replaces. A snapshot that stored changes start from is kept with them.
-   The backup of the last drill is kept until the next drill, since its result would be deleted with it.
+   The snapshot of the last drill, of any kind, is kept until the next drill, since its result would be deleted with it;
+   but only for :data:`DRILL_RESULT_KEEP_DAYS`, since there may be no next one.
 
 ``max_age`` overrides rule 3, and rule 2 for imported snapshots, but never rule 1.
 
@@ -49,6 +50,8 @@ from tasks.snapshots.format.manifest import IMPORTED_KINDS, SnapshotKind
 #: How long to keep a safety snapshot: by then, daily work has shown whether the restore was the right one.
 SAFETY_SNAPSHOT_KEEP_DAYS = 30
 KEPT_FOR_ITS_REASON = f"taken with a reason, kept for {plural(SAFETY_SNAPSHOT_KEEP_DAYS, 'day')}"
+#: How long to keep the result of the last drill: until a quarterly drill has been overdue for a while.
+DRILL_RESULT_KEEP_DAYS = 150
 #: Time before the newest snapshot for which hourly ones are kept, if the cluster file sets no number: with frequent
 #: backups, the last N cover only a short time.
 DEFAULT_HOURLY_RETENTION = timedelta(days=3)
@@ -72,7 +75,7 @@ class RetentionCandidate:
     ends_history: bool = False  # whether the next backup does not contain it, as after a restore or a reset
     has_reason: bool = False  # whether the one who asked for it has said why
     is_base_snapshot: bool = False  # whether stored changes can't be restored without it
-    has_last_drill: bool = False  # whether the record of the store's last drill is next to it
+    last_drill_at: datetime | None = None  # when the store's last drill ended, if its record is next to this snapshot
     inventory_reason: str = ""  # why the inventory needs it; empty if it does not
 
     @property
@@ -129,6 +132,9 @@ def decide_retention(
     regular = [candidate for candidate in ordered if candidate.is_regular_backup]
     past = [candidate for candidate in regular if not is_future_dated(candidate.taken_at, now)]
     kept_by_rules = _snapshots_kept_by_rules(past, settings, now)
+    for candidate in ordered:
+        if candidate.last_drill_at and now - candidate.last_drill_at <= timedelta(days=DRILL_RESULT_KEEP_DAYS):
+            kept_by_rules.setdefault(candidate.id, []).append("has the result of the last drill")
     protected = _protected_snapshots(ordered, regular, settings, now)
     decisions = []
     for candidate in ordered:
@@ -176,8 +182,6 @@ def _snapshots_kept_by_rules(
         is_recent = now - candidate.taken_at <= timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS)
         if candidate.kind == "manual" and candidate.has_reason and is_recent:
             reasons_by_id.setdefault(candidate.id, []).append(KEPT_FOR_ITS_REASON)
-        if candidate.has_last_drill:
-            reasons_by_id.setdefault(candidate.id, []).append("has the result of the last drill")
     for candidate, reason in _kept_by_time(regular, settings):
         reasons_by_id.setdefault(candidate.id, []).append(reason)
     day_before = [
@@ -282,6 +286,8 @@ def _decide_for_candidate(
         return RetentionDecision(
             candidate, "keep", (Message(f"{candidate.kind}: only max_age or ", Options("--remove"), " removes it"),)
         )
+    if candidate.id in kept_by_rules:
+        return RetentionDecision(candidate, "keep", tuple(kept_by_rules[candidate.id]))
     if candidate.kind == "safety":
         if age > timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS):
             return RetentionDecision(
@@ -290,8 +296,6 @@ def _decide_for_candidate(
         return RetentionDecision(
             candidate, "keep", (f"safety snapshot, kept for {plural(SAFETY_SNAPSHOT_KEEP_DAYS, 'day')}",)
         )
-    if candidate.id in kept_by_rules:
-        return RetentionDecision(candidate, "keep", tuple(kept_by_rules[candidate.id]))
     if candidate.is_base_snapshot:
         return RetentionDecision(candidate, "keep", ("stored changes need it",))
     return RetentionDecision(candidate, "remove", ("no rule keeps it",))

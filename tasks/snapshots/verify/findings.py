@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import MINYEAR, UTC, datetime
 
 from tasks.config.cluster import Cluster
 from tasks.errors import InputError
@@ -48,14 +48,22 @@ def _drill_findings(cluster: Cluster, catalogs: Sequence[Catalog], now: datetime
         yield Finding("error", RESTORE_CHECK, text, None, remedy)
         return
     schedule = cluster.drill_schedule
-    backup_times = [entry.taken_at for catalog in catalogs for entry in catalog.entries if entry.is_regular_backup]
-    if schedule is None or not backup_times:
+    backups = [entry for catalog in catalogs for entry in catalog.entries if entry.is_regular_backup]
+    if schedule is None or not backups:
         return
-    waiting_since = last.ended_at if last else min(backup_times)
+    waiting_since = last.ended_at if last else min(map(_find_start_of_history, backups))
     if now - waiting_since > max_backup_age_for_cron(schedule):
         text = f"no drill is recorded since {format_time(waiting_since)}; the scheduled one ({schedule}) is overdue"
         remedy = Message("run one, which says what it lacks if it can't start: ", drill_command)
         yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+
+
+def _find_start_of_history(backup: CatalogEntry) -> datetime:
+    """Prefer the start of its timeline: retention may remove each backup before a drill is overdue."""
+    timeline = backup.manifest.timeline
+    if timeline is None or timeline.started.year == MINYEAR:  # its number is no time
+        return backup.taken_at
+    return min(timeline.started, backup.taken_at)
 
 
 def decryption_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:

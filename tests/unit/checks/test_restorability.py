@@ -16,6 +16,7 @@ from tasks.snapshots.catalog.sidecars import VerificationLevel, make_failed_dril
 from tasks.snapshots.format.manifest import Manifest
 from tasks.snapshots.stores.directory import DirectoryStore
 from tasks.snapshots.verify.findings import stored_backup_findings
+from tests.support.members.member_facts import CURRENT_TIMELINE
 from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.segments import add_segments, make_changes
@@ -142,3 +143,16 @@ def test_a_drill_that_has_left_no_record_is_reported_once_it_is_overdue(
     findings = stored_backup_findings(cluster, [read_store_catalog(store)])
     texts = [str(finding.text) for finding in findings if finding.level == "warning"]
     assert any("no drill is recorded since" in text for text in texts) == is_overdue
+
+
+@pytest.mark.parametrize(("days_ago", "is_overdue"), [(10, False), (11, True)])
+def test_the_first_drill_is_overdue_although_retention_has_left_only_new_backups(
+    tmp_path: Path, days_ago: int, is_overdue: bool
+) -> None:
+    store = DirectoryStore("local", tmp_path, "prod-a")
+    timeline = replace(CURRENT_TIMELINE, number=int(f"{NOW - timedelta(days=days_ago):%Y%m%d%H%M%S}"))
+    add_stored_snapshot(store, NOW, level="opened", timeline=timeline)
+    cluster = sample_cluster(tmp_path / "state", stores=({"name": "local", "directory": str(tmp_path)},))
+    cluster = replace(cluster, drill=DrillSettings(schedule="0 5 * * 0"))
+    findings = stored_backup_findings(cluster, [read_store_catalog(store)])
+    assert any("no drill is recorded since" in finding.text for finding in findings) == is_overdue

@@ -363,6 +363,9 @@ SAFETY_TIME = timedelta(days=SAFETY_SNAPSHOT_KEEP_DAYS)
         ({"kind": "salvaged"}, "keep"),
         ({"kind": "safety", "taken_at": NOW - SAFETY_TIME}, "keep"),
         ({"kind": "safety", "taken_at": NOW - SAFETY_TIME - timedelta(seconds=1)}, "remove"),
+        ({"last_drill_at": NOW - timedelta(days=150)}, "keep"),
+        ({"last_drill_at": NOW - timedelta(days=151)}, "remove"),
+        ({"kind": "safety", "last_drill_at": NOW}, "keep"),
     ],
 )
 def test_an_old_snapshot_is_kept_only_while_something_needs_it(changes: dict[str, object], verdict: str) -> None:
