@@ -288,4 +288,5 @@ def _round_trip_findings(cluster: Cluster, connections: Sequence[ConnectionResul
 def advise_timeouts(cluster: Cluster, round_trip_ms: float) -> str:
     """Return the remedy that sets the heartbeat interval and the election timeout for such a round trip."""
     heartbeat_ms = max(cluster.etcd.heartbeat_ms, math.ceil(round_trip_ms / 50) * 50)
-    return f"set etcd.heartbeat_ms: {heartbeat_ms}, etcd.election_ms: {min(10 * heartbeat_ms, ELECTION_MAX_MS)}"
+    election_ms = max(cluster.etcd.election_ms, min(10 * heartbeat_ms, ELECTION_MAX_MS))
+    return f"set etcd.heartbeat_ms: {heartbeat_ms}, etcd.election_ms: {election_ms}"

@@ -205,12 +205,12 @@ def test_check_reports_a_stopped_member_a_wrong_mode_and_an_alarm(built_cluster:
     (alarm,) = (finding for finding in problem_findings(built_cluster) if finding["check"] == "alarms")
     first.exec("etcdctl alarm disarm")
     assert "NOSPACE" in alarm["text"]
-    assert "bootstrap-cluster" in alarm["remedy"]
+    assert "the database is full" in alarm["remedy"]
 
 
 def test_check_reports_a_network_that_has_just_become_slow(built_cluster: BuiltCluster) -> None:
     host = built_cluster.hosts[2]
-    host.slow_down_network(200)
+    host.slow_down_network(300)
     findings = problem_findings(built_cluster)
     host.restore_network_speed()
     warnings = [

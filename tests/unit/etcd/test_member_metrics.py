@@ -59,8 +59,9 @@ def test_what_was_not_measured_is_not_called_fast_enough() -> None:
     ("read_delays", "slow_names"),
     [
         pytest.param((0.14, 0.28, 0.28), [], id="all are far apart, but within the limit"),
-        pytest.param((0.001, 0.002, 0.2), ["etcd-03"], id="one follower is far away"),
-        pytest.param((0.2, 0.4, 0.4), ["etcd-02", "etcd-03"], id="the leader is far away"),
+        pytest.param((0.1, 0.3, 0.3), [], id="a round trip of one heartbeat counts twice on a busy cluster"),
+        pytest.param((0.001, 0.002, 0.3), ["etcd-03"], id="one follower is far away"),
+        pytest.param((0.3, 0.6, 0.6), ["etcd-02", "etcd-03"], id="the leader is far away"),
     ],
 )
 def test_a_round_trip_is_what_a_follower_waits_longer_than_the_leader(

@@ -223,6 +223,12 @@ def test_a_lone_slow_write_is_no_error() -> None:
     assert [finding.level for finding in scenario.problems()] == ["warning"]
 
 
+def test_a_long_election_timeout_is_not_lowered() -> None:
+    scenario = PreflightScenario(etcd_specs.make_cluster(heartbeat_ms=250, election_ms=5000))
+    set_peer_latency(scenario, 400)
+    assert scenario.problems()[0].remedy == "set etcd.heartbeat_ms: 400, etcd.election_ms: 5000"
+
+
 def test_timings_that_fit_are_proposed() -> None:
     scenario = PreflightScenario(cluster_by_address())
     set_peer_latency(scenario, 180)
