@@ -125,7 +125,7 @@ def test_a_quorum_lost_during_the_adoption_is_restored_in_the_previous_setup(
 ) -> None:
     adoption = AdoptableCluster.create("kubespray", make_product(), lab.boot_fresh_hosts(3), etcd_binaries(VERSION))
     adoption.prepare()
-    assert adoption.product.run("adopt-cluster", *CONFIRM, program=(*KILLED_CLI, "done/etcd-02/restart")).code < 0
+    assert adoption.product.run("adopt-cluster", *CONFIRM, program=(*KILLED_CLI, "done/etcd2/restart")).code < 0
     adoption.external.wait(adoption.hosts[1])
     etcdctl(adoption.hosts[0], "put kept newest")
     for host in adoption.hosts[1:]:

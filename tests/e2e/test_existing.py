@@ -382,7 +382,8 @@ def test_a_restore_also_stops_members_that_their_unit_keeps_starting_without_dat
     for host in hosts[:2]:
         host.exec(f"systemctl kill -s KILL {layout.unit}; systemctl stop {layout.unit}")
         host.exec(f"find {layout.data} -mindepth 1 -delete")
-    restore = ("disaster-restore", "--from-data-dir", f"{hosts[2].name}:{layout.data}", "--accept", "old-members-off")
+    source = f"{layout.name_member(hosts[2])}:{layout.data}"
+    restore = ("disaster-restore", "--from-data-dir", source, "--accept", "old-members-off")
     phases = external.product.run_ok(*restore, "--plan").json["plan"]["phases"]
     assert [len(phase["steps"]) for phase in phases if phase["task"] == "stop-member"] == [3]
     for host in hosts[:2]:
@@ -483,7 +484,7 @@ def test_a_second_cluster_on_the_same_hosts_is_restored_and_repaired_without_tou
     product.run_ok("disaster-restore", "--snapshot", "latest", "--confirm", "events")
     hosts[1].exec(f"systemctl stop {layout.unit}; find {layout.data} -mindepth 1 -delete")
     events.wait(hosts[0])
-    product.run_ok("replace-member", hosts[1].name, "--confirm", "events")
+    product.run_ok("replace-member", layout.name_member(hosts[1]), "--confirm", "events")
     assert (events.value("kept"), main.value("kept")) == (["before"] * 3, ["main"] * 3)
     assert [host.exec("systemctl show -p MainPID etcd") for host in hosts] == main_pids
     assert [cluster.product.run("check-cluster").json["diagnosis"] for cluster in (main, events)] == ["healthy"] * 2

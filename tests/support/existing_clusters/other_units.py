@@ -14,13 +14,17 @@ from tests.support.existing_clusters import etcdadm
 
 @dataclass(frozen=True)
 class Layout:
-    """The files that a tool installs. In all texts, ``{name}``, ``{address}`` and ``{initial}`` are placeholders.
+    """The files that a tool installs.
+
+    Their texts have the placeholders ``{name}`` and ``{address}`` for the host, ``{member}`` for its member's name, and
+    ``{initial}`` for the initial cluster. ``{state}`` is ``new`` for the first start, and ``existing`` afterwards.
 
     Args:
         certificates: The file names below ``pki``, by etcdadm's name for each; keys end with ``-key.pem``.
         files: Content by path; the first is the unit.
         key_group: If set, the keys belong to root and this group, which only the unit gives to the user.
         client_scheme: That of the client URLs in ``files``; ``peer_scheme`` likewise.
+        member_name: With the host's ``{name}`` or ``{number}``.
     """
 
     pki: str
@@ -34,6 +38,11 @@ class Layout:
     peer_scheme: str = "https"
     client_port: int = 2379
     peer_port: int = 2380
+    member_name: str = "{name}"
+
+    def name_member(self, host: LabHost) -> str:
+        """Return the name of a host's member, which is also its name in the cluster file that ``init`` writes."""
+        return self.member_name.format(name=host.name, number=host.number)
 
     @property
     def unit(self) -> str:
@@ -109,6 +118,7 @@ KUBESPRAY = Layout(
     certificates={"server": "member-{name}", "etcdctl-etcd-client": "admin-{name}"},
     programs="/usr/local/bin",
     data="/var/lib/etcd",
+    member_name="etcd{number}",
     files={
         "/etc/systemd/system/etcd.service": """[Unit]
 Description=etcd
@@ -130,7 +140,7 @@ WantedBy=multi-user.target
         "/etc/etcd.env": """ETCD_DATA_DIR=/var/lib/etcd
 ETCD_ADVERTISE_CLIENT_URLS=https://{address}:2379
 ETCD_INITIAL_ADVERTISE_PEER_URLS=https://{address}:2380
-ETCD_INITIAL_CLUSTER_STATE=new
+ETCD_INITIAL_CLUSTER_STATE={state}
 
 ETCD_METRICS=basic
 ETCD_LISTEN_CLIENT_URLS=https://{address}:2379,https://127.0.0.1:2379
@@ -138,7 +148,7 @@ ETCD_ELECTION_TIMEOUT=5000
 ETCD_HEARTBEAT_INTERVAL=250
 ETCD_INITIAL_CLUSTER_TOKEN=k8s_etcd
 ETCD_LISTEN_PEER_URLS=https://{address}:2380
-ETCD_NAME={name}
+ETCD_NAME={member}
 ETCD_INITIAL_CLUSTER={initial}
 ETCD_AUTO_COMPACTION_RETENTION=8
 
@@ -165,6 +175,7 @@ KUBESPRAY_EVENTS = replace(
     data="/var/lib/etcd-events",
     client_port=2383,
     peer_port=2382,
+    member_name="etcd{number}-events",
     files={
         "/etc/systemd/system/etcd-events.service": KUBESPRAY.files["/etc/systemd/system/etcd.service"]
         .replace("etcd.env", "etcd-events.env")
@@ -251,7 +262,6 @@ WITHOUT_PEER_TLS = replace(
 def install_cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etcdadm.EtcdadmAuthority:
     """Install and start all members at the same time; returns their CA."""
     ca = etcdadm.EtcdadmAuthority()
-    initial = ",".join(f"{host.name}={layout.peer_scheme}://{host.address}:{layout.peer_port}" for host in hosts)
     for host in hosts:
         host.exec(
             f"useradd --system etcd; mkdir -p {layout.programs}; install -d -m 700 -o {layout.user} {layout.data}"
@@ -266,9 +276,26 @@ def install_cluster(layout: Layout, hosts: list[LabHost], programs: Path) -> etc
             host.write(f"{stem}-key.pem", key.decode(), 0o600)
         owner = f"root:{layout.key_group}" if layout.key_group else f"{layout.user}:"
         host.exec(f"chown -R {owner} {layout.pki}" + (f"; chmod -R g+r {layout.pki}" if layout.key_group else ""))
-        for path, text in layout.files.items():
-            host.write(path, text.format(name=host.name, address=host.address, initial=initial))
+        _write_files(layout, host, hosts, state="new")
         host.exec(f"systemctl daemon-reload; systemctl enable {layout.unit}; systemctl start --no-block {layout.unit}")
-    ready = layout.etcdctl_command.format(name=hosts[0].name, address=hosts[0].address)
-    hosts[0].exec(f"until {ready} endpoint health --cluster 2>/dev/null; do sleep 0.2; done", timeout=60)
+    _wait_until_healthy(layout, hosts[0])
+    if any("{state}" in text for text in layout.files.values()):
+        for host in hosts:
+            _write_files(layout, host, hosts, state="existing")
+            host.exec(f"systemctl daemon-reload; systemctl restart {layout.unit}")
+        _wait_until_healthy(layout, hosts[0])
     return ca
+
+
+def _write_files(layout: Layout, host: LabHost, hosts: list[LabHost], state: str) -> None:
+    initial = ",".join(
+        f"{layout.name_member(peer)}={layout.peer_scheme}://{peer.address}:{layout.peer_port}" for peer in hosts
+    )
+    member = layout.name_member(host)
+    for path, text in layout.files.items():
+        host.write(path, text.format(name=host.name, address=host.address, member=member, initial=initial, state=state))
+
+
+def _wait_until_healthy(layout: Layout, host: LabHost) -> None:
+    etcdctl = layout.etcdctl_command.format(name=host.name, address=host.address)
+    host.exec(f"until {etcdctl} endpoint health --cluster 2>/dev/null; do sleep 0.2; done", timeout=60)

@@ -21,16 +21,18 @@ ETCD_ELECTION_TIMEOUT=1000
 ETCD_HEARTBEAT_INTERVAL=100
 ETCD_LISTEN_METRICS_URLS=http://127.0.0.1:2381
 """
-#: Programs and settings are where our own clusters have them, so that the same faults work on both.
+#: Programs, settings and names are those of our own clusters, so that the same faults work on both. The state stays
+#: ``new``, as after a failed run of kubespray, so that emptied members can form an empty cluster.
 _LAYOUT = replace(
     KUBESPRAY,
     programs="/opt/bin",
+    member_name="{name}",
     files={
         _UNIT_FILE: KUBESPRAY.files[_UNIT_FILE]
         .replace("/etc/etcd.env", _ENV_FILE)
         .replace("/usr/local/bin", "/opt/bin")
         .replace("RestartSec=10s", "RestartSec=5s"),
-        _ENV_FILE: KUBESPRAY.files["/etc/etcd.env"] + _SETTINGS,
+        _ENV_FILE: KUBESPRAY.files["/etc/etcd.env"].replace("{state}", "new") + _SETTINGS,
     },
 )
 
