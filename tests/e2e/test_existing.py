@@ -375,8 +375,11 @@ def test_an_existing_unit_is_restored_and_repaired_without_changing_its_setup(
 def test_a_restore_also_stops_members_that_their_unit_keeps_starting_without_data(
     lab: Lab, make_product: MakeProduct, etcd_binaries: Callable[[str], Path]
 ) -> None:
+    """The state is ``new``, as after a failed run of kubespray; with ``existing``, they may rejoin by themselves."""
     hosts, layout = lab.boot_fresh_hosts(3), other_units.KUBESPRAY
     other_units.install_cluster(layout, hosts, etcd_binaries(NEWEST_ETCD_VERSIONS["3.6"]))
+    for host in hosts[:2]:
+        host.exec("sed -i s/STATE=existing/STATE=new/ /etc/etcd.env")
     external = ExternalCluster.discover(make_product(), hosts, layout.etcdctl_command, *layout.setup)
     external.etcdctl(hosts[0], "put kept before")
     for host in hosts[:2]:

@@ -100,9 +100,13 @@ class AdoptableCluster:
     def prepare(self) -> None:
         """Apply the remedies of the refusals of ``adopt-cluster --plan``."""
         self.update_cluster_file(existing=None)
+        extra_sans = set[str]()
         for refusal in self.product.run("adopt-cluster", "--plan").errors:
             if names_to_add := re.fullmatch(r"add them.*?: (.*)", refusal["remedy"]):
                 for section, keys in yaml.safe_load(f"{{{names_to_add[1]}}}").items():
+                    if "extra_sans" in keys:  # each host may have a name of its own
+                        extra_sans.update(keys["extra_sans"])
+                        keys["extra_sans"] = sorted(extra_sans)
                     self.update_cluster_file(section, **keys)
             else:
                 (copy,) = re.findall(r"from a host to (\S+)/ca.crt", refusal["remedy"])
