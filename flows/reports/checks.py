@@ -218,5 +218,7 @@ class CheckReport(FindingsReport):
             return finding
         if finding.check == "leader" and finding.host and self.members:
             return replace(finding, remedy="")
+        if finding.host in self.members and "join" in self.advice.step_kinds:  # only its own tool can add that member
+            return replace(finding, remedy="")
         is_covered = finding.level != "error" or finding.remedy == self.command or finding.check == "service"
         return replace(finding, remedy="") if self.command and is_covered else finding

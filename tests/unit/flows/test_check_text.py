@@ -23,6 +23,7 @@ OVERDUE = Finding("warning", "backups", "the backup is overdue", None, "take one
 FULL = Finding("error", "disk", "1 MiB free", "etcd-02", "free up disk space")
 START = Advice("etcd-02 stopped.", (run_step("Start etcd", Command("bootstrap-cluster", cluster="prod-a")),))
 BRING_BACK = Advice("etcd-02 unreachable.", (NextStep("bring-back", "Bring it back"),))
+REJOIN = Advice("etcd-02 was reset.", (NextStep("join", "Join it with kubeadm"),), ("etcd-02",))
 CLOCKS = Finding("ok", "clock", "clocks agree")
 
 
@@ -31,6 +32,7 @@ CLOCKS = Finding("ok", "clock", "clocks agree")
     [
         (START, "prod-a: etcd-02 stopped.", [FULL]),
         (BRING_BACK, "prod-a: etcd-02 unreachable.", [STOPPED, OVERDUE, FULL]),
+        (REJOIN, "prod-a: etcd-02 was reset.", [OVERDUE]),
         (Advice("healthy", diagnosis="healthy"), "prod-a: etcd-02: etcd is inactive", [STOPPED, OVERDUE, FULL]),
     ],
 )
