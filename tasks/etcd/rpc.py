@@ -73,6 +73,8 @@ def import_etcd3() -> ModuleType:
     """
     if f"{_PACKAGE}.rpc_pb2" not in sys.modules:
         _register_proto_modules()
+    # etcd3 starts with `from six.moves import`, which fails if another thread is importing six. This waits for it.
+    importlib.import_module("six")
     import etcd3
 
     return etcd3  # type: ignore[no-any-return]

@@ -139,3 +139,26 @@ def test_a_failed_result_is_a_failed_run(server: PrefectServer, tmp_path: Path) 
     query = {"flow_runs": {"name": {"like_": "snapshots of failed"}}}
     (flow_run,) = httpx.post(f"{server.url}/flow_runs/filter", json=query).json()
     assert (flow_run["state_type"], "gone does not exist" in flow_run["state"]["message"]) == ("FAILED", True)
+
+
+#: Loads etcd3 while another thread, as that of a store with boto3, is in the middle of importing six.
+_CONCURRENT_IMPORT = """
+import sys, threading, time
+
+has_started = threading.Event()
+
+def delay_six(event, arguments):
+    if event == "exec" and arguments[0].co_filename.endswith("/six.py"):
+        has_started.set()
+        time.sleep(5)
+
+sys.addaudithook(delay_six)
+threading.Thread(target=__import__, args=("six",)).start()
+assert has_started.wait(60)
+import tasks.etcd.rpc
+"""
+
+
+def test_etcd3_is_loaded_while_another_thread_imports_six() -> None:
+    result = subprocess.run([sys.executable, "-c", _CONCURRENT_IMPORT], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
