@@ -181,7 +181,7 @@ class ClusterLock:
             LockLost: It was taken over or released, or has expired.
         """
         if self.closed.is_set():
-            raise LockLost("this run has ended, and makes no more changes")
+            raise LockLost("this run has ended, and makes no more changes", remedy="start it again")
         if _seconds_since_boot() - self._last_heartbeat > LOCK_LEASE_SECONDS:
             self.mark_lost(None, f"this run was suspended, or reached no host, for more than {LOCK_LEASE_SECONDS:g} s")
         if self._lost:

@@ -125,6 +125,19 @@ def read_ssh_private_key(path: Path, passphrase: SecretRef | None, host: str) ->
         ) from error
 
 
+class VerifyingHostKeyPolicy(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]
+    """Verifies every host key: paramiko's own list of keys is kept empty, so that it always asks this policy."""
+
+    def __init__(self, trust: host_keys.HostKeyTrust) -> None:
+        self._trust = trust
+
+    def missing_host_key(self, client: Any, hostname: str, key: Any) -> None:
+        """Called by paramiko before anything is sent to the host."""
+        presented_key = host_keys.SshPublicKey(key.get_name(), key.asbytes())
+        host_keys.check_host_key_size(self._trust, presented_key, key.get_bits())
+        host_keys.verify_host_key(self._trust, presented_key)
+
+
 class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
     """A Fabric connection that verifies the host's key, has a timeout for every wait and raises clear errors."""
 
@@ -138,7 +151,7 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
             gateway=VerifiedConnection(login.jump_login) if login.jump_login else False,
             connect_timeout=max(1, math.ceil(login.ssh.connect_timeout)),
         )
-        self.client.set_missing_host_key_policy(host_keys.VerifyingHostKeyPolicy(login.trust))
+        self.client.set_missing_host_key_policy(VerifyingHostKeyPolicy(login.trust))
 
     @property
     def is_alive(self) -> bool:

@@ -18,9 +18,6 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-
-import paramiko
 
 from tasks.config.cluster import bracket_ipv6
 from tasks.errors import AccessDenied, InputError
@@ -269,20 +266,16 @@ def _store_host_key(trust: HostKeyTrust, presented_key: SshPublicKey) -> None:
 MIN_RSA_HOST_KEY_BITS = 2048
 
 
-class VerifyingHostKeyPolicy(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]
-    """Verifies every host key: paramiko's own list of keys is kept empty, so that it always asks this policy."""
+def check_host_key_size(trust: HostKeyTrust, presented_key: SshPublicKey, bits: int) -> None:
+    """Refuse an RSA key that is too short.
 
-    def __init__(self, trust: HostKeyTrust) -> None:
-        self._trust = trust
-
-    def missing_host_key(self, client: Any, hostname: str, key: Any) -> None:
-        """Called by paramiko before anything is sent to the host."""
-        if key.get_name() == "ssh-rsa" and key.get_bits() < MIN_RSA_HOST_KEY_BITS:
-            raise _host_key_error(
-                self._trust,
-                f"the host key of {_describe_endpoint(self._trust)} has only {key.get_bits()} bits: others "
-                "could forge it",
-                "create new keys on the host (remove /etc/ssh/ssh_host_rsa_key*, run `ssh-keygen -A`, restart sshd); "
-                f"then put its ed25519 key into {self._trust.pin_setting} or {self._trust.known_hosts}",
-            )
-        verify_host_key(self._trust, SshPublicKey(key.get_name(), key.asbytes()))
+    Raises:
+        AccessDenied: It is.
+    """
+    if presented_key.type == "ssh-rsa" and bits < MIN_RSA_HOST_KEY_BITS:
+        raise _host_key_error(
+            trust,
+            f"the host key of {_describe_endpoint(trust)} has only {bits} bits: others could forge it",
+            "create new keys on the host (remove /etc/ssh/ssh_host_rsa_key*, run `ssh-keygen -A`, restart sshd); "
+            f"then put its ed25519 key into {trust.pin_setting} or {trust.known_hosts}",
+        )

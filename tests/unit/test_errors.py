@@ -26,6 +26,7 @@ HANDLED_BY_CALLERS = {
     "MultipleErrors",
     "ClusterFileError",
 }
+WITH_OWN_REMEDY = {"StoreElsewhere"}
 #: Where an error means that the program itself is wrong: names and settings were checked before.
 FILES_WITH_INTERNAL_ERRORS = {
     "tasks/etcd/client.py",
@@ -49,7 +50,7 @@ def errors_without_remedy(path: Path) -> Iterator[str]:
             isinstance(node, ast.Call)
             and node not in with_remedy
             and isinstance(node.func, ast.Name)
-            and node.func.id in CLASSES - HANDLED_BY_CALLERS
+            and node.func.id in CLASSES - HANDLED_BY_CALLERS - WITH_OWN_REMEDY
         ):
             keywords = {keyword.arg for keyword in node.keywords}
             if not keywords & {"remedy", None}:
