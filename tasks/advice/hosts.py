@@ -16,7 +16,6 @@ from tasks.advice.other_tools import list_rejoin_steps
 from tasks.advice.steps import (
     bootstrap_step,
     bring_back_steps,
-    describe_fencing,
     describe_newest_backup,
     describe_reasons,
     join_names,
@@ -25,6 +24,7 @@ from tasks.advice.steps import (
     start_steps,
 )
 from tasks.cluster import faults
+from tasks.cluster.fencing import describe_fencing
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Host
 from tasks.config.commands import build_member_command
@@ -297,7 +297,7 @@ def advise_on_unreachable_majority(evidence: Evidence) -> Advice | None:
     if not rules.has_split_brain_risk(state.observed):
         text = f"Only if that is impossible, restore the cluster without {join_names(names)}"
         return advice.with_alternatives(run_step(text, state.restore_command(*options)))
-    text = f"Only if that is impossible: {describe_fencing(names)}. Then restore the cluster"
+    text = f"Only if that is impossible: {describe_fencing(join_names(names))}. Then restore the cluster"
     command = state.restore_command(*options, "--accept", Override.OLD_MEMBERS_OFF)
     return advice.with_alternatives(NextStep("stop", text, command, names))
 
@@ -312,7 +312,7 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
         addition = NextStep("new-machine", text, build_member_command(cluster, "add-member", names[0]), names[:1])
         if is_control_plane(state):
             (addition,) = list_rejoin_steps(state, names[0])
-        fencing = NextStep("fix", "Keep machines that were members before wiped or fenced", members=names)
+        fencing = NextStep("fix", "Keep machines that were members before off the network, or wipe them", members=names)
         headline = (
             f"{join_names(names)} unreachable; the cluster was created or restored without them, and serves clients."
         )

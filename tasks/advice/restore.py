@@ -12,7 +12,6 @@ from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
 from tasks.advice.steps import (
     bootstrap_step,
-    describe_fencing,
     describe_newest_backup,
     describe_reasons,
     join_names,
@@ -22,7 +21,7 @@ from tasks.advice.steps import (
     require_store,
 )
 from tasks.cluster import faults
-from tasks.cluster.fencing import members_outside_cluster_file
+from tasks.cluster.fencing import describe_fencing, members_outside_cluster_file
 from tasks.cluster.state import ClusterState
 from tasks.errors import StoreElsewhere, join_remedies
 from tasks.hosts.service_logs import is_publish_timeout
@@ -223,7 +222,9 @@ def _add_bootstrap_from_backup(evidence: Evidence, advice: Advice, backup: Newes
     text = "Create the cluster from the newest backup"
     if old_members := members_outside_cluster_file(cluster, backup.members):
         addresses = [str(urlsplit(url).hostname) for member in old_members for url in member.peer_urls[:1]]
-        fencing = f"The backup is of other machines. If these hosts replace them: {describe_fencing(addresses)}"
+        fencing = (
+            f"The backup is of other machines. If these hosts replace them: {describe_fencing(join_names(addresses))}"
+        )
         advice = advice.with_steps(NextStep("stop", fencing))
         options = (*source, "--accept", Override.OLD_MEMBERS_OFF)
         advice = _add_restore(evidence, advice, text, *options, flow="bootstrap-cluster")

@@ -56,14 +56,6 @@ def recheck_step(cluster: Cluster) -> NextStep:
     return run_step("Check again", Command("check-cluster", cluster=cluster))
 
 
-def describe_fencing(names: Iterable[str]) -> str:
-    """Say what makes ``--accept old-members-off`` true for these machines."""
-    return (
-        f"remove {join_names(names)} from the network for good, since switching off is not enough, and keep the disks "
-        "until the restore has succeeded"
-    )
-
-
 def start_steps(evidence: Evidence) -> tuple[NextStep, ...]:
     """Return the step that follows a manual repair; none unless a member can be started on its data."""
     return (bootstrap_step(evidence.cluster, "Start etcd"),) if evidence.members_to_start else ()

@@ -59,6 +59,14 @@ def _has_cluster_certificate(url: str, ca: Path) -> bool:
     return False
 
 
+def describe_fencing(machines: str) -> str:
+    """Say what makes ``--accept old-members-off`` true. It spares the disks, since the backup may turn out damaged."""
+    return (
+        f"remove {machines} from the network for good, since switching off is not enough, and keep the disks until "
+        "the restore has succeeded"
+    )
+
+
 def check_old_members_fenced(cluster: Cluster, members: Iterable[ManifestMember], ca: Path, *, fenced: bool) -> None:
     """Refuse to create or restore a cluster while its members run elsewhere, or could run there again.
 
@@ -76,7 +84,7 @@ def check_old_members_fenced(cluster: Cluster, members: Iterable[ManifestMember]
             f"members of this cluster are running elsewhere ({', '.join(responding_urls)}): there would be "
             "two clusters with the "
             "same identity",
-            remedy="wipe or fence these machines (switched off is not enough)"
+            remedy=describe_fencing("these machines")
             + ("" if cluster.is_externally_managed else Message("; to create a separate copy: ", clone)),
         )
     if others and not fenced:
@@ -88,8 +96,8 @@ def unfenced_members_error(others: str) -> Refused:
     return Refused(
         f"{others} may still have newer data, and could serve clients with it",
         remedy=Message(
-            "make sure that these machines are wiped or fenced (switched off is not enough: they would return with "
-            "their disks), then confirm it: ",
+            describe_fencing("these machines"),
+            "; then confirm that: ",
             Options("--accept", Override.OLD_MEMBERS_OFF),
         ),
     )

@@ -19,6 +19,7 @@ from deployments.cli.command_builder import (
 from deployments.cli.output import print_report
 from deployments.cli.ssh_config import read_configured_login, split_destination
 from tasks.backup.bundle_search import find_recovery_bundle
+from tasks.cluster.fencing import describe_fencing
 from tasks.config.cluster import Cluster
 from tasks.config.load import ClusterFileError, parse_cluster
 from tasks.config.snapshots import parse_store_location
@@ -87,7 +88,7 @@ class BundleReport(Report):
         steps = [f"make sure that the cluster file, the age key and the CA were not changed after {self.made}"]
         steps += [] if self.has_new_hosts else [f"put the new hosts into {file}"]
         steps += [
-            "make sure that the old hosts are wiped or fenced (switched off is not enough)",
+            describe_fencing("the old hosts"),
             str(Command("bootstrap-cluster", *options, cluster=file)),
             "the same without --plan; README.txt lists what else is needed"
             + ("" if self.has_kubernetes_keys else " (Kubernetes' encryption keys)"),
