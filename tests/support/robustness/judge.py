@@ -315,8 +315,11 @@ class Judge:
 
     def _check_plan(self, command: Sequence[str], loss: Document, truth: Truth) -> None:
         """If the command names no source, the statement has to be true of one of those that the product may take."""
-        source = truth.copies.get(statements.find_source(command))
-        statements.check_loss_claims(loss, source, truth, reads_all_hosts=False)
+        source_name = statements.find_source(command)
+        source = truth.copies.get(source_name)
+        # A member that serves is read during the run, so its own later writes are rightly called undone.
+        earliest_source = truth.start.copies.get(source_name, source)
+        statements.check_loss_claims(loss, earliest_source, truth, reads_all_hosts=False)
         uncovered_by_source = [
             statements.find_uncovered_writes(
                 loss if self._is_large else statements.without_needless_excuses(loss, copy, truth),
