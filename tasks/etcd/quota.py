@@ -5,6 +5,7 @@ At its quota, etcd raises a NOSPACE alarm and refuses all writes until the alarm
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
 from tasks.config.cluster import Cluster
@@ -38,9 +39,10 @@ def get_running_quota(facts: HostFacts) -> int:
 
 def format_quota_remedy(cluster: Cluster, quota_bytes: float) -> Wording:
     """How to raise the quota of all members to this size, for remedies."""
+    if cluster.is_externally_managed:  # with a unit, such as GiB, etcd would not start
+        size = str(math.ceil(quota_bytes))
+        return f"raise --quota-backend-bytes to {size} or more, on one member at a time, and only while all serve"
     size = format_size_setting(quota_bytes)
-    if cluster.is_externally_managed:
-        return f"raise --quota-backend-bytes to {size} or more on all members"
     command = Command("bootstrap-cluster", cluster=cluster)
     return Message(f"set etcd.quota to {size} or more in the cluster file, then run: ", command)
 
@@ -63,7 +65,8 @@ def format_still_full_remedy(cluster: Cluster, full_bytes: int, missing_names: S
     remedy = format_larger_quota_remedy(cluster, full_bytes)
     if cluster.is_externally_managed:
         largest = Command("maintain-cluster", "--largest", "--plan", cluster=cluster)
-        return Message("delete keys (", largest.in_backticks, " lists the largest prefixes), or ", remedy)
+        condition = f"first bring {', '.join(missing_names)} back, and then " if missing_names else ""
+        return Message("delete keys (", largest.in_backticks, f" lists the largest prefixes), or {condition}", remedy)
     if missing_names:
         name = missing_names[0]
         condition = f". This works only while all members are running. If {name} is permanently lost, "

@@ -25,6 +25,7 @@ from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, StoreEls
 from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
 from tasks.etcd.health import MemberMetrics
 from tasks.etcd.members import HashKV, MemberListEntry
+from tasks.etcd.quota import format_still_full_remedy
 from tasks.findings import Finding
 from tasks.hosts.facts import EtcdIds
 from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH, StaticPod
@@ -377,6 +378,12 @@ def test_the_advice_for_a_full_database_without_a_store_names_what_helps_and_wha
     assert expected in advice.steps[0].text
     assert (advice.flow == "maintain-cluster") == has_history
     assert any("double etcd.quota" in step.text for step in advice.alternatives) == offers_quota
+
+
+def test_another_tool_gets_a_quota_in_bytes_and_only_after_all_members_are_back() -> None:
+    cluster = observe_other_tool("runs, runs, off", KUBEADM_MANIFEST_PATH, "etcd-01").cluster
+    remedy = format_still_full_remedy(cluster, 2 << 30, [THIRD.name])
+    assert "first bring etcd-03 back, and then raise --quota-backend-bytes to 4294967296 " in remedy
 
 
 def test_each_restore_that_is_offered_during_a_corrupt_alarm_accepts_it() -> None:
