@@ -28,7 +28,7 @@ from tasks.run import task
 from tasks.ssh.errors import is_transient_host_error
 from tasks.ssh.shell import FileWrite, ScriptGuard, Shell, open_shell
 
-_MAX_OUTPUT_LINES = 40  # the log gets at most so many lines of a hook
+_MAX_OUTPUT_LINES = 40  # the log shows at most this many lines of a hook's output
 
 # Hooks are ordinary sh scripts: variables may be unset, and others may read new files. A hook stops at the first
 # command that fails, and its standard input is empty.
