@@ -18,19 +18,19 @@ from flows.join_member import plan_join
 from flows.reports.checks import CheckReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.advice.live import add_lock_owner
-from tasks.checks.backups import check_backups
+from tasks.checks.backups import assess_backups
 from tasks.checks.certificates import certificate_findings
-from tasks.checks.data import check_data
+from tasks.checks.data import assess_data
 from tasks.checks.drift import configuration_findings
 from tasks.checks.inspection import HealthInspection, inspect_health
-from tasks.checks.kubernetes import check_kubernetes
+from tasks.checks.kubernetes import assess_kubernetes
 from tasks.checks.member_health import select_health_errors
 from tasks.checks.members import member_findings
 from tasks.checks.monitoring import monitoring_findings
 from tasks.checks.publishing import publish_check_failure, publish_health, publish_member_metrics
 from tasks.checks.survival import survival_findings
 from tasks.checks.verdict import Verdict
-from tasks.checks.voters import check_voters
+from tasks.checks.voters import assess_voters
 from tasks.config.cluster import Cluster
 
 
@@ -52,12 +52,12 @@ def judge_cluster(inspection: HealthInspection, *, deep: bool = False) -> Verdic
         deep: Compare all data, even if that stalls the clients of a large database.
     """
     is_deep = deep and not inspection.evidence.lock_owner  # no member is stalled during another run
-    data = check_data(inspection, deep=is_deep)  # all members have the same data
+    data = assess_data(inspection, deep=is_deep)  # all members have the same data
     # Backups must not be overdue, this machine must be able to restore them, and no copy may have writes that the
     # cluster lacks.
-    backups = check_backups(inspection, deep=is_deep, do_members_agree=data.do_members_agree)
-    voters = check_voters(inspection)  # raft has the members of the member list
-    kubernetes = check_kubernetes(inspection)  # with kubeadm: /readyz, one Secret, and its certificates
+    backups = assess_backups(inspection, deep=is_deep, do_members_agree=data.do_members_agree)
+    voters = assess_voters(inspection)  # raft has the members of the member list
+    kubernetes = assess_kubernetes(inspection)  # with kubeadm: /readyz, one Secret, and its certificates
     evidence = replace(
         inspection.evidence,
         data_difference=data.difference,

@@ -109,7 +109,7 @@ def plan_restore(restore: Restore) -> Plan:
     check_hosts_can_restore(restore)
     stages = [
         Stage(
-            phases.check_storage(restore),
+            phases.verify_storage(restore),
             phases.store_data_to_restore(restore),
             phases.install_and_configure(restore),
             *phases.record_current_timeline(restore),
@@ -121,7 +121,7 @@ def plan_restore(restore: Restore) -> Plan:
         Stage(
             phases.run_hooks_before_stop(restore),
             phases.stop_and_hold_all_members(restore),
-            phases.check_no_newer_data(restore),
+            phases.verify_no_newer_data(restore),
             title="outage: the previous data is still current",
             on_failure=restart_on_previous_data(restore),
         ),

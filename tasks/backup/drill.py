@@ -57,11 +57,11 @@ from tasks.snapshots.verify.integrity import (
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
     EtcdutlSnapshotStatus,
-    check_database_pages,
     inspect_temporary_member,
     local_scratch_directory,
     restore_temporary_data_dir,
     run_temporary_member,
+    verify_database_pages,
 )
 
 #: Maximum number of keys to read with their values, starting with the first.
@@ -152,7 +152,7 @@ class Drill:
         """Check all pages of the database, and create a data directory from it."""
         database, data_dir = self.database, self._scratch_dir / "member"
         with self._timed("check all pages"):
-            self._status = check_database_pages(database, self._binaries)
+            self._status = verify_database_pages(database, self._binaries)
         with self._timed("restore"):
             restore_temporary_data_dir(
                 database, self._binaries, data_dir, skip_hash_check=not self._manifest.has_trailer

@@ -74,7 +74,7 @@ class BackupCheck(NamedTuple):
         return [*self.comparison, *self.stores.findings, *self.restorability]
 
 
-def check_stores(cluster: Cluster, backup: NewestBackup | None, catalogs: Sequence[Catalog]) -> StoreCheck:
+def assess_stores(cluster: Cluster, backup: NewestBackup | None, catalogs: Sequence[Catalog]) -> StoreCheck:
     """Judge the listings of the stores.
 
     Args:
@@ -94,7 +94,7 @@ def check_stores(cluster: Cluster, backup: NewestBackup | None, catalogs: Sequen
 
 
 @task("check-backups")
-def check_backups(inspection: HealthInspection, *, deep: bool = False, do_members_agree: bool = False) -> BackupCheck:
+def assess_backups(inspection: HealthInspection, *, deep: bool = False, do_members_agree: bool = False) -> BackupCheck:
     """Compare the newest backup with the schedule, and the cluster with all heads of its inventory.
 
     Args:
@@ -103,7 +103,7 @@ def check_backups(inspection: HealthInspection, *, deep: bool = False, do_member
     """
     cluster = inspection.cluster
     backup, catalogs = read_backups(inspection.evidence)
-    stores = check_stores(cluster, backup, catalogs)
+    stores = assess_stores(cluster, backup, catalogs)
     missing, comparison_findings, recording_errors = compare_with_heads(
         inspection.evidence, catalogs, deep=deep and do_members_agree, do_members_agree=do_members_agree
     )

@@ -56,7 +56,7 @@ class _MemberComparison(NamedTuple):
 
 
 @task("compare-data")
-def check_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
+def assess_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
     """Compare the members' data.
 
     etcd may not notice a difference: the first member of kubeadm, if emptied, starts with the ids that it had before,

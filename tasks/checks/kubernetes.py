@@ -20,7 +20,7 @@ class KubernetesCheck(NamedTuple):
     certificates: Mapping[str, NodeCertificates]
 
 
-def check_kubernetes(inspection: HealthInspection) -> KubernetesCheck:
+def assess_kubernetes(inspection: HealthInspection) -> KubernetesCheck:
     """Ask the API servers whose members serve, and read the certificates of all nodes."""
     state = inspection.state
     if state is None:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from tasks.advice.evidence import NewestBackup
 from tasks.advice.model import Advice
 from tasks.advice.newest_backup import summarize_backups
-from tasks.checks.backups import check_stores
+from tasks.checks.backups import assess_stores
 from tasks.checks.inspection import HealthInspection, inspect_health
 from tasks.checks.promises import judge_stores
 from tasks.checks.summary import find_backup_figures
@@ -72,7 +72,7 @@ def publish_backup_overview(cluster: Cluster) -> None:
     if not current_run().has_ui:
         return
     now = datetime.now(UTC)
-    stores = check_stores(cluster, *_read_and_publish_snapshots(cluster, now))
+    stores = assess_stores(cluster, *_read_and_publish_snapshots(cluster, now))
     latest, drill = find_backup_figures(stores.catalogs)
     # Times, not ages: the overview page is read long after it was written.
     cells = {"last drill": f"{drill.ended_at:%b %d %R}" if drill else "never"}

@@ -28,7 +28,7 @@ class VoterCheck(NamedTuple):
 
 
 @task("compare-voters")
-def check_voters(inspection: HealthInspection) -> VoterCheck:
+def assess_voters(inspection: HealthInspection) -> VoterCheck:
     """Compare the leader's raft with the member list; the other members do not report theirs."""
     leader_name = _find_leader(inspection)
     if leader_name is None:

@@ -31,10 +31,10 @@ from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.stores.base import SnapshotStore
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
-    check_database_pages,
     local_scratch_directory,
     restore_temporary_data_dir,
     run_temporary_member,
+    verify_database_pages,
 )
 
 #: Keys to request in the first page, and at most in any page: even with etcd's largest values (1.5 MiB), a response
@@ -246,7 +246,7 @@ def open_snapshot_keyspace(
     ) as scratch_dir:
         fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), scratch_dir / "snapshot.db")
         db = fetched.path
-        newest = check_database_pages(db, tools).revision
+        newest = verify_database_pages(db, tools).revision
         leases = read_database_contents(db).leases if with_leases else ()
         restore_temporary_data_dir(db, tools, scratch_dir / "member", skip_hash_check=not fetched.has_trailer)
         db.unlink()

@@ -207,7 +207,7 @@ def _is_damaged_snapshot(
     for entry in entries:
         try:
             with open_cluster_stores(cluster, entry.store) as stores, ProgressMeter(f"reading {snapshot_id}") as meter:
-                VerifyingSnapshotReader(entry.manifest, stores[entry.store], meter).check_against_manifest()
+                VerifyingSnapshotReader(entry.manifest, stores[entry.store], meter).verify_against_manifest()
         except StoreCorrupt:
             continue
         except EtcdFlowsError:

@@ -25,7 +25,7 @@ _SIZE = re.compile(r"-?[0-9]{1,18}")
 _NAME = re.compile(r"[A-Z][A-Z0-9_]*")
 
 
-def _check_settings(environ: dict[str, str]) -> dict[str, str]:
+def _require_usable_settings(environ: dict[str, str]) -> dict[str, str]:
     """Refuse values with which no etcd runs, where other code calculates with them."""
     for name, value in environ.items():
         if not _NAME.fullmatch(name) or (name.endswith("_BYTES") and not _SIZE.fullmatch(value)):
@@ -35,7 +35,7 @@ def _check_settings(environ: dict[str, str]) -> dict[str, str]:
     return environ
 
 
-EtcdEnvironment = Annotated[dict[str, str], AfterValidator(_check_settings)]
+EtcdEnvironment = Annotated[dict[str, str], AfterValidator(_require_usable_settings)]
 
 
 @dataclass(frozen=True)

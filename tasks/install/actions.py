@@ -199,7 +199,7 @@ def check_runs_given_data(shell: Shell) -> None:
         Refused: It has opened another database.
     """
     host = shell.host
-    script = get_host_kind(host).check_data_script()
+    script = get_host_kind(host).verify_open_data_script()
     if script and not (output := shell.run(script, check=False)).ok:
         raise Refused(
             f"etcd does not run the data that it was given: {defuse_foreign_text(last_error_line(output.stderr))}",

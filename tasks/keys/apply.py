@@ -95,7 +95,7 @@ def apply_key_plan(
     """
     progress, registry = KeyWriteProgress(), plan.header.registry
     planned: dict[bytes, PlannedWrite] = {}
-    reservations = Reservations.check_plan(plan, snapshot, live, limits.operations)
+    reservations = Reservations.verify_plan(plan, snapshot, live, limits.operations)
     try:
         for wave in range(max(plan.waves.values(), default=0) + 1):
             if wave and wave == plan.delayed_wave:

@@ -183,8 +183,8 @@ class DeletionTracer:
         obstacle = graph.find_obstacle(key, metadata)
         claim = parse_volume_claim(key, value)
         if not obstacle and claim and claim.key and claim.deletes:
-            obstacle = graph.check_prerequisite(Prerequisite(claim.key, claim.uid))
+            obstacle = graph.find_prerequisite_obstacle(Prerequisite(claim.key, claim.uid))
         if not obstacle and (service := find_endpoints_service(key, self._registry)):
-            obstacle = graph.check_prerequisite(Prerequisite(service))
+            obstacle = graph.find_prerequisite_obstacle(Prerequisite(service))
             return obstacle.key if obstacle and self._versions[service] else b""  # Endpoints need no Service
         return obstacle.key if obstacle else b""

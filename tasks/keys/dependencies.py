@@ -164,12 +164,12 @@ class DependencyGraph:
         if key in path or len(path) > MAX_OWNER_DEPTH:
             return None
         for group in self.catalog.list_prerequisites(key, metadata):
-            obstacles = [self.check_prerequisite(prerequisite, (*path, key)) for prerequisite in group]
+            obstacles = [self.find_prerequisite_obstacle(prerequisite, (*path, key)) for prerequisite in group]
             if all(obstacles):
                 return obstacles[0]
         return None
 
-    def check_prerequisite(self, prerequisite: Prerequisite, path: tuple[bytes, ...] = ()) -> Obstacle | None:
+    def find_prerequisite_obstacle(self, prerequisite: Prerequisite, path: tuple[bytes, ...] = ()) -> Obstacle | None:
         """Why an object can't rely on this prerequisite; None if it can."""
         key, metadata = prerequisite.key, self.read_metadata(prerequisite.key)
         if metadata is None:

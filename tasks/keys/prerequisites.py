@@ -272,7 +272,9 @@ class PrerequisiteResolver:
         if not all(self._catalog.locate_owner(owner, key) for owner in metadata.owners):
             self._result.unlocated.append(key)
         for group in self._catalog.list_prerequisites(key, metadata):
-            usable = [prerequisite.key for prerequisite in group if not self._after.check_prerequisite(prerequisite)]
+            usable = [
+                prerequisite.key for prerequisite in group if not self._after.find_prerequisite_obstacle(prerequisite)
+            ]
             # One existing owner is enough. Otherwise all are restored: a missing one would make the garbage collector
             # check the others, which it may remember as deleted.
             existing = [owner for owner in usable if self._outcomes[owner] not in _WRITTEN]

@@ -52,7 +52,7 @@ class Reservations:
     has_written_ip_address: bool = False
 
     @classmethod
-    def check_plan(
+    def verify_plan(
         cls, plan: SavedKeyPlan, snapshot: Keyspace, live: MemberClients, max_operations: int
     ) -> Reservations:
         """Check the values of a plan again, before its first write.

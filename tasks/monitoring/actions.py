@@ -167,7 +167,7 @@ class ConfigureMonitoringProgram:
         config_dirs = [program.config_dir, program.clusters_dir] if program in PROGRAM_CLI_TOOLS else []
         setup_script += f"rm -rf -- {shlex.join(obsolete_paths)}\n" if obsolete_paths else ""
         commands = [
-            *_check_commands(program, staging_dir, self),
+            *_build_validation_commands(program, staging_dir, self),
             "umask 022",
             *(mkdir_script(path, 0o755, owner, owner) for path, owner in self.dirs),
             f"install -d -m 0755 -- {shlex.join([*config_dirs, MONITORING_STATE_DIR])}",
@@ -209,7 +209,9 @@ def _resolve_content(file: MonitoringConfigFile) -> bytes:
     return resolve_secret(file.secret).reveal().encode()
 
 
-def _check_commands(program: MonitoringProgram, staging_dir: str, action: ConfigureMonitoringProgram) -> list[str]:
+def _build_validation_commands(
+    program: MonitoringProgram, staging_dir: str, action: ConfigureMonitoringProgram
+) -> list[str]:
     """Commands that check the files with the program's own tool, if it has one; rejected files are deleted."""
     main_config = _staged_path(staging_dir, program, action.main)
     commands = {

@@ -278,7 +278,7 @@ def inspect_release_tarball(
     try:
         with tarfile.open(tarball, "r|gz") as archive:
             for member in archive:
-                path = _check_member_path(member.name, tarball)
+                path = _parse_member_path(member.name, tarball)
                 is_program = product.is_program(path.parts) and member.isfile()
                 if is_program and (content := archive.extractfile(member)) is not None:
                     _check_top_directory(product, path, version, arch, tarball)
@@ -297,7 +297,7 @@ def inspect_release_tarball(
     return binaries
 
 
-def _check_member_path(name: str, tarball: Path) -> PurePosixPath:
+def _parse_member_path(name: str, tarball: Path) -> PurePosixPath:
     path = PurePosixPath(name)
     if path.is_absolute() or ".." in path.parts:
         raise ReleaseError(

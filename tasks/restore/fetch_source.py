@@ -36,7 +36,7 @@ from tasks.restore.model import SnapshotChoice
 from tasks.restore.pending_changes import open_repository_with_pending_changes
 from tasks.restore.source import OtherCopies, RestoreSource
 from tasks.run import current_run
-from tasks.snapshots.capture.importing import check_database_file, read_file_pieces
+from tasks.snapshots.capture.importing import read_file_pieces, verify_database_file
 from tasks.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
 from tasks.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.snapshots.catalog.newer_data import newer_data_errors
@@ -51,7 +51,7 @@ from tasks.snapshots.format.age_keys import load_decryption_keys
 from tasks.snapshots.format.manifest import ManifestMember
 from tasks.snapshots.format.signing import ensure_signing_key
 from tasks.snapshots.verify.temporary_member import (
-    check_database_pages,
+    verify_database_pages,
 )
 
 
@@ -195,7 +195,7 @@ def _fetch_copy(repository: SnapshotRepository, entry: CatalogEntry, scratch: Pa
     fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), target)
     path = fetched.path
     with ContextThreadPool(1) as pool:  # in parallel, on two cores
-        page_check = pool.submit(check_database_pages, path, fetch_worker_tools(cluster))
+        page_check = pool.submit(verify_database_pages, path, fetch_worker_tools(cluster))
         contents = read_database_contents(path)
     manifest = entry.manifest
     others = _describe_stores(repository.filter_by_cluster_uuid(manifest.cluster_uuid))
@@ -309,8 +309,8 @@ def read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
     """
     tools = fetch_worker_tools(cluster)
     with ContextThreadPool(1) as pool:  # both read the whole file, in parallel on two cores
-        page_check = pool.submit(check_database_pages, path, tools)
-        digest = check_database_file(path)
+        page_check = pool.submit(verify_database_pages, path, tools)
+        digest = verify_database_file(path)
         contents = read_database_contents(path)
     return RestoreSource(
         name=f"file:{path.name}",

@@ -39,7 +39,7 @@ from tasks.restore.verification import CompareRevision, ExpectedMemberData, run_
 from tasks.snapshots.capture.tasks import take_snapshot
 
 
-def check_storage(restore: Restore) -> Phase:
+def verify_storage(restore: Restore) -> Phase:
     """If members run with data that is to be stored, make sure that this will work, before they are stopped."""
     step = Step("", "check-storage", "write a small object to a store, and check the disk space of this machine")
     steps = (step,) if restore.request.choice.is_explicit and list_running_members_to_store(restore) else ()
@@ -129,7 +129,7 @@ def stop_and_hold_all_members(restore: Restore) -> Phase:
     return host_phase("stop-member", "stop all members", steps, milestone=Milestone.STOPPED)
 
 
-def check_no_newer_data(restore: Restore) -> Phase:
+def verify_no_newer_data(restore: Restore) -> Phase:
     """If the newest data is to be restored, make sure that no member has accepted writes until it was stopped."""
     source, steps = restore.data.source, list[Step]()
     hosts = () if restore.request.choice.is_explicit else restore.start_order

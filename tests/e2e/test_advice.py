@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.checks.backups import check_backups
+from tasks.checks.backups import assess_backups
 from tasks.checks.inspection import inspect_health
 from tasks.config.load import load_cluster
 from tasks.run import Run
@@ -223,7 +223,7 @@ def test_members_that_restart_during_a_check_are_not_taken_for_reset(trio: Runni
             inspection = inspect_health(load_cluster(trio.product.file).cluster)
             for host in trio.hosts:
                 host.exec("systemctl stop etcd")
-            backups = check_backups(inspection)
+            backups = assess_backups(inspection)
     finally:
         close_all_connections()
     assert [finding.level for finding in backups.findings if finding.check == "backups"] == ["ok"]

@@ -203,7 +203,7 @@ class HostKind(ABC):
         """Make the existing data appear in the result of :meth:`choose_adopted_data_dir`; runs as the data's owner."""
 
     @abstractmethod
-    def check_data_script(self) -> str:
+    def verify_open_data_script(self) -> str:
         """Fail if the running member has opened other data than the state file names; empty if it never can."""
 
     # --- Start

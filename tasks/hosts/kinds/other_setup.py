@@ -96,7 +96,7 @@ class OtherSetupHost(HostKind):
         """Link the data from there; it is not moved while etcd runs."""
         return shell_assignments(path=directory) + _LINK_EXISTING_DATA_SCRIPT
 
-    def check_data_script(self) -> str:
+    def verify_open_data_script(self) -> str:
         """Compare the open files of the process: the other tool's setup decides what it opens."""
         return "etcd_check_data\n"
 

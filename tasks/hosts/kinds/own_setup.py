@@ -68,7 +68,7 @@ class OwnSetupHost(HostKind):
         """Nothing: the data is already there."""
         return ""
 
-    def check_data_script(self) -> str:
+    def verify_open_data_script(self) -> str:
         """Nothing: etcd gets its data directory from the state file."""
         return ""
 

@@ -131,7 +131,7 @@ def identify_database_file(path: Path) -> ImportableDatabase:
         InputError: The file can't be read, or is no database.
         SnapshotDamaged: The file is a damaged snapshot.
     """
-    digest, modified_at = check_database_file(path), path.stat().st_mtime
+    digest, modified_at = verify_database_file(path), path.stat().st_mtime
     if not digest.has_trailer:
         note = (
             "imported: a copy of member/snap/db, without a checksum and without writes that only the member's "
@@ -151,7 +151,7 @@ def _damaged_error(message: str, alternative: str = "") -> SnapshotDamaged:
     return SnapshotDamaged(message, state=_UNCHANGED_STATE, remedy=remedy)
 
 
-def check_database_file(path: Path) -> DatabaseDigest:
+def verify_database_file(path: Path) -> DatabaseDigest:
     """Read a database file once: its size, its SHA-256, and whether it ends with etcd's own checksum.
 
     Raises:

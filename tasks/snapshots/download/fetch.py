@@ -240,7 +240,7 @@ class VerifyingSnapshotReader:
             self._meter.update(self._read_bytes, self._manifest.object_bytes)
             yield chunk
 
-    def check_against_manifest(self) -> DatabaseDigest:
+    def verify_against_manifest(self) -> DatabaseDigest:
         """Read the rest, and compare all bytes with the manifest; returns their digest.
 
         Raises:
@@ -312,9 +312,9 @@ def _decode_into_file(
         if pending:
             pending.result()
     except SnapshotError as error:
-        reader.check_against_manifest()  # if the stored bytes were changed, this error explains more
+        reader.verify_against_manifest()  # if the stored bytes were changed, this error explains more
         raise _decoding_error(error, manifest, store) from error
-    stored_digest = reader.check_against_manifest()
+    stored_digest = reader.verify_against_manifest()
     if is_stored_as_it_is:
         digest = stored_digest
     elif hashed:

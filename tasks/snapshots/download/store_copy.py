@@ -95,7 +95,7 @@ def copy_snapshot(
     with meter, target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
         for chunk in reader:
             upload.write(chunk)
-        reader.check_against_manifest()
+        reader.verify_against_manifest()
         proof = upload.commit(manifest.object_sha256)
     if entry.bundle:
         _copy_bundle(entry, source, target)

@@ -27,9 +27,9 @@ from tasks.snapshots.replay.member_log import MEMBER_CHANGE_ENTRY, read_requests
 from tasks.snapshots.replay.selection import Replay
 from tasks.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
-    check_database_pages,
     local_scratch_directory,
     run_etcd_until,
+    verify_database_pages,
 )
 
 _LOG_PATH = "member/wal/0000000000000000-0000000000000000.wal"
@@ -52,7 +52,7 @@ def replay_log(replay: Replay, database: Path | None, target: Path, tools: Local
         SnapshotError: This machine lacks disk space or memory.
     """
     if database:
-        check_database_pages(database, tools)
+        verify_database_pages(database, tools)
     try:
         with local_scratch_directory(target.parent) as scratch, report_if_slow("replaying the write-ahead log"):
             copy = scratch / "data" / MEMBER_DB_PATH

@@ -31,12 +31,12 @@ from tasks.snapshots.stores.base import (
     ObjectInfo,
     ObjectUpload,
     check_key_unused,
-    check_object_key,
     check_sent_data,
     follow_listing_pages,
     is_valid_object_key,
     join_object_chunks,
     note_object_change,
+    require_object_key,
 )
 from tasks.snapshots.stores.connections import find_ca_bundle
 
@@ -95,11 +95,11 @@ class AzureStore:
 
     def upload(self, key: str, *, size_hint: int | None = None) -> AzureUpload:
         """Start writing a large object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
-        return AzureUpload(self, check_object_key(key))
+        return AzureUpload(self, require_object_key(key))
 
     def put(self, key: str, content: bytes, *, only_new: bool = False) -> None:
         """Write a small object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
-        check_object_key(key)
+        require_object_key(key)
         if only_new:
             check_key_unused(self, key)
         with self.translate_errors(f"write {key}"):
@@ -112,7 +112,7 @@ class AzureStore:
 
     def read(self, key: str, start: int = 0) -> Iterator[bytes]:
         """Yield an object's content in chunks, from byte offset ``start`` on."""
-        return self._read_chunks(check_object_key(key), start)
+        return self._read_chunks(require_object_key(key), start)
 
     def _read_chunks(self, key: str, start: int) -> Iterator[bytes]:
         if start and (stored := self.head(key)) and start >= stored.bytes:
@@ -125,7 +125,7 @@ class AzureStore:
 
     def head(self, key: str) -> ObjectInfo | None:
         """Return an object's size and time, or None if it does not exist."""
-        check_object_key(key)
+        require_object_key(key)
         with suppress(StoreMissing), self.translate_errors(f"check {key}"):
             return _make_object_info(key, self.get_blob_client(key).get_blob_properties())
         return None
@@ -149,7 +149,7 @@ class AzureStore:
 
     def delete(self, key: str) -> None:
         """Remove an object."""
-        check_object_key(key)
+        require_object_key(key)
         with suppress(StoreMissing), self.translate_errors(f"remove {key}"):
             self.get_blob_client(key).delete_blob()
         note_object_change(key)

@@ -45,7 +45,7 @@ def unresponsive_store_error(store_name: str) -> StoreUnavailable:
     return StoreUnavailable(f"store {store_name} does not respond", remedy="check its server or mount, and the network")
 
 
-def check_object_key(key: str) -> str:
+def require_object_key(key: str) -> str:
     """Check that a store accepts an object key, and return the key.
 
     A key consists of parts between single slashes. No part may start with a dot, and none may contain control
@@ -69,7 +69,7 @@ def check_object_key(key: str) -> str:
 def is_valid_object_key(key: str) -> bool:
     """Whether the key is valid. Objects with other names were not written by a store."""
     with suppress(StoreError):
-        return bool(check_object_key(key))
+        return bool(require_object_key(key))
     return False
 
 

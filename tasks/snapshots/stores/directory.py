@@ -36,10 +36,10 @@ from tasks.snapshots.stores.base import (
     LastSeenRecord,
     ObjectInfo,
     ObjectUpload,
-    check_object_key,
     is_valid_object_key,
     join_object_chunks,
     note_object_change,
+    require_object_key,
 )
 
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
@@ -417,7 +417,7 @@ class DirectoryStore:
         self._tree.remove_empty_directories(self._object_path(key).parent)
 
     def _object_path(self, key: str) -> PurePosixPath:
-        return self._cluster_dir / check_object_key(key)
+        return self._cluster_dir / require_object_key(key)
 
     def _open_partial_file(self, path: PurePosixPath) -> tuple[int, str, int]:
         """Create the partial file of an upload; return its directory's descriptor, its name, and its descriptor."""

@@ -27,11 +27,11 @@ from tasks.snapshots.stores.base import (
     LastSeenRecord,
     ObjectInfo,
     check_key_unused,
-    check_object_key,
     follow_listing_pages,
     is_valid_object_key,
     join_object_chunks,
     note_object_change,
+    require_object_key,
 )
 from tasks.snapshots.stores.s3_bucket import S3Bucket, read_s3_object
 from tasks.snapshots.stores.s3_errors import parse_s3_error_response
@@ -155,13 +155,13 @@ class S3Store:
 
     def upload(self, key: str, *, size_hint: int | None = None) -> S3Upload:
         """Start writing a large object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
-        return S3Upload(self._bucket, check_object_key(key), size_hint)
+        return S3Upload(self._bucket, require_object_key(key), size_hint)
 
     def put(self, key: str, content: bytes, *, only_new: bool = False) -> None:
         """Write a small object; see :class:`tasks.snapshots.stores.base.SnapshotStore`."""
         if only_new:
             check_key_unused(self, key)
-        put_single_part_object(self._bucket, check_object_key(key), content, large=False)
+        put_single_part_object(self._bucket, require_object_key(key), content, large=False)
         note_object_change(key)
 
     def get(self, key: str, limit: int = MAX_SMALL_OBJECT_BYTES) -> bytes:
@@ -170,11 +170,11 @@ class S3Store:
 
     def read(self, key: str, start: int = 0) -> Iterator[bytes]:
         """Yield an object's content in chunks, from byte offset ``start`` on."""
-        return read_s3_object(self._bucket, check_object_key(key), start)
+        return read_s3_object(self._bucket, require_object_key(key), start)
 
     def head(self, key: str) -> ObjectInfo | None:
         """Return an object's size, time and (if the credentials may read it) lock expiry; None if it is missing."""
-        response = self._bucket.head(check_object_key(key))
+        response = self._bucket.head(require_object_key(key))
         if response is None:
             return None
         return ObjectInfo(
@@ -198,7 +198,7 @@ class S3Store:
     def delete(self, key: str) -> None:
         """Remove an object. Amazon does not mind if it is missing, but other servers answer NoSuchKey."""
         try:
-            self._bucket.call_on_object("delete_object", check_object_key(key), "remove")
+            self._bucket.call_on_object("delete_object", require_object_key(key), "remove")
         except StoreMissing as error:
             response = parse_s3_error_response(error.__cause__)
             if response is None or response.code != "NoSuchKey":

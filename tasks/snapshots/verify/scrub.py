@@ -46,7 +46,7 @@ def compare_snapshot_copy(entry: CatalogEntry, store: SnapshotStore) -> Verifica
     started = time.monotonic()
     try:
         with ProgressMeter(f"reading from {store.name}") as meter:
-            VerifyingSnapshotReader(entry.manifest, store, meter).check_against_manifest()
+            VerifyingSnapshotReader(entry.manifest, store, meter).verify_against_manifest()
     except StoreCorrupt as error:
         damage, remedy = str(error.message), error.remedy or ""
     else:

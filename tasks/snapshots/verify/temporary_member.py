@@ -424,7 +424,7 @@ def inspect_snapshot_file(
         SnapshotError: The snapshot is damaged, or this machine lacks disk space or memory.
     """
     started = time.monotonic()
-    status = check_database_pages(database, tools)
+    status = verify_database_pages(database, tools)
     with serve_snapshot_temporarily(database, tools, scratch, skip_hash_check=skip_hash_check) as client:
         return replace(inspect_temporary_member(client, status, at), seconds=time.monotonic() - started)
 
@@ -452,7 +452,7 @@ class EtcdutlSnapshotStatus:
     storage_version: str
 
 
-def check_database_pages(database: Path, tools: LocalEtcdBinaries) -> EtcdutlSnapshotStatus:
+def verify_database_pages(database: Path, tools: LocalEtcdBinaries) -> EtcdutlSnapshotStatus:
     """Check every page of the file with etcdutl."""
     process = _run_etcdutl(tools, "status", database, "-w", "json")
     return parse_etcdutl_status(database.name, process.returncode, process.stdout, process.stderr)

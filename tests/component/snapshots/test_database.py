@@ -20,10 +20,10 @@ from tasks.snapshots.database.contents import (
 )
 from tasks.snapshots.verify.temporary_member import (
     TEMP_MEMBER_RESTORE_FLAGS,
-    check_database_pages,
     local_scratch_directory,
     run_temporary_member,
     serve_snapshot_temporarily,
+    verify_database_pages,
 )
 from tests.support.etcd.members import Member, raw_client, write_random_changes
 from tests.support.snapshots.etcd_tools import etcd_tools, save_snapshot, wait_for_storage_version
@@ -91,7 +91,7 @@ def test_etcd_agrees_with_the_database_as_read_and_as_edited(version: str, make_
         after = revision + 1
         expected = replace(contents, revision=after, last_record=after, keys=keys - 28, leases=contents.leases[:1])
         assert read_database_contents(edited_snapshot) == expected
-        assert check_database_pages(edited_snapshot, etcd_tools(version)).revision == revision + 1
+        assert verify_database_pages(edited_snapshot, etcd_tools(version)).revision == revision + 1
         short_lease.revoke()
         live = client.hash_kv()
     member.stop()

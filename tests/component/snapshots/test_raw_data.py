@@ -18,7 +18,7 @@ from tasks.errors import SnapshotDamaged
 from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tasks.restore.last_writes import LogPosition, list_logged_writes
 from tasks.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
-from tasks.snapshots.capture.importing import check_database_file
+from tasks.snapshots.capture.importing import verify_database_file
 from tasks.snapshots.database.bolt_file import META_PAGES_BYTES
 from tasks.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, read_database_contents
 from tasks.snapshots.replay import records
@@ -177,7 +177,7 @@ def test_a_copy_with_authentication_has_no_rejected_write_and_still_requires_a_l
     database.write_bytes(older_file)
 
     copy = read_directory(reader, member.host.paths.data_dir)
-    assert check_database_file(copy.database).trailer_matches
+    assert verify_database_file(copy.database).trailer_matches
     contents = read_database_contents(copy.database)
     assert (contents.auth_enabled, contents.root_users) == (True, ("root",))
     with reader.serve(copy) as client:

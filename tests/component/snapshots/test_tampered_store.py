@@ -17,7 +17,7 @@ from tasks.backup.bundle_search import find_recovery_bundle
 from tasks.backup.resume_point import ResumePoint, find_resume_point
 from tasks.backup.segment_packing import pack_and_verify_segments
 from tasks.backup.snapshot_removal import RemoveStoreObjects, plan_prune, review_retention
-from tasks.checks.backups import check_backups
+from tasks.checks.backups import assess_backups
 from tasks.checks.inspection import HealthInspection, inspect_health
 from tasks.cluster.authority import recover_ca
 from tasks.config.cluster import Cluster
@@ -87,7 +87,7 @@ class RealStore:
         """Run the check, the recorder's search, retention's plan, and the recovery after a total loss."""
         cluster = self.cluster
         with use_cluster(cluster), tempfile.TemporaryDirectory(dir=self._scratch) as directory:
-            check = check_backups(self._inspection)
+            check = assess_backups(self._inspection)
             with open_repository(cluster) as repository:
                 resume_point, removed_keys = self._find_resume_point(repository), _list_removed_keys(repository)
             colleague = replace(cluster, pki=cluster.pki.replace(state_dir=Path(directory, "state")))

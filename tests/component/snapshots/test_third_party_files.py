@@ -11,7 +11,7 @@ import pytest
 
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.capture.importing import check_database_file, identify_database_file
+from tasks.snapshots.capture.importing import identify_database_file, verify_database_file
 from tasks.snapshots.database.bolt_file import create_empty_bolt_file
 from tasks.snapshots.database.contents import append_checksum
 from tasks.snapshots.verify.temporary_member import inspect_snapshot_file, local_scratch_directory
@@ -129,13 +129,13 @@ def test_the_file_of_an_interrupted_etcdctl_is_reported_as_truncated(content: by
     """It writes whole pages, so the size alone shows nothing."""
     (tmp_path / "my.db.part").write_bytes(content[:8192])
     with pytest.raises(SnapshotDamaged, match=r"my\.db\.part is truncated: 8192 of 12288 bytes"):
-        check_database_file(tmp_path / "my.db.part")
+        verify_database_file(tmp_path / "my.db.part")
 
 
 def test_a_database_whose_first_meta_page_is_lost_is_accepted(content: bytes, tmp_path: Path) -> None:
     """etcd and we use the second one."""
     (tmp_path / "db").write_bytes(bytes(4096) + content[4096:-32])
-    assert not check_database_file(tmp_path / "db").has_trailer
+    assert not verify_database_file(tmp_path / "db").has_trailer
 
 
 @pytest.mark.parametrize(

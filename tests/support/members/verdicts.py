@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.newest_backup import read_backups
-from tasks.checks.backups import BackupCheck, StoreCheck, check_stores
+from tasks.checks.backups import BackupCheck, StoreCheck, assess_stores
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.member_health import member_health_findings
 from tasks.checks.promises import judge_stores
@@ -27,5 +27,5 @@ def make_verdict(evidence: Evidence, *other_findings: Finding) -> Verdict:
 def list_broken_store_promises(cluster_file: Path) -> list[Promise]:
     """Read the stores of a cluster, and return the promises that they don't keep."""
     cluster = load_cluster(cluster_file).cluster
-    stores = check_stores(cluster, *read_backups(Evidence.from_client_ports(cluster, {}, {})))
+    stores = assess_stores(cluster, *read_backups(Evidence.from_client_ports(cluster, {}, {})))
     return [promise for promise in judge_stores(stores) if not promise.holds]

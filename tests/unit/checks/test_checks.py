@@ -16,7 +16,7 @@ from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.checks.backups import newest_backup_finding
 from tasks.checks.certificates import certificate_findings, first_expiry_finding
-from tasks.checks.data import check_data
+from tasks.checks.data import assess_data
 from tasks.checks.inspection import HealthInspection
 from tasks.checks.member_health import member_health_findings
 from tasks.cluster.member_status import get_member_reports, get_member_statuses
@@ -115,7 +115,7 @@ def test_a_member_that_refuses_its_hash_does_not_end_the_check(tmp_path: Path) -
     status = MemberStatus("", "", "1", "1", "c", "3.6.16", MIB, MIB, 1000 * MIB, 1, 1, 1, False, 1, ())
     views = {host.name: ClusterView(status, (), ()) for host in cluster.hosts}
     inspection = HealthInspection(Evidence.from_client_ports(cluster, views, {}))
-    (finding,), difference = check_data(inspection, deep=False)
+    (finding,), difference = assess_data(inspection, deep=False)
     assert (difference, finding.level) == (None, "warning")
     assert (finding.level, finding.host, finding.remedy) == ("warning", "etcd-01", auth_remedy())
     assert "user name not found" in finding.text
@@ -132,7 +132,7 @@ def test_members_with_different_data_are_not_healthy(
     for host, data_hash in zip(cluster.hosts, hashes, strict=True):
         install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}, "hash_revision": 1}}}}]'""")
     state = make_cluster_state("runs", "runs", "runs", cluster=cluster)
-    difference = check_data(HealthInspection(Evidence(state)), deep=False).difference
+    difference = assess_data(HealthInspection(Evidence(state)), deep=False).difference
     advice = diagnose(Evidence(state, data_difference=difference))
     assert (advice.diagnosis, advice.flow, advice.members) == (diagnosis, flow, ("etcd-01",) if flow else ())
 
@@ -143,7 +143,7 @@ def test_a_member_of_another_cluster_is_not_compared(tmp_path: Path) -> None:
         install_program(host, "etcdctl", f"""echo '[{{"HashKV": {{"hash": {data_hash}, "hash_revision": 1}}}}]'""")
     views = make_cluster_views(("alone", "runs", "runs"), cluster=cluster)
     state = build_cluster_state(cluster, {host.name: make_member_facts(host) for host in cluster.hosts}, views=views)
-    findings, _ = check_data(HealthInspection(Evidence(state)), deep=False)
+    findings, _ = assess_data(HealthInspection(Evidence(state)), deep=False)
     assert [finding.level for finding in findings] == ["ok"]
 
 

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tasks.config.snapshots import S3Settings
 from tasks.errors import StoreError
 from tasks.snapshots.stores import s3_upload
-from tasks.snapshots.stores.base import check_object_key
+from tasks.snapshots.stores.base import require_object_key
 from tasks.snapshots.stores.s3 import S3Store, find_lifecycle_problem
 from tasks.snapshots.stores.s3_bucket import S3Bucket
 from tasks.snapshots.stores.s3_upload import MAX_UPLOAD_PARTS, MIN_PART_BYTES, choose_upload_part_size
@@ -42,7 +42,7 @@ def test_a_usual_database_needs_little_memory() -> None:
 @given(st.text())
 def test_a_key_is_taken_as_it_is_or_refused(key: str) -> None:
     try:
-        accepted_key = check_object_key(key)
+        accepted_key = require_object_key(key)
     except StoreError:
         return
     assert accepted_key == key

@@ -10,11 +10,11 @@ from tasks.errors import SnapshotDamaged, SnapshotError
 from tasks.releases.etcd_tools import LocalEtcdBinaries
 from tasks.snapshots.verify.temporary_member import (
     TemporaryMemberFailed,
-    check_database_pages,
     etcdutl_restore_error,
     parse_etcdutl_status,
     temporary_member_start_error,
     temporary_member_timeout,
+    verify_database_pages,
 )
 
 
@@ -24,7 +24,7 @@ def test_a_program_that_can_not_be_executed_is_not_reported_as_damage(tmp_path: 
     program.write_text("#!/bin/sh\n")
     (tmp_path / "snapshot.db").touch()
     with pytest.raises(SnapshotError, match="can't be started") as excinfo:
-        check_database_pages(tmp_path / "snapshot.db", LocalEtcdBinaries("3.6.17", tmp_path))
+        verify_database_pages(tmp_path / "snapshot.db", LocalEtcdBinaries("3.6.17", tmp_path))
     assert "etcd.release.cache" in (excinfo.value.remedy or "")
 
 
