@@ -94,6 +94,12 @@ def change_manifests(host: LabHost, command: str) -> None:
     wait_on_node(host, f"! kill -0 {pid}")
 
 
+def empty_joined_member(host: LabHost) -> None:
+    """Delete a member's data, and wait for its next start: that fails, but leaves a database, which changes a plan."""
+    host.exec(LOSE_DATA)
+    wait_on_node(host, "test -e /var/lib/etcd/member/snap/db")
+
+
 def check(nodes: ExternalCluster, diagnosis: str) -> dict[str, Any]:
     """Return the report of check-cluster, which has to have this diagnosis."""
     report: dict[str, Any] = nodes.product.run("check-cluster").json
@@ -203,7 +209,7 @@ def test_a_member_is_rebuilt_without_waiting_for_the_api_server_of_its_node(node
     """A kubelet whose API server hangs would start etcd only after its requests have timed out."""
     first, second, _ = nodes.hosts
     run_kubectl(first, "create configmap before-the-repair")
-    second.exec(LOSE_DATA)
+    empty_joined_member(second)
     command = wait_for_diagnosis(nodes, "member-without-data")["command"]
     assert "replace-member" in shlex.split(command)
     run_advised(nodes, command)
@@ -331,7 +337,7 @@ def test_manifests_with_different_data_do_not_keep_another_member_from_being_rep
     wait_for_diagnosis(nodes, "manifest-copied")
     nodes.product.run_ok("snapshot-backup")
     assert_refused(nodes, "give etcd different data", "disaster-restore", "--snapshot", "latest")
-    second.exec(LOSE_DATA)
+    empty_joined_member(second)
     (repair,) = wait_for_diagnosis(nodes, "member-without-data")["steps"]
     run_advised(nodes, repair["command"])
 
