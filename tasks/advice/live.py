@@ -101,9 +101,9 @@ def look_closer(evidence: Evidence) -> Evidence:
         evidence = _add_probes(evidence)
     if state.quorum and state.quorum.agrees_despite_alarm:
         evidence = replace(evidence, have_compactions_differed=_have_compactions_differed(state, state.quorum))
-    if state.quorum and any(alarm.kind == "NOSPACE" for alarm in evidence.alarms):
-        evidence = replace(evidence, is_full_without_history=_is_full_without_history(state))
-    if state.quorum is None:
+    if state.quorum:
+        evidence = add_cause_of_full_database(evidence)
+    else:
         rotation_stage = read_next_rotation_stage(state.cluster)
         evidence = replace(evidence, rotation_stage=rotation_stage)
     if evidence.recovery in ("restore", "bring the store back"):
@@ -118,15 +118,23 @@ def _have_compactions_differed(state: ClusterState, quorum: Quorum) -> bool:
     return False
 
 
+def add_cause_of_full_database(evidence: Evidence) -> Evidence:
+    """During a NOSPACE alarm, add whether the current keys fill the database. A member has to serve."""
+    if not any(alarm.kind == "NOSPACE" for alarm in evidence.alarms):
+        return evidence
+    return replace(evidence, is_full_without_history=_is_full_without_history(evidence.state))
+
+
 def _is_full_without_history(state: ClusterState) -> bool:
     name = state.serving_members[0]
     status = state.statuses[name]
-    host = cluster_with_running_settings(state.cluster, state.facts).host(name)
+    member = cluster_with_running_settings(state.cluster, state.facts).member(name)
+    configured_quota = get_running_quota(state.facts[name]) if name in state.facts else 0
     with suppress(EtcdFlowsError):  # maintain-cluster then finds out, and says so
         # For another tool's etcd 3.5, only the metrics may have the quota.
-        quota_bytes = status.quota_bytes or get_running_quota(state.facts[name]) or get_member_metrics(host).quota
+        quota_bytes = status.quota_bytes or configured_quota or get_member_metrics(member).quota
         if quota_bytes and is_database_full(status.db_in_use_bytes, quota_bytes):
-            return not has_revision(host, status.revision - 1)
+            return not has_revision(member, status.revision - 1)
     return False
 
 

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from tasks.advice.diagnoses import diagnose
 from tasks.advice.evidence import Evidence
-from tasks.advice.live import look_closer
+from tasks.advice.live import add_cause_of_full_database, look_closer
 from tasks.advice.model import Advice
 from tasks.checks.hooks import restart_hook_findings
 from tasks.cluster.facts import gather_facts
@@ -106,7 +106,8 @@ def _inspect_endpoints(cluster: Cluster) -> HealthInspection:
     views, errors = run_on_hosts(endpoints, get_cluster_view.submit)
     tls_endpoints = [member for member in endpoints if member.certificate]
     expiries, _ = run_on_hosts(tls_endpoints, get_endpoint_cert_expiries.submit)
-    return HealthInspection(Evidence.from_client_ports(cluster, views, errors), expiries)
+    evidence = Evidence.from_client_ports(cluster, views, errors)
+    return HealthInspection(add_cause_of_full_database(evidence), expiries)
 
 
 @report_phase("check hosts and members")

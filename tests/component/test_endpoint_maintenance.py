@@ -106,6 +106,8 @@ def test_the_advice_for_a_full_database_lets_clients_write_again(cluster: Endpoi
     cluster.etcd.start()
     assert "still full" in cluster.run("maintain-cluster", code=1)["errors"][0]["message"]
     assert "NOSPACE" in cluster.etcd.etcdctl("alarm", "list").stdout
+    report = cluster.run("check-cluster", code=1)
+    assert report["steps"][0]["text"].startswith("delete keys"), report
     cluster.etcd.etcdctl("del", "--prefix", "/large/")
     assert len(cluster.run("maintain-cluster")["databases"]) == 2
     cluster.etcd.etcdctl("put", "accepted", "again")
