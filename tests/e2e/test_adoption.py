@@ -187,7 +187,7 @@ def check_replaced_host_ends_the_adoption(adoption: AdoptableCluster) -> None:
     assert [command.split()[1] for command in product.follow_advice()] == ["destroy-cluster"]
     assert f"set `existing: {adoption.unit}`" in join_advice(product.run("check-cluster").json)
     adoption.update_cluster_file(existing=adoption.unit)
-    assert "set up this host again" in join_advice(product.run("check-cluster").json)
+    assert f"Set up etcd on {host.name}" in join_advice(product.run("check-cluster").json)
     host.exec(f"mv /root/{adoption.unit} {unit}; systemctl daemon-reload")
     assert [command.split()[1] for command in product.follow_advice()] == ["replace-member"]
     product.run_ok("check-cluster")
