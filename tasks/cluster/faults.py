@@ -68,7 +68,7 @@ def _drift_findings(cluster: Cluster, host: Host, facts: HostFacts, now: datetim
     for reason in host_steps.restart_reasons(cluster, host, facts):
         yield Finding("warning", "drift", f"it runs with other settings or files: {reason}", host.name)
     if not facts.service.running and (owner := unmanaged.required_data_owner(cluster, host, facts)):
-        yield Finding("warning", "drift", f"{host.paths.data_dir} does not belong to {owner}", host.name)
+        yield Finding("warning", "drift", f"not all files in {host.paths.data_dir} belong to {owner}", host.name)
 
 
 def describe_wrong_ports(host: Host, facts: HostFacts, kind: Literal["client", "peer"]) -> str:

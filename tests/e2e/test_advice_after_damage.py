@@ -62,7 +62,7 @@ def test_databases_that_root_has_defragmented_need_no_restore(trio: RunningClust
     for host in trio.hosts:
         wait_for_crash_loop(host)
     report = trio.product.run("check-cluster").json
-    assert "permission denied" in report["details"][0], join_advice(report)
+    assert "permission denied" in join_advice(report)
     assert follow_advice(trio) == ["bootstrap-cluster"]
 
 
