@@ -99,8 +99,8 @@ def test_a_copy_of_a_manifest_is_refused_until_it_is_moved(node: ExternalCluster
     host.exec(f"cp {MANIFESTS}/etcd.yaml {MANIFESTS}/etcd.yaml.backup")
     assert "etcd.yaml.backup" in refusal_of_restore(node)["message"]
     node.product.run_ok("snapshot-backup")
-    (step,) = node.product.run("check-cluster").json["steps"]
-    host.exec(step["text"].partition("run on the host: ")[2])
+    move_step, _start_step = node.product.run("check-cluster").json["steps"]
+    host.exec(move_step["text"].split("`")[1])
     host.exec("systemctl start kubelet")
     assert_api_works_now(node)
 
