@@ -277,7 +277,8 @@ def test_members_that_refuse_each_others_certificates_are_named(trio: RunningClu
 
 
 def test_a_member_that_can_not_join_from_its_address_is_not_replaced_again(trio: RunningCluster) -> None:
-    host, address = trio.hosts[2], "198.18.0.200"
+    host = trio.hosts[2]
+    address = "198.18.0.210"  # no other host has had it, so no ARP cache sends the responses elsewhere
     lose_data(host)
     host.exec(f"ip address add {address}/24 dev eth0")
     try:
