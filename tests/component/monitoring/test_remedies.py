@@ -99,6 +99,7 @@ def test_the_remedy_ends_the_alert_about_a_backup_dated_in_the_future(scraped: S
             etcd_cluster_id=catalog.entries[0].manifest.etcd_cluster_id,
             revision_min=1,
             revision_max=1,
+            raft_index=catalog.entries[0].manifest.raft_index,
         )
     members.run("check-cluster")
     wait_until_firing(scraped, "EtcdBackupOfFuture")
