@@ -86,7 +86,8 @@ class ExternalCluster:
         assert [describe_files(host, *self.setup) for host in self.hosts] == self.before
         check_report = self.product.run("check-cluster").json
         assert not check_report["command"], check_report
-        assert [finding for finding in check_report["findings"] if finding["level"] == "error"] == []
+        errors = [finding for finding in check_report["findings"] if finding["level"] == "error"]
+        assert not errors, errors
         assert len(self.hosts) == 1 or any("same data" in finding["text"] for finding in check_report["findings"]), (
             check_report
         )
