@@ -13,10 +13,12 @@ from tasks.errors import EtcdFlowsError
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
 from tasks.local.state_dir import cluster_state_dir, local_command_lock_path
-from tasks.messages import Command, Message, Wording
+from tasks.messages import Command, Message, Options, Wording
+from tasks.overrides import Override
 from tasks.pki.authority import load_ca
 from tasks.pki.plan import missing_ca_key_remedy, plan_certificates
 from tasks.releases.etcd_tools import locate_etcd_release
+from tasks.releases.etcd_versions import parse_version
 from tasks.restore.checks import predict_restore_errors
 from tasks.restore.hooks import check_hook_secrets
 from tasks.snapshots.catalog.model import Catalog
@@ -37,7 +39,7 @@ def restorability_findings(inspection: HealthInspection, catalogs: Sequence[Cata
     if not cluster.snapshots.stores:
         return []
     findings = [_to_finding("warning", error) for error in _list_missing_needs(cluster)]
-    findings += [_to_finding("error", error) for error in _predict_refusals(inspection, catalogs)]
+    findings += _refusal_findings(inspection, catalogs)
     findings += _certificate_findings(inspection)
     try:
         findings += _unlisted_key_findings(cluster)
@@ -53,19 +55,30 @@ def _to_finding(level: FindingLevel, error: EtcdFlowsError) -> Finding:
     )
 
 
-def _predict_refusals(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> list[EtcdFlowsError]:
-    """Return the errors that would refuse a restore of the newest backup, or of the first if there is none.
+def _refusal_findings(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
+    """Yield what would refuse a restore of the newest backup, or of the next one if that has to be taken first.
 
-    They are only looked for if the members need nothing else.
+    That is only looked for if the members need nothing else.
     """
     state = inspection.state
     if state is None or state.quorum is None or not inspection.advice.is_healthy:
-        return []
+        return
+    version = state.quorum.versions[0]
     backups = [catalog.newest_backup for catalog in catalogs if catalog.newest_backup]
-    if not backups:
-        return predict_restore_errors(state, "the first backup", state.quorum.versions[0], state.quorum.db_bytes)
-    manifest = max(backups, key=lambda backup: backup.taken_at).manifest
-    return predict_restore_errors(state, manifest.id, manifest.etcd_version, manifest.db_bytes)
+    manifest = max(backups, key=lambda backup: backup.taken_at).manifest if backups else None
+    if manifest is None:
+        errors = predict_restore_errors(state, "the first backup", version, state.quorum.db_bytes)
+    elif parse_version(manifest.etcd_version or version)[:2] < parse_version(version)[:2]:
+        text = Message(
+            f"the newest backup is from before the upgrade to etcd {version}, so its restore needs ",
+            Options("--accept", Override.OTHER_VERSION),
+        )
+        yield Finding("warning", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=state.cluster))
+        errors = predict_restore_errors(state, "the next backup", version, state.quorum.db_bytes)
+    else:
+        errors = predict_restore_errors(state, manifest.id, manifest.etcd_version, manifest.db_bytes)
+    for error in errors:
+        yield _to_finding("error", error)
 
 
 def _certificate_findings(inspection: HealthInspection) -> Iterator[Finding]:

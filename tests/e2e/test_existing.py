@@ -204,7 +204,10 @@ def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
     static_pods.before = [describe_files(host, *static_pods.setup) for host in static_pods.hosts]
     assert static_pods.value("kept") == ["before"] * 3
     static_pods.assert_unchanged()
-    static_pods.product.run_ok("snapshot-backup")  # a backup of another version would need a decision
+    findings = static_pods.product.run("check-cluster").json["findings"]
+    (warning,) = (finding for finding in findings if "from before the upgrade" in finding["text"])
+    assert static_pods.product.run_printed_command(warning["remedy"]).code == 0
+    assert "from before the upgrade" not in static_pods.product.run("check-cluster").output
 
 
 @pytest.mark.extended  # like the replacement of members of our own
