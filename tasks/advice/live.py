@@ -119,14 +119,17 @@ def _have_compactions_differed(state: ClusterState, quorum: Quorum) -> bool:
 
 
 def add_cause_of_full_database(evidence: Evidence) -> Evidence:
-    """During a NOSPACE alarm, add whether the current keys fill the database. A member has to serve."""
+    """During a NOSPACE alarm, add whether the current keys fill the database."""
     if not any(alarm.kind == "NOSPACE" for alarm in evidence.alarms):
         return evidence
     return replace(evidence, is_full_without_history=_is_full_without_history(evidence.state))
 
 
 def _is_full_without_history(state: ClusterState) -> bool:
-    name = state.serving_members[0]
+    # With `endpoints`, members without a leader are among those that respond; a read from one would wait in vain.
+    name = next((name for name in state.serving_members if state.statuses[name].has_leader), None)
+    if name is None:
+        return False
     status = state.statuses[name]
     member = cluster_with_running_settings(state.cluster, state.facts).member(name)
     configured_quota = get_running_quota(state.facts[name]) if name in state.facts else 0
