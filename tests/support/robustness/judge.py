@@ -130,8 +130,9 @@ class Judge:
             self._check_report(command, report, self._get_truth(command))
         if report.get("ok") and not self._has_fault_in_run:
             self._check_success(command, report)
-        # With that option, the operator has decided, even if a fault ends the run.
-        if "current-data" in command or (report.get("applied") and command[0] == "replace-member"):
+        is_choice = command[0] == "replace-member" or "current-data" in command
+        is_interrupted_choice = "current-data" in command and self._has_fault_in_run
+        if (is_choice and report.get("applied")) or is_interrupted_choice:
             self._note_declined(offered_sources, observation)
         if report.get("applied") and command[0] == "snapshot-backup" and "current-data" in command:
             self._note_declined(self._outvoted_ids, observation)
