@@ -12,7 +12,7 @@ _KUBERNETES_OBJECTS = (
 EXPERIMENTAL_COMMANDS = {
     "enable-monitoring": _GRAFANA,
     "monitoring": _GRAFANA,
-    "adopt-cluster": "Tested on real hosts, but with copies of the other tools' setups, not with those tools.",
+    "adopt-cluster": "Tested with copies of the other tools' setups, not with those tools.",
     "history": _KUBERNETES_OBJECTS,
     "restore-keys": _KUBERNETES_OBJECTS,
     "salvage": "Tested with real etcd, but only with damage that the tests have made, not with that of a failing disk.",
