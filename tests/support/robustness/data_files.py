@@ -5,6 +5,7 @@ Formats: go.etcd.io/bbolt (``internal/common``), and etcd's ``mvccpb``, ``walpb`
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import struct
@@ -54,10 +55,12 @@ def read_directory(name: str, member_dir: Path) -> Copy | None:
     """
     for _attempt in range(10):  # a running member may reuse a page, or replace the file, while it is read
         try:
-            copy, applied_index = _parse_database(name, _read_used_pages(member_dir / "snap/db"))
+            database = _read_used_pages(member_dir / "snap/db")
+            copy, applied_index = _parse_database(name, database)
+            voter_ids = _read_voter_ids(database)
         except (FileNotFoundError, *_DAMAGE):
             continue
-        return _add_log(copy, applied_index, sorted(member_dir.glob("wal/*.wal")))
+        return _add_log(copy, applied_index, voter_ids, sorted(member_dir.glob("wal/*.wal")))
     return None
 
 
@@ -123,6 +126,12 @@ def _parse_database(name: str, data: bytes) -> tuple[Copy, int]:
     return copy, applied_index
 
 
+def _read_voter_ids(data: bytes) -> set[int]:
+    bucket = _read_buckets(data).get(b"members")
+    members = [json.loads(record) for _id, record in _walk_bucket(data, bucket)] if bucket else []
+    return {member["id"] for member in members if not member.get("isLearner")}
+
+
 def _walk_bucket(data: bytes, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
     root = int.from_bytes(bucket[:8], "little")
     if root == 0:  # the only page of a small bucket follows its header
@@ -148,7 +157,7 @@ def _walk_tree(data: bytes, page_offset: int) -> Iterator[tuple[bytes, bytes]]:
 # --- the log --------------------------------------------------------------------------------------------------------
 
 
-def _add_log(copy: Copy, applied_index: int, segments: list[Path]) -> Copy:
+def _add_log(copy: Copy, applied_index: int, voter_ids: set[int], segments: list[Path]) -> Copy:
     """Add the writes that follow those in the database; the log is read up to its first damage."""
     entries, commit_index, is_intact = dict[int, bytes](), 0, bool(segments)
     member_id, member_changes = 0, dict[int, dict[int, Any]]()
@@ -168,19 +177,23 @@ def _add_log(copy: Copy, applied_index: int, segments: list[Path]) -> Copy:
                     entries[message[3]] = message.get(4, b"")
     except (FileNotFoundError, *_DAMAGE):
         is_intact = False
-    is_voter = _is_voter(member_id, [change for index, change in member_changes.items() if index <= commit_index])
+    committed_changes = {index: change for index, change in member_changes.items() if index <= commit_index}
+    is_voter = member_id in _apply_member_changes({member_id}, list(committed_changes.values()))
+    new_changes = [change for index, change in committed_changes.items() if index > applied_index]
+    if _apply_member_changes(voter_ids, new_changes) == {member_id}:  # what the only voter logs is committed
+        commit_index = max([commit_index, *entries])
     committed = _find_writes(data for index, data in entries.items() if index <= commit_index)
     uncommitted = _find_writes(data for index, data in entries.items() if index > commit_index)
     return replace(copy, committed=committed, uncommitted=uncommitted, is_intact=is_intact, is_voter=is_voter)
 
 
-def _is_voter(member_id: int, changes: list[dict[int, Any]]) -> bool:
-    """Return whether a member has a vote after these changes of the members, oldest first."""
-    is_voter = True
+def _apply_member_changes(voter_ids: set[int], changes: list[dict[int, Any]]) -> set[int]:
+    """Return the members that have a vote after these changes, oldest first."""
+    has_vote = dict.fromkeys(voter_ids, True)
     for change in changes:
-        if change.get(3) == member_id:
-            is_voter = _IS_VOTER_AFTER.get(change.get(2, 0), is_voter)
-    return is_voter
+        if (kind := change.get(2, 0)) in _IS_VOTER_AFTER:
+            has_vote[change.get(3, 0)] = _IS_VOTER_AFTER[kind]
+    return {member_id for member_id, is_voter in has_vote.items() if is_voter}
 
 
 def _find_writes(requests: Iterator[bytes]) -> frozenset[Write]:
