@@ -191,13 +191,16 @@ def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
     static_pods: ExternalCluster, etcd_binaries: Callable[[str], Path]
 ) -> None:
     """An upgrade writes other manifests, one node after the other: to the same directory as always."""
-    first, *others = static_pods.hosts
+    first, second, third = static_pods.hosts
     programs = etcd_binaries(NEWEST_ETCD_VERSIONS["3.6"])
     kubeadm.upgrade_node(first, programs, NEWEST_ETCD_VERSIONS["3.6"])
     static_pods.before[0] = describe_files(first, *static_pods.setup)
     static_pods.assert_unchanged()
-    for host in others:
-        kubeadm.upgrade_node(host, programs, NEWEST_ETCD_VERSIONS["3.6"])
+    kubeadm.upgrade_node(second, programs, NEWEST_ETCD_VERSIONS["3.6"])
+    static_pods.before[1] = describe_files(second, *static_pods.setup)
+    static_pods.assert_unchanged()
+    assert "when all members are upgraded" in static_pods.product.run("check-cluster").output
+    kubeadm.upgrade_node(third, programs, NEWEST_ETCD_VERSIONS["3.6"])
     first.power_cut()
     first.boot()
     static_pods.wait(first)
