@@ -89,7 +89,7 @@ restore:
         words = ["disaster-restore", "--snapshot", "latest", "--confirm", "demo", "--again"]
         words += ["--accept", "no-safety-snapshot"]
         (error,) = members.run(*words, code=1)["errors"]
-        assert "the members run on their previous data" in error["state"]
+        assert "no data was replaced" in error["state"]
         assert not stopped.exists()
         assert members.pids() == before
         stopped.touch()
@@ -155,5 +155,5 @@ def test_the_amount_of_lost_data_is_unknown_when_the_logs_of_a_majority_are_dama
         members.run("bootstrap-cluster", code=1)  # shows that they do not start
         plan = members.run("disaster-restore", "--accept", "failed-start", "--plan")
     text = "\n".join(plan["plan"]["notes"])
-    assert [copy["reason"] for copy in plan["loss"]["unknown"]] == ["no-log", "no-log"]
+    assert [copy["reason"] for copy in plan["loss"]["unknown"]] == ["damaged-log", "damaged-log"]
     assert "without its write-ahead log" not in text, "of equal copies, the intact one is restored"
