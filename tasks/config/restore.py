@@ -85,8 +85,7 @@ class RestoreSection(ConfigSection):
     before_stop: tuple[HookSection, ...] = config_field(
         (),
         "Run one after the other before the members are stopped (stop kube-apiservers). If one fails, no member is "
-        "stopped, and the `after_verification` hooks run on the machines where a `before_stop` hook was started. "
-        "Default: none.",
+        "stopped, and all `after_verification` hooks still run. Default: none.",
         [{"name": "stop-apiserver", "machine": "10.0.0.21", "command": "systemctl stop kube-apiserver"}],
         max_length=50,
     )
