@@ -224,7 +224,9 @@ class Restore:
     @cached_property
     def rule_steps(self) -> Sequence[rules.TimelineStep]:
         """The steps that the rules for timelines prescribe for this restore, as the model has checked them."""
-        source, observed = (self.data.source.timeline, self.data.source.revision), self.state.observed
+        # Without any write, etcdutl reports revision 0; the observed hosts have at least 1, as etcd does.
+        source = (self.data.source.timeline, max(self.data.source.revision, 1))
+        observed = self.state.observed
         none_held = not any(host.held for host in observed.hosts)
         attempt = rules.RestoreAttempt(self.data.timeline_number, source, self.request.choice.is_explicit, none_held)
         keeps_lost_hosts = len(self.data.member_names) == len(self.state.cluster.hosts)

@@ -296,6 +296,12 @@ def test_every_combination_of_conditions_is_restored_safely_and_as_the_rules_say
     assert checked_count > 0.8 * len(combinations)
 
 
+def test_the_backup_of_a_cluster_without_writes_can_be_the_newest_data() -> None:
+    restore = make_restore(make_state("runs", "runs", "runs"), named=False)
+    data = replace(restore.data, source=replace(restore.data.source, revision=0))
+    assert replace(restore, data=data).start_order == restore.cluster.hosts
+
+
 @given(st.sampled_from([3, 5]).flatmap(lambda n: st.lists(st.sampled_from(USABLE), min_size=n, max_size=n)))
 def test_hosts_in_any_order_are_restored_safely_and_as_the_rules_say(conditions: list[Condition]) -> None:
     state = make_state(*conditions, hooks=True)
