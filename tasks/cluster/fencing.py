@@ -88,15 +88,26 @@ def check_old_members_fenced(cluster: Cluster, members: Iterable[ManifestMember]
             + ("" if cluster.is_externally_managed else Message("; to create a separate copy: ", clone)),
         )
     if others and not fenced:
-        raise unfenced_members_error(", ".join(member.name for member in others))
+        # The new hosts may have the same names.
+        addresses = dict.fromkeys(urlsplit(url).hostname or url for member in others for url in member.peer_urls)
+        error = unfenced_members_error(", ".join(member.name for member in others), ", ".join(addresses))
+        if not cluster.is_externally_managed:
+            error.remedy = Message(
+                error.remedy or "", "; or leave them running, and create a separate copy: ", Options("--clone")
+            )
+        raise error
 
 
-def unfenced_members_error(others: str) -> Refused:
-    """Return the refusal that asks the operator to confirm that these members (comma-separated) are fenced."""
+def unfenced_members_error(others: str, addresses: str = "") -> Refused:
+    """Return the refusal that asks the operator to confirm that these members (comma-separated) are fenced.
+
+    Args:
+        addresses: Their addresses (comma-separated), if the cluster file does not have them.
+    """
     return Refused(
         f"{others} may still have newer data, and could serve clients with it",
         remedy=Message(
-            describe_fencing("these machines"),
+            describe_fencing(addresses or "these machines"),
             "; then confirm that: ",
             Options("--accept", Override.OLD_MEMBERS_OFF),
         ),

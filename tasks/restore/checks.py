@@ -245,8 +245,9 @@ def _other_cluster_errors(
     else:
         return
     source_uuid = f" ({source.uuid})" if source.uuid else ""
+    own_uuid = f" ({uuid})" if uuid else ""
     yield Refused(
-        f"{source.name} {difference}{source_uuid}; this is {cluster.name!r} ({uuid or 'unknown'})",
+        f"{source.name} {difference}{source_uuid}; this is {cluster.name!r}{own_uuid}",
         remedy=Message(
             "to restore the other cluster's data into this one: ", Options("--accept", Override.OTHER_CLUSTER)
         ),
