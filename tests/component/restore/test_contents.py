@@ -89,7 +89,7 @@ restore:
         words = ["disaster-restore", "--snapshot", "latest", "--confirm", "demo", "--again"]
         words += ["--accept", "no-safety-snapshot"]
         (error,) = members.run(*words, code=1)["errors"]
-        assert "no data was replaced" in error["state"]
+        assert "the members run on their previous data" in error["state"]
         assert not stopped.exists()
         assert members.pids() == before
         stopped.touch()
