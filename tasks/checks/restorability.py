@@ -12,14 +12,13 @@ from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
 from tasks.findings import Finding, FindingLevel
 from tasks.hosts.facts import HostFacts
-from tasks.install.binaries import with_installed_version
 from tasks.local.state_dir import cluster_state_dir, local_command_lock_path
 from tasks.messages import Command, Message, Options, Wording
 from tasks.overrides import Override
 from tasks.pki.authority import load_ca
 from tasks.pki.plan import missing_ca_key_remedy, plan_certificates
 from tasks.releases.etcd_tools import locate_etcd_release
-from tasks.releases.etcd_versions import minor_version_of, parse_version
+from tasks.releases.etcd_versions import parse_version
 from tasks.restore.checks import predict_restore_errors
 from tasks.restore.hooks import check_hook_secrets
 from tasks.snapshots.catalog.model import Catalog
@@ -64,7 +63,7 @@ def _refusal_findings(inspection: HealthInspection, catalogs: Sequence[Catalog])
     state = inspection.state
     if state is None or state.quorum is None or not inspection.advice.is_healthy:
         return
-    version = with_installed_version(state.cluster, state.facts).release.version
+    version = state.quorum.versions[0]
     backups = [catalog.newest_backup for catalog in catalogs if catalog.newest_backup]
     manifest = max(backups, key=lambda backup: backup.taken_at).manifest if backups else None
     if manifest is None:
@@ -74,10 +73,7 @@ def _refusal_findings(inspection: HealthInspection, catalogs: Sequence[Catalog])
             f"the newest backup is from before the upgrade to etcd {version}, so its restore needs ",
             Options("--accept", Override.OTHER_VERSION),
         )
-        remedy: Wording = Command("snapshot-backup", cluster=state.cluster)
-        if len(set(map(minor_version_of, state.quorum.versions))) > 1:  # a backup may be from any member
-            remedy = Message("when all members are upgraded: ", remedy)
-        yield Finding("warning", RESTORE_CHECK, text, None, remedy)
+        yield Finding("warning", RESTORE_CHECK, text, None, Command("snapshot-backup", cluster=state.cluster))
         errors = predict_restore_errors(state, "the next backup", version, state.quorum.db_bytes)
     else:
         errors = predict_restore_errors(state, manifest.id, manifest.etcd_version, manifest.db_bytes)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -15,7 +15,8 @@ from tasks.cluster.restart import foreign_setup_errors
 from tasks.cluster.state import ClusterState, dead_host_args
 from tasks.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, raise_if_errors
-from tasks.install.binaries import plan_install_etcd, resolve_etcd_version
+from tasks.hosts.facts import HostFacts
+from tasks.install.binaries import installed_etcd_version, plan_install_etcd, resolve_etcd_version
 from tasks.install.identity import find_cluster_uuid
 from tasks.install.unmanaged import user_change_errors
 from tasks.messages import Command, Message, Options
@@ -24,7 +25,7 @@ from tasks.overrides import Override
 from tasks.pki.client import client_cert_paths
 from tasks.preflight.run import blocked_peer_errors
 from tasks.releases.etcd_tools import release_for_snapshot
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, parse_version, version_features
+from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS, minor_version_of, parse_version, version_features
 from tasks.restore.contents import corrupt_snapshot_errors
 from tasks.restore.fetch_source import check_store_configured
 from tasks.restore.hooks import check_hook_secrets
@@ -165,7 +166,8 @@ def check_source_allowed(state: ClusterState, source: RestoreSource, request: Re
     if known_members or not request.creates_cluster:
         known_members += [host.peer_url for host in cluster.hosts]
     cluster_uuid = find_cluster_uuid(cluster, state.facts)
-    raise_if_errors(restore_source_errors(cluster, source, cluster_uuid, request.accept, known_members))
+    accept = (*request.accept, *_list_implied_overrides(cluster, state.facts, source.version))
+    raise_if_errors(restore_source_errors(cluster, source, cluster_uuid, accept, known_members))
     if not request.clone:
         # Hosts of an existing cluster know the members that matter; check_restore_allowed has asked about those.
         fenced = not request.creates_cluster or Override.OLD_MEMBERS_OFF in request.accept
@@ -204,9 +206,10 @@ def predict_restore_errors(state: ClusterState, name: str, etcd_version: str, db
     """
     release = release_for_snapshot(state.cluster.release, etcd_version)
     cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
+    accept = _list_implied_overrides(cluster, state.facts, etcd_version)
     return [
         *user_change_errors(cluster, state.facts),
-        *_version_errors(cluster, name, etcd_version, "", accept=()),
+        *_version_errors(cluster, name, etcd_version, "", accept),
         *_restore_host_errors(cluster, state, required_bytes_to_restore(db_bytes)),
     ]
 
@@ -252,6 +255,14 @@ def _other_cluster_errors(
             "to restore the other cluster's data into this one: ", Options("--accept", Override.OTHER_CLUSTER)
         ),
     )
+
+
+def _list_implied_overrides(cluster: Cluster, facts: Mapping[str, HostFacts], source_version: str) -> list[str]:
+    """During an upgrade, the operator has chosen the new version already, and data may be from any member."""
+    versions = [installed_etcd_version(host, facts[host.name]) for host in cluster.hosts if host.name in facts]
+    installed_minors = {minor_version_of(version) for version in versions if version}
+    needed_minors = {minor_version_of(version) for version in (source_version, cluster.release.version) if version}
+    return [Override.OTHER_VERSION] if needed_minors <= installed_minors else []
 
 
 def _version_errors(

@@ -199,7 +199,7 @@ def test_kubeadm_upgrade_and_a_reboot_start_the_restored_data(
     kubeadm.upgrade_node(second, programs, NEWEST_ETCD_VERSIONS["3.6"])
     static_pods.before[1] = describe_files(second, *static_pods.setup)
     static_pods.assert_unchanged()
-    assert "when all members are upgraded" in static_pods.product.run("check-cluster").output
+    static_pods.product.run_ok("disaster-restore", "--snapshot", "latest", "--again", "--plan")
     kubeadm.upgrade_node(third, programs, NEWEST_ETCD_VERSIONS["3.6"])
     first.power_cut()
     first.boot()

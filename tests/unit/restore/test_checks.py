@@ -380,6 +380,26 @@ def test_data_is_refused_if_it_is_foreign_or_corrupt_or_its_members_may_return(
 
 
 @pytest.mark.parametrize(
+    ("versions", "is_refused"),
+    [
+        ("3.5.36 3.5.36 3.5.36", True),  # only the cluster file has the new version
+        ("3.6.16 3.5.36 3.5.36", False),
+        ("3.6.16 3.6.16 3.5.36", False),
+        ("3.6.16 3.6.16 3.6.16", True),
+    ],
+)
+def test_data_of_an_older_etcd_needs_no_override_during_the_upgrade(versions: str, *, is_refused: bool) -> None:
+    state = make_state("stopped", "stopped", "stopped")
+    facts = {
+        name: replace(host_facts, etcd_version=version)
+        for (name, host_facts), version in zip(state.facts.items(), versions.split(), strict=True)
+    }
+    source = replace(OWN_SNAPSHOT, version="3.5.36", contents=replace(OWN_SNAPSHOT.contents, storage_version=""))
+    with refused_with("is from etcd 3.5.36" if is_refused else ""):
+        checks.check_source_allowed(replace(state, facts=facts), source, RestoreRequest(NAMED))
+
+
+@pytest.mark.parametrize(
     ("conditions", "installed_version", "message"),
     [
         ("stopped stopped stopped", "3.6.16", ""),
