@@ -98,6 +98,7 @@ def test_a_changed_value_is_never_called_healthy(cluster: RunningCluster) -> Non
     report = run_printed_command(cluster, check(cluster, "data-differs")["command"]).json
     assert report["previous_data_outvoted"]
     confirm_current_data(cluster)
+    write_keys(hosts[0], "repaired", 1)  # the current revision is compacted already
     compact(hosts)
     wait_until("all have compacted", lambda: list_levels(check(cluster, "healthy"), "data") == ["ok", "skipped"], 60)
 
