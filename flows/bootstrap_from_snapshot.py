@@ -107,7 +107,8 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     """Check the options that concern a snapshot, before any host is contacted; None without ``--from-snapshot``.
 
     Raises:
-        InputError: One of them is given without ``--from-snapshot``, or the store is not in the cluster file.
+        InputError: One of them is given without ``--from-snapshot``, the store is not in the cluster file, or a
+            clone has the name of its original.
     """
     name = options.from_snapshot
     if not name:
@@ -130,6 +131,14 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
         choice = replace(choice, snapshot="", file=name)
     owner = load_cluster_parameter(options.from_cluster).cluster if options.from_cluster else cluster
     check_store_configured(owner, choice)
+    if options.clone and not choice.file and owner.name == cluster.name:
+        raise InputError(
+            f"a copy can't be called {owner.name}, too: it would share the original's CA and backups",
+            remedy=Message(
+                "write a cluster file with another name for the copy, and name the original's file with ",
+                Options("--from-cluster"),
+            ),
+        )
     accept = (*options.accept, Override.OTHER_CLUSTER, Override.NO_BUMP) if options.clone else options.accept
     request = RestoreRequest(choice, accept, creates_cluster=True, clone=options.clone)
     return SnapshotRequest(owner, request)

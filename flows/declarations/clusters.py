@@ -72,7 +72,9 @@ class BootstrapCluster(FlowOptions):
     )
     store: str = store_option()
     clone: bool = option(
-        "Create a separate cluster from the snapshot, with its own identity and the snapshot's revision numbers.", False
+        "Create a separate cluster from the snapshot, with its own name, identity and CA, and the snapshot's revision "
+        "numbers.",
+        False,
     )
     api_endpoint: str = option(
         "When a lost kubeadm control plane is restored: where nodes and clients reach its API. Default: as before; the "

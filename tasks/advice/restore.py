@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from urllib.parse import urlsplit
 
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
@@ -21,7 +20,7 @@ from tasks.advice.steps import (
     require_store,
 )
 from tasks.cluster import faults
-from tasks.cluster.fencing import describe_fencing, members_outside_cluster_file
+from tasks.cluster.fencing import describe_fencing, list_addresses, members_outside_cluster_file
 from tasks.cluster.state import ClusterState
 from tasks.errors import StoreElsewhere, join_remedies
 from tasks.hosts.service_logs import is_publish_timeout
@@ -221,15 +220,11 @@ def _add_bootstrap_from_backup(evidence: Evidence, advice: Advice, backup: Newes
     cluster, source = evidence.cluster, ("--from-snapshot", "latest")
     text = "Create the cluster from the newest backup"
     if old_members := members_outside_cluster_file(cluster, backup.members):
-        addresses = [str(urlsplit(url).hostname) for member in old_members for url in member.peer_urls[:1]]
-        fencing = (
-            f"The backup is of other machines. If these hosts replace them: {describe_fencing(join_names(addresses))}"
-        )
+        machines = join_names(list_addresses(old_members)) or "those machines"
+        fencing = f"The backup is of other machines. If these hosts replace them: {describe_fencing(machines)}"
         advice = advice.with_steps(NextStep("stop", fencing))
         options = (*source, "--accept", Override.OLD_MEMBERS_OFF)
         advice = _add_restore(evidence, advice, text, *options, flow="bootstrap-cluster")
-        clone = Command("bootstrap-cluster", *source, "--clone", *list_store_options(backup), "--plan", cluster=cluster)
-        advice = advice.with_alternatives(run_step("To create a copy next to the old cluster instead", clone))
     else:
         advice = replace(advice, headline="THE CLUSTER IS DOWN. No member has data.")
         advice = _add_restore(evidence, advice, text, *source, flow="bootstrap-cluster")

@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from tasks.config.cluster import Cluster
+from tasks.config.cluster import Cluster, is_loopback_address
 from tasks.errors import Refused
-from tasks.messages import Command, Message, Options
+from tasks.messages import Message, Options
 from tasks.overrides import Override
 from tasks.pki.client import create_tls_context
 from tasks.snapshots.format.manifest import ManifestMember
@@ -31,6 +31,15 @@ def members_outside_cluster_file(cluster: Cluster, members: Iterable[ManifestMem
         member: {urlsplit(url).hostname for url in (*member.peer_urls, *member.client_urls)} for member in members
     }
     return tuple(member for member, addresses in addresses_by_member.items() if known_addresses.isdisjoint(addresses))
+
+
+def list_addresses(members: Iterable[ManifestMember]) -> list[str]:
+    """The addresses by which an operator can find the members' machines, since new hosts may have the same names.
+
+    A single member often has etcd's default peer URL, on localhost, which names no machine. Pure.
+    """
+    addresses = (urlsplit(url).hostname or url for member in members for url in member.peer_urls)
+    return [address for address in dict.fromkeys(addresses) if not is_loopback_address(address)]
 
 
 def find_responding_urls(urls: Collection[str], ca: Path) -> tuple[str, ...]:
@@ -67,31 +76,29 @@ def describe_fencing(machines: str) -> str:
     )
 
 
-def check_old_members_fenced(cluster: Cluster, members: Iterable[ManifestMember], ca: Path, *, fenced: bool) -> None:
+def check_old_members_fenced(
+    cluster: Cluster, members: Iterable[ManifestMember], ca: Path, *, fenced: bool, can_clone: bool
+) -> None:
     """Refuse to create or restore a cluster while its members run elsewhere, or could run there again.
 
     Args:
         members: The members as the newest backup lists them.
         fenced: Whether members that do not respond can't return with their data.
+        can_clone: Whether ``--clone`` would create a separate cluster, which may run next to them.
 
     Raises:
         Refused: One responds, or may return.
     """
     others = members_outside_cluster_file(cluster, members)
     if responding_urls := find_responding_urls([url for member in others for url in member.client_urls], ca):
-        clone = Command("bootstrap-cluster", "--from-snapshot", "latest", "--clone", "--plan", cluster=cluster)
         raise Refused(
             f"members of this cluster are running elsewhere ({', '.join(responding_urls)}): there would be "
-            "two clusters with the "
-            "same identity",
-            remedy=describe_fencing("these machines")
-            + ("" if cluster.is_externally_managed else Message("; to create a separate copy: ", clone)),
+            "two clusters with the same identity",
+            remedy=describe_fencing("these machines"),
         )
     if others and not fenced:
-        # The new hosts may have the same names.
-        addresses = dict.fromkeys(urlsplit(url).hostname or url for member in others for url in member.peer_urls)
-        error = unfenced_members_error(", ".join(member.name for member in others), ", ".join(addresses))
-        if not cluster.is_externally_managed:
+        error = unfenced_members_error(", ".join(member.name for member in others), ", ".join(list_addresses(others)))
+        if can_clone:
             error.remedy = Message(
                 error.remedy or "", "; or leave them running, and create a separate copy: ", Options("--clone")
             )

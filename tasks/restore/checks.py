@@ -172,7 +172,8 @@ def check_source_allowed(state: ClusterState, source: RestoreSource, request: Re
         # Hosts of an existing cluster know the members that matter; check_restore_allowed has asked about those.
         fenced = not request.creates_cluster or Override.OLD_MEMBERS_OFF in request.accept
         ca = (cluster.client_certificate or client_cert_paths(cluster.pki)).ca
-        check_old_members_fenced(cluster, source.others.members, ca, fenced=fenced)
+        can_clone = source.cluster not in ("", cluster.name) and not cluster.is_externally_managed
+        check_old_members_fenced(cluster, source.others.members, ca, fenced=fenced, can_clone=can_clone)
 
 
 def check_hosts_can_restore(restore: Restore) -> None:

@@ -69,10 +69,15 @@ def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     original_running = new.run(*BOOTSTRAP_FROM_SNAPSHOT, "--accept", "old-members-off")
     assert original_running.code == 3, original_running.output
     assert f"https://{lost_host.address}:2379" in original_running.output
+    assert "--clone" not in original_running.output, "under its own name, a copy would have the same CA and store"
+    clone_with_same_name = new.run(*BOOTSTRAP_FROM_SNAPSHOT, "--clone")
+    assert clone_with_same_name.code == 2, clone_with_same_name.output
+    assert "would share the original's CA and backups" in clone_with_same_name.output
     lost_host.power_cut()
     unseen = new.run(*BOOTSTRAP_FROM_SNAPSHOT)
     assert unseen.code == 3, unseen.output
     assert "--accept old-members-off" in unseen.output
+    assert "--clone" not in unseen.output
     assert new_host.exec("ls -d /etc/etcd /var/lib/etcd* 2>/dev/null; true") == ""
     with_unused_data = (*KILLED_CLI, f"start/{new_host.name}/switch")
     assert new.run(*BOOTSTRAP_FROM_SNAPSHOT, "--accept", "old-members-off", program=with_unused_data).code < 0
@@ -95,6 +100,9 @@ def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     refusal = copy.run(*begin)
     assert refusal.code == 3, refusal.output
     assert "belongs to the cluster 'prod-a'" in refusal.output
+    unfenced = copy.run(*begin, "--accept", "other-cluster")
+    assert f"remove {new_host.address} from the network" in unfenced.output
+    assert "create a separate copy: --clone" in unfenced.output
     assert copy.run_ok(*begin, "--clone").json["restored"]["clone"]
     assert read_all_keys(staging) == values
     assert (copy.state_dir / "ca.crt").read_text() != ca.read_text()

@@ -379,6 +379,14 @@ def test_data_is_refused_if_it_is_foreign_or_corrupt_or_its_members_may_return(
         )
 
 
+@pytest.mark.parametrize(("peer_url", "machines"), [("https://old:2380", "old"), ("http://localhost:2380", "these")])
+def test_the_machines_to_fence_are_named_by_an_address_that_is_theirs(peer_url: str, machines: str) -> None:
+    source = replace(OWN_SNAPSHOT, others=OtherCopies(members=(replace(OLD_MEMBER, peer_urls=(peer_url,)),)))
+    with pytest.raises(Refused) as refusal:
+        checks.check_source_allowed(make_state_of("stopped"), source, RestoreRequest(NAMED, **CREATES))
+    assert str(refusal.value.remedy).startswith(f"remove {machines} ")
+
+
 @pytest.mark.parametrize(
     ("versions", "is_refused"),
     [
