@@ -85,7 +85,8 @@ class RestoreSection(ConfigSection):
     before_stop: tuple[HookSection, ...] = config_field(
         (),
         "Run one after the other before the members are stopped (stop kube-apiservers). If one fails, no member is "
-        "stopped, and all `after_verification` hooks still run. Default: none.",
+        "stopped, and all `after_verification` hooks still run, unless an earlier restore is unfinished. "
+        "Default: none.",
         [{"name": "stop-apiserver", "machine": "10.0.0.21", "command": "systemctl stop kube-apiserver"}],
         max_length=50,
     )

@@ -87,7 +87,8 @@ def _start_on_previous_data(restore: Restore, context: RunContext) -> str:
     run_phases(rollback, context)
 
     state = "the members run on their previous data"
-    if not restarted_names and not any(host_facts.service.running for host_facts in facts.values()):
+    running_names = {name for name, host_facts in facts.items() if host_facts.service.running}
+    if not restarted_names and len(running_names) < len(restore.state.facts):
         state = "no member was started, and no data was replaced"
     if host_errors:
         state += f", except {', '.join(host_errors)}, which may still be held"

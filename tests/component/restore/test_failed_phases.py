@@ -146,10 +146,12 @@ def test_a_failed_check_for_newer_data_starts_the_survivor_on_the_previous_data(
     for name in (SECOND, THIRD):  # without a quorum and a named source, the newest data is restored
         stop_processes_under(backed_up.members.root / name)
         shutil.rmtree(inspect_cluster(backed_up.members.cluster.with_only_hosts([name])).facts[name].data_dir.path)
+    error = backed_up.fail_restore("hook-stop-app", named=False)
+    assert error.state == "no member was started, and no data was replaced", "one running member is no cluster"
     error = backed_up.fail_restore("compare", named=False)
     assert error.state == "the members run on their previous data"
     backed_up.wait_for_member_states(["previous", "stopped", "stopped"])
-    assert backed_up.hooks() == (["stop", "start"], ())
+    assert backed_up.hooks() == (["start", "stop", "start"], ())
     backed_up.restore(named=False)
     assert backed_up.members.etcdctl(THIRD, "get data --print-value-only").strip() == "previous"
 
