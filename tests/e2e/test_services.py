@@ -55,6 +55,7 @@ def test_serve_backs_up_by_schedule_before_and_after_a_power_cut(
     assert host.exec("pgrep -u etcd-flows", check=False) == ""
 
     machine.run_documented_commands("uninstall")
+    machine.run_documented_commands("remove environment")
     assert "prod-a/ca.key" in host.exec("tar -tzf /root/etcd-flows-keys.tar.gz")
     assert host.exec("find /etc /opt /usr/local /var/lib -name 'etcd-flows*' -prune") == ""
     assert member.exec("systemctl is-active etcd").strip() == "active"
