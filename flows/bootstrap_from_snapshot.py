@@ -17,6 +17,7 @@ from flows.runtime.load import load_cluster_parameter
 from tasks.bootstrap.checks import run_preflight_for_plan
 from tasks.cluster.authority import recover_ca
 from tasks.cluster.data_dir_reader import restore_scratch_dir
+from tasks.cluster.fencing import check_clone_is_separate
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
@@ -60,7 +61,9 @@ def bootstrap_from_snapshot(
     owner, request = snapshot_request
     with restore_scratch_dir(state.cluster) as scratch:
         source = fetch_source_of(owner, request, scratch)
-        if not request.clone:  # a clone gets a CA of its own
+        if request.clone:  # it gets a CA of its own
+            check_clone_is_separate(state.cluster, owner, source.others.members)
+        else:
             recover_ca(state.cluster, state.facts, request.choice.store, owner)
         restore = prepare_restore(state, source, request, scratch)
         plan = plan_bootstrap_from_snapshot(restore)
@@ -107,8 +110,7 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
     """Check the options that concern a snapshot, before any host is contacted; None without ``--from-snapshot``.
 
     Raises:
-        InputError: One of them is given without ``--from-snapshot``, the store is not in the cluster file, or a
-            clone has the name of its original.
+        InputError: One of them is given without ``--from-snapshot``, or the store is not in the cluster file.
     """
     name = options.from_snapshot
     if not name:
@@ -131,14 +133,6 @@ def build_snapshot_request(cluster: Cluster, options: BootstrapCluster) -> Snaps
         choice = replace(choice, snapshot="", file=name)
     owner = load_cluster_parameter(options.from_cluster).cluster if options.from_cluster else cluster
     check_store_configured(owner, choice)
-    if options.clone and not choice.file and owner.name == cluster.name:
-        raise InputError(
-            f"a copy can't be called {owner.name}, too: it would share the original's CA and backups",
-            remedy=Message(
-                "write a cluster file with another name for the copy, and name the original's file with ",
-                Options("--from-cluster"),
-            ),
-        )
     accept = (*options.accept, Override.OTHER_CLUSTER, Override.NO_BUMP) if options.clone else options.accept
     request = RestoreRequest(choice, accept, creates_cluster=True, clone=options.clone)
     return SnapshotRequest(owner, request)

@@ -38,7 +38,7 @@ class NewestBackup:
         verified_at: Unix time at which it was last found valid; None unless it was opened or restored.
         data_position: Timeline and revision of its data.
         problems: Why no backup is known: the stores do not respond, or have none.
-        stores_empty: Whether all stores were read, and never had a snapshot.
+        stores_empty: Whether all stores were read, and never had a snapshot of this cluster.
         stores_missing: Whether no store can be used, so that no data could be stored either.
         has_snapshots: With problems, whether a store shows snapshots of this cluster nevertheless.
         unreadable: Why stores, which may have newer data, can't be read; empty if all were.

@@ -15,8 +15,9 @@ from tasks.checks.restorability import restorability_findings
 from tasks.checks.retention import retention_findings
 from tasks.config.cluster import Cluster
 from tasks.copies.missing_data import MissingData, describe_missing_heads, list_pin_reminders
-from tasks.errors import EtcdFlowsError, StoreElsewhere, join_reasons, join_remedies
+from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, join_reasons, join_remedies
 from tasks.findings import Finding
+from tasks.install.identity import find_cluster_uuid
 from tasks.messages import Command, Message, Wording
 from tasks.monitoring.flow_metrics import max_backup_age_seconds
 from tasks.output.units import format_time
@@ -103,6 +104,10 @@ def assess_backups(inspection: HealthInspection, *, deep: bool = False, do_membe
     """
     cluster = inspection.cluster
     backup, catalogs = read_backups(inspection.evidence)
+    is_usable = backup is not None and bool(backup.name) and not backup.unreadable
+    if is_usable and _is_newest_backup_of_other_cluster(inspection, catalogs):
+        problem = Refused("the backups in the stores are of an earlier cluster with this name")
+        backup = NewestBackup(problems=(problem,), stores_empty=True)
     stores = assess_stores(cluster, backup, catalogs)
     missing, comparison_findings, recording_errors = compare_with_heads(
         inspection.evidence, catalogs, deep=deep and do_members_agree, do_members_agree=do_members_agree
@@ -115,6 +120,17 @@ def assess_backups(inspection: HealthInspection, *, deep: bool = False, do_membe
         text = Message("later checks may not notice what this one has seen: ", error.message)
         comparison.append(Finding("warning", "backups", text, None, error.remedy or ""))
     return BackupCheck(stores, restorability_findings(inspection, catalogs), comparison, missing)
+
+
+def _is_newest_backup_of_other_cluster(inspection: HealthInspection, catalogs: Sequence[Catalog]) -> bool:
+    """That is so from when a cluster was created again, empty or as a copy, until its first backup."""
+    if inspection.state is None or not inspection.advice.is_healthy:
+        return False
+    uuid = find_cluster_uuid(inspection.cluster, inspection.facts)
+    # Without a backup, the safety snapshot of destroy-cluster would count.
+    newest_entries = [catalog.newest_backup or catalog.entries[0] for catalog in catalogs if catalog.entries]
+    backup_uuids = {entry.manifest.cluster_uuid for entry in newest_entries}
+    return bool(uuid and backup_uuids) and backup_uuids.isdisjoint({uuid, ""})
 
 
 def newest_backup_finding(cluster: Cluster, backup: NewestBackup | None) -> Finding:

@@ -26,7 +26,7 @@ from tasks.plans.model import Phase, RunContext, Step
 from tasks.plans.phases import host_phase
 from tasks.snapshots.catalog.repository import open_repository
 from tasks.snapshots.format.manifest import Manifest
-from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
+from tasks.timelines.host_timelines import get_state_file
 
 
 def check_all_hosts_respond(state: ClusterState) -> None:
@@ -70,21 +70,16 @@ def needs_snapshot_before_destroy(state: ClusterState, *, delete_data: bool) -> 
     """Whether to store a safety snapshot before the members are stopped.
 
     That is done even if the data is kept: a later run that deletes it finds no member to read it from. It is not done
-    without a store, for a clone, or if an earlier run has stopped all members.
+    without a store, or if an earlier run has stopped all members.
     """
     cluster, facts = state.cluster, state.facts
-    if not _is_backed_up(state):
+    if not cluster.snapshots.stores:
         return False
     # The run that started an unfinished adoption or return has stored one, and may have stopped too many members since.
     is_resumed = any(setup.state != "adopted" for setup in previous_setups_by_host(cluster, facts).values())
     if is_resumed and not delete_data:
         return False
     return any(plan_stop_member(host, facts[host.name]) and facts[host.name].data_dir.has_wal for host in cluster.hosts)
-
-
-def _is_backed_up(state: ClusterState) -> bool:
-    timelines = [get_timeline_in_use(state.facts[host.name]) for host in state.cluster.hosts]
-    return bool(state.cluster.snapshots.stores) and not any(timeline and timeline.clone for timeline in timelines)
 
 
 def open_last_snapshot(state: ClusterState, *, is_stored_now: bool) -> Phase:
@@ -97,7 +92,7 @@ def open_last_snapshot(state: ClusterState, *, is_stored_now: bool) -> Phase:
         return plan_opening("open that snapshot", lambda context: [context.outcome.safety_snapshot])
     phase = plan_opening("open the newest snapshot, if there is one", _list_newest_snapshot)
     has_data = any(data_dir.database for facts in state.facts.values() for data_dir in facts.data_dir.all)
-    return phase if has_data and _is_backed_up(state) else replace(phase, steps=())
+    return phase if has_data and state.cluster.snapshots.stores else replace(phase, steps=())
 
 
 def _list_newest_snapshot(context: RunContext) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -33,6 +34,11 @@ def cli(product: ClusterCli, *words: str) -> str:
     result = CliResult.from_process(product.start(*CLI, *words))
     assert result.code == 0, result.output
     return result.stdout
+
+
+def list_broken_promises(product: ClusterCli) -> list[str]:
+    promises = product.run("check-cluster").json["promises"]
+    return [promise["name"] for promise in promises if promise["state"] == "broken"]
 
 
 @pytest.mark.extended  # test_restore.py restores onto new machines, too
@@ -71,7 +77,7 @@ def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     assert f"https://{lost_host.address}:2379" in original_running.output
     assert "--clone" not in original_running.output, "under its own name, a copy would have the same CA and store"
     clone_with_same_name = new.run(*BOOTSTRAP_FROM_SNAPSHOT, "--clone")
-    assert clone_with_same_name.code == 2, clone_with_same_name.output
+    assert clone_with_same_name.code == 3, clone_with_same_name.output
     assert "would share the original's CA and backups" in clone_with_same_name.output
     lost_host.power_cut()
     unseen = new.run(*BOOTSTRAP_FROM_SNAPSHOT)
@@ -101,7 +107,7 @@ def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     assert refusal.code == 3, refusal.output
     assert "belongs to the cluster 'prod-a'" in refusal.output
     unfenced = copy.run(*begin, "--accept", "other-cluster")
-    assert f"remove {new_host.address} from the network" in unfenced.output
+    assert f"remove {lost_host.address} from the network" in unfenced.output, "as the backup lists it"
     assert "create a separate copy: --clone" in unfenced.output
     assert copy.run_ok(*begin, "--clone").json["restored"]["clone"]
     assert read_all_keys(staging) == values
@@ -111,3 +117,14 @@ def test_a_lost_cluster_is_restored_on_another_host_and_cloned(
     assert_healthy([staging])
     assert cluster_id(staging) != before == cluster_id(new_host)
     assert copy.run_ok(*begin, "--clone").json["plan"]["empty"]
+
+    # --- the copy is refreshed: its last writes are stored, and that snapshot is no backup of the new copy
+    staging.exec("etcdctl put only-in-staging x")
+    copy.run_ok("destroy-cluster", "--delete-data", "--confirm", "staging")
+    snapshots_of_copy = json.loads(cli(copy, "snapshots", "list", str(copy.file), "--json"))["snapshots"]
+    assert [snapshot["kind"] for snapshot in snapshots_of_copy] == ["safety"]
+    copy.run_ok(*begin, "--clone")
+    assert list_broken_promises(copy) == ["is backed up", "can be restored"]
+    copy.run_ok("snapshot-backup")
+    assert "is backed up" not in list_broken_promises(copy)
+    copy.run_ok("disaster-restore", "--snapshot", "latest", "--plan")
