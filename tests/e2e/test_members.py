@@ -204,10 +204,10 @@ def test_a_lost_host_is_left_out_of_a_restore_and_replaced_at_a_new_address(
     wait_until("the survivor has no leader", lambda: "no leader" in etcdctl(survivor, "endpoint status"), 30)
     survivor.exec(f"touch -d '2026-01-02 03:04:05 UTC' {data_dir(survivor)}/member/snap/db")
     restore = ("disaster-restore", "--dead", lost.name)
-    age_note = "has written nothing since 2026-01-02 03:04:05 UTC"
-    assert age_note in product.run_ok(*restore, "--plan", as_json=False).output
+    dated_by_last_write = "the state of 2026-01-02 03:04:05 UTC"
+    assert dated_by_last_write in product.run_ok(*restore, "--plan", as_json=False).output
     restore_output = product.run_ok(*restore, *CONFIRM, as_json=False).output
-    assert age_note in restore_output
+    assert dated_by_last_write in restore_output
     assert f"how to add it: etcd-flows check-cluster {product.file}" in restore_output
 
     content = yaml.safe_load(product.file.read_text())
