@@ -106,7 +106,7 @@ has_other_data_in_place() {
 
 # Arguments: the cluster file's data directory; the state file, which names the directory that the member uses. Prints
 # all data directories in the first one, then facts about the one in use. Without a state file, the system may have been
-# reinstalled: then it is the directory of the newest timeline.
+# reinstalled: then it is the directory of the newest timeline, and not a copy of that under another name.
 report_data_dir() {
   base=$1 current=$1
   if [ -f "$2" ]; then
@@ -122,7 +122,9 @@ report_data_dir() {
     return 0
   else
     for record in "$1"/[0-9]*/timeline.json; do
-      if [ -e "$record" ] && [ ! -e "${record%/*}/replaced" ]; then current=${record%/*}; fi
+      dir=${record%/*}
+      case ${dir##*/} in *[!0-9-]*) continue ;; esac
+      if [ -e "$record" ] && [ ! -e "$dir/replaced" ]; then current=$dir; fi
     done
   fi
   for dir in "$1"/.[0-9]*.part; do  # of restores that were interrupted
