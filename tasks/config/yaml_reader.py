@@ -198,7 +198,7 @@ class YamlReader:
                 if not merged:
                     line = self.notes.line_and_column(self.places[(*path, key)][0])[0]
                     text = f"the same key is already on line {line}"
-                    self.notes.add(_node_offset(key_node), (*path, key), text, "remove one of the two")
+                    self.notes.add(_node_offset(key_node), (*path, key), text, "merge the two, or remove one")
                 continue
             data[key] = self.read(value_node, (*path, key), _node_offset(key_node))
         return data

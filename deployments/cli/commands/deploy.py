@@ -52,7 +52,7 @@ class DeployReport(Report):
             return
         result = "done" if any(deployment.change != "keep" for deployment in self.deployments) else "nothing to do"
         yield CommandLine(
-            f"prefect worker start --pool {self.pool}", f"{result}; the deployments need a running worker"
+            f"prefect worker start --pool {self.pool}", f"{result}; the deployments need serve, or a running worker"
         )
 
 
