@@ -17,7 +17,6 @@ from flows.runtime.load import load_cluster_parameter
 from tasks.bootstrap.checks import run_preflight_for_plan
 from tasks.cluster.authority import recover_ca
 from tasks.cluster.data_dir_reader import restore_scratch_dir
-from tasks.cluster.fencing import check_clone_is_separate
 from tasks.cluster.locking import cluster_lock
 from tasks.cluster.needs import check_needs
 from tasks.cluster.state import ClusterState
@@ -32,7 +31,7 @@ from tasks.plans.render import publish_plan
 from tasks.preflight.checks import WAIVABLE_CHECKS
 from tasks.preflight.run import add_waiver_notes, check_preflight_passed
 from tasks.restore import phases
-from tasks.restore.checks import check_hosts_can_restore
+from tasks.restore.checks import check_clone_is_separate, check_hosts_can_restore
 from tasks.restore.fetch_source import check_store_configured
 from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
 from tasks.restore.notes import restore_notes
@@ -62,7 +61,7 @@ def bootstrap_from_snapshot(
     with restore_scratch_dir(state.cluster) as scratch:
         source = fetch_source_of(owner, request, scratch)
         if request.clone:  # it gets a CA of its own
-            check_clone_is_separate(state.cluster, owner, source.others.members)
+            check_clone_is_separate(state.cluster, owner, source)
         else:
             recover_ca(state.cluster, state.facts, request.choice.store, owner)
         restore = prepare_restore(state, source, request, scratch)

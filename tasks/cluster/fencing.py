@@ -105,26 +105,6 @@ def check_old_members_fenced(
         raise error
 
 
-def check_clone_is_separate(clone: Cluster, owner: Cluster, members: Iterable[ManifestMember]) -> None:
-    """Refuse a clone with the name of a cluster on other machines: a cluster's CA and backups are found by its name.
-
-    Args:
-        owner: The cluster in whose stores the snapshot was looked for.
-        members: The members as its newest backup lists them.
-
-    Raises:
-        Refused: It has such a name.
-    """
-    if clone.name == owner.name and members_outside_cluster_file(clone, members):
-        raise Refused(
-            f"a copy can't be called {owner.name}, too: it would share the original's CA and backups",
-            remedy=Message(
-                "write a cluster file with another name for the copy, and name the original's file with ",
-                Options("--from-cluster"),
-            ),
-        )
-
-
 def unfenced_members_error(others: str, addresses: str = "") -> Refused:
     """Return the refusal that asks the operator to confirm that these members (comma-separated) are fenced.
 

@@ -27,7 +27,7 @@ from tasks.timelines.host_timelines import (
     get_state_file,
     running_timeline_number,
 )
-from tasks.timelines.record import StateFile, Timeline, is_plausible_timeline_number, parse_data_dir_number
+from tasks.timelines.record import StateFile, Timeline, is_plausible_timeline_number
 from tasks.timelines.rules import HostTimelineState, ObservedTimelines
 
 #: Number that stands for the data of a cluster that etcd-flows did not create, until it gets its first timeline.
@@ -271,10 +271,6 @@ def data_dir_timeline_number(directory: DataDir, facts: HostFacts, unmanaged: in
         return 0
     if timeline:
         return timeline.number
-    # In a restore by hand, the record is renamed with the old directory, and the new one gets only its name.
-    number = parse_data_dir_number(directory.path)
-    if not facts.state and number and find_timeline_record([facts], number):
-        return number
     return unmanaged if directory.path == facts.data_dir.path else 0
 
 

@@ -171,6 +171,7 @@ class DataDirFact:
     is_log_header_damaged: bool = False  # whether the start of that log was read, and has no ids
     database_bytes: UInt64 = 0  # size of the database in the directory in use; 0 if there is none
     database_written: float = 0.0  # Unix time of the last write to it
+    log_written: float = 0.0  # Unix time of the last write to the log in the directory in use; 0 if there is none
     database_header: bytes = field(default=b"", repr=False)  # its two meta pages; empty if they can't be read
     file_owners: tuple[ForeignText, ...] = ()  # owners of the database and the log in the directory in use
 

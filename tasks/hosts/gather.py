@@ -279,6 +279,7 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         database_bytes=int(lines.first_number("data_database_bytes") or 0),
         database_header=lines.decode_bytes(lines.first("data_database_header") or ""),
         database_written=lines.first_number("data_database_written") or 0.0,
+        log_written=max((int(row[0]) for row in lines.rows("data_log_written", 1)), default=0.0),
     )
 
 

@@ -104,11 +104,19 @@ has_other_data_in_place() {
   [ ! -e "$2/prepared.json" ] && [ ! -e "$2/start-empty" ] && [ "$(etcd_directory)" = "$1" ]
 }
 
+# For a directory that an operator has put aside, such as NUMBER.old, prints NUMBER if that has data; otherwise the
+# directory itself. After a restore by hand, only the one that was put aside has the record.
+find_original_dir() {
+  name=${1##*/}
+  name=${name%%[!0-9-]*}
+  if [ -d "${1%/*}/${name%-}/member" ]; then printf %s "${1%/*}/${name%-}"; else printf %s "$1"; fi
+}
+
 # Arguments: the cluster file's data directory; the state file, which names the directory that the member uses. Prints
 # all data directories in the first one, then facts about the one in use. Without a state file, the system may have been
-# reinstalled: then it is the directory of the newest timeline, and not a copy of that under another name.
+# reinstalled: then it is the directory of the newest timeline.
 report_data_dir() {
-  base=$1 current=$1
+  base=$1 current=$1 current_record=
   if [ -f "$2" ]; then
     if [ ! -r "$2" ]; then plain data_dir denied; return 0; fi
     require_root_path "$2"  # this and other scripts source it; flows observe before they run any of those
@@ -122,9 +130,8 @@ report_data_dir() {
     return 0
   else
     for record in "$1"/[0-9]*/timeline.json; do
-      dir=${record%/*}
-      case ${dir##*/} in *[!0-9-]*) continue ;; esac
-      if [ -e "$record" ] && [ ! -e "$dir/replaced" ]; then current=$dir; fi
+      dir=$(find_original_dir "${record%/*}")
+      if [ -e "$record" ] && [ ! -e "$dir/replaced" ]; then current=$dir current_record=$record; fi
     done
   fi
   for dir in "$1"/.[0-9]*.part; do  # of restores that were interrupted
@@ -144,11 +151,13 @@ report_data_dir() {
       size=$(stat -c %s -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_bytes "$size"
       plain data_database_header "$(read_file "$dir/member/snap/db" count=4192 2>/dev/null | base64 -w0)"
       written=$(stat -c %Y -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_written "$written"
+      stat --printf 'data_log_written\t%Y\n' -- "$dir"/member/wal/*.wal 2>/dev/null || true
       report_file_owners "$dir/member"
     fi
     [ ! -s "$dir/member/snap/db" ] || flags="$flags database"
     record=$dir/timeline.json
     if [ ! -e "$record" ] && [ -e "$dir/prepared.json" ]; then record=$dir/prepared.json flags="$flags prepared"; fi
+    if [ ! -e "$record" ] && [ "$dir" = "$current" ]; then record=${current_record:-$record}; fi
     for mark in start-empty replaced; do [ ! -e "$dir/$mark" ] || flags="$flags $mark"; done
     if [ "$dir" != "$current" ] || [ -e "$dir/replaced" ]; then
       written=$(stat -c %Y -- "$dir/member/snap/db" "$dir"/member/wal/*.wal 2>/dev/null | sort -n | tail -n 1)

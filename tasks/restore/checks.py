@@ -9,7 +9,7 @@ from dataclasses import replace
 from tasks.advice.live import diagnose_cluster
 from tasks.cluster.disk_space import required_bytes_to_restore
 from tasks.cluster.faults import find_ended_members, find_silent_members, usable_timelines
-from tasks.cluster.fencing import check_old_members_fenced, unfenced_members_error
+from tasks.cluster.fencing import check_old_members_fenced, members_outside_cluster_file, unfenced_members_error
 from tasks.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.cluster.restart import foreign_setup_errors
 from tasks.cluster.state import ClusterState, dead_host_args
@@ -174,6 +174,27 @@ def check_source_allowed(state: ClusterState, source: RestoreSource, request: Re
         ca = (cluster.client_certificate or client_cert_paths(cluster.pki)).ca
         can_clone = source.cluster not in ("", cluster.name) and not cluster.is_externally_managed
         check_old_members_fenced(cluster, source.others.members, ca, fenced=fenced, can_clone=can_clone)
+
+
+def check_clone_is_separate(clone: Cluster, owner: Cluster, source: RestoreSource) -> None:
+    """Refuse a clone with the name of its original: a cluster's CA and backups are found by its name.
+
+    Args:
+        owner: The cluster in whose stores the source was looked for; for a file, that is usually the clone itself.
+
+    Raises:
+        Refused: It has that name, and the original is on other machines.
+    """
+    members = source.others.members
+    original_members = [member for member in members if not source.is_file or member.id in source.contents.members]
+    if clone.name == owner.name and members_outside_cluster_file(clone, original_members):
+        raise Refused(
+            f"a copy can't be called {owner.name}, too: it would share the original's CA and backups",
+            remedy=Message(
+                "write a cluster file with another name for the copy, and name the original's file with ",
+                Options("--from-cluster"),
+            ),
+        )
 
 
 def check_hosts_can_restore(restore: Restore) -> None:

@@ -248,7 +248,8 @@ def _fetch_from_member(state: ClusterState, member: MemberStatus, scratch: Path)
     source = read_source_file(cluster, saved.path)
     taken_at = saved.started_at.timestamp()
     if not member.has_leader:  # it may have received nothing for days, so its data is dated like a directory
-        taken_at = min(taken_at, data_dir.database_written or taken_at)
+        # etcd writes to its database for each snapshot, also for that of a plan; to its log, it does not.
+        taken_at = min(taken_at, data_dir.database_written or taken_at, data_dir.log_written or taken_at)
         facts = replace(saved.facts, etcd_cluster_id="", origin_cluster_id=member.cluster_id, written=taken_at)
         saved = replace(saved, facts=replace(facts, keys=source.contents.keys))
     source = replace(

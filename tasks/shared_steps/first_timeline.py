@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, data_dir_timeline_number, from_data_dir_args
+from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState, from_data_dir_args
 from tasks.config.cluster import Host
 from tasks.errors import Refused, raise_if_errors
-from tasks.hosts.facts import DataDir, HostFacts
+from tasks.hosts.facts import HostFacts
 from tasks.hosts.kinds import get_host_kind
 from tasks.install import unmanaged
 from tasks.install.binaries import plan_switch_to_version_of
@@ -30,7 +30,6 @@ from tasks.timelines.record import (
     TimelineSource,
     new_timeline,
     new_timeline_number,
-    parse_data_dir_number,
     timeline_data_dir,
     timeline_start_time,
 )
@@ -68,7 +67,7 @@ def plan_data_dir_assignment(state: ClusterState, identity: ClusterIdentity) -> 
         identity: The identity for the cluster, if it has to be created or adopted.
 
     Raises:
-        Refused: A pod that runs on previous data could not be stopped, or a host has later data without a record.
+        Refused: A pod that runs on previous data could not be stopped, or it is unknown which directory is current.
     """
     if not state.current_timeline_number:
         return DataDirAssignment(_plan_empty_cluster(state, identity), state.observed)
@@ -85,7 +84,7 @@ def plan_data_dir_assignment(state: ClusterState, identity: ClusterIdentity) -> 
             stops.append(Step(name, "stop", summary, StopMember(), destructive=True))
         elif rule_step.what in ("write the state file", "switch", "lift the hold"):
             writes += _plan_missed_version_switch(state, rule_step)
-            writes += _plan_state_file_write(state, rule_step)
+            writes.append(_plan_state_file_write(state, rule_step))
     stop = host_phase("stop-member", "stop members that run on previous data", stops)
     assign = host_phase("assign-data", "assign the data directories to the members", writes)
     return DataDirAssignment([*adoption, stop, assign], after_start)
@@ -190,51 +189,44 @@ def _plan_missed_version_switch(state: ClusterState, rule_step: rules.TimelineSt
     return [step] if step else []
 
 
-def _plan_state_file_write(state: ClusterState, rule_step: rules.TimelineStep) -> list[Step]:
-    """Write the state file of a host as the rules say. A directory that has lost its record first gets one."""
+def _plan_state_file_write(state: ClusterState, rule_step: rules.TimelineStep) -> Step:
+    """Write the state file of a host as the rules say."""
     name = rule_step.host.name
     facts = state.facts[name]
     if rule_step.what == "lift the hold" and (state_file := get_state_file(facts)):
-        return [Step(name, "state", "lift its hold", WriteStateFile(replace(state_file, held=False), facts.state))]
-    steps = []
-    directory, timeline = _find_data_dir(facts, rule_step.then.runs)
-    if not facts.state:
-        _check_no_later_data(state, facts, directory)
-    if not directory.record:
-        record = RecordTimeline(directory.path, timeline)
-        steps.append(Step(name, "timeline", "record the timeline of its data", record, "it was restored by hand"))
-    state_file = build_state_file(state.cluster.host(name), facts, timeline, directory.path, held=rule_step.then.held)
+        return Step(name, "state", "lift its hold", WriteStateFile(replace(state_file, held=False), facts.state))
+    path, timeline = _find_data_dir(facts, rule_step.then.runs)
+    if rule_step.what == "write the state file":
+        _check_no_later_data(state, facts, path, timeline)
+    state_file = build_state_file(state.cluster.host(name), facts, timeline, path, held=rule_step.then.held)
     why = "the system was reinstalled" if rule_step.what == "write the state file" else "a restore was interrupted"
-    steps.append(Step(name, "state", f"point etcd to {directory.path}", WriteStateFile(state_file, facts.state), why))
-    return steps
+    return Step(name, "state", f"point etcd to {path}", WriteStateFile(state_file, facts.state), why)
 
 
-def _find_data_dir(facts: HostFacts, number: int) -> tuple[DataDir, Timeline]:
-    """A host's directory of a timeline that the rules have seen there, and that timeline's record.
-
-    If an operator has left copies, such as ``NUMBER.old``, it is the one that was written last.
-    """
-    directories = [other for other in facts.data_dir.all if data_dir_timeline_number(other, facts, 0) == number]
-    records = [timeline for other in directories if (timeline := get_data_dir_timeline(other))]
-    if not records:
-        raise AssertionError(f"{facts.host} has no data of timeline {number}")
-    # Of equal ones, that with the timeline's name.
-    directory = max(directories, key=lambda other: (_get_last_write(facts, other), parse_data_dir_number(other.path)))
-    return directory, get_data_dir_timeline(directory) or records[0]
+def _find_data_dir(facts: HostFacts, number: int) -> tuple[str, Timeline]:
+    """Path and record of a timeline's directory, which the rules have seen: the one in use, or else the newest."""
+    for directory in (facts.data_dir.in_use, *reversed(facts.data_dir.all)):
+        timeline = get_data_dir_timeline(directory)
+        if directory and timeline and timeline.number == number:
+            return directory.path, timeline
+    raise AssertionError(f"{facts.host} has no data of timeline {number}")
 
 
-def _get_last_write(facts: HostFacts, directory: DataDir) -> float:
-    return facts.data_dir.database_written if directory.path == facts.data_dir.path else directory.last_written
-
-
-def _check_no_later_data(state: ClusterState, facts: HostFacts, directory: DataDir) -> None:
-    """Refuse to point etcd to a directory if it has since run on another one, of which no record is left."""
-    for other in facts.data_dir.all:
-        is_unknown = other.log and not other.record and not other.replaced
-        if is_unknown and _get_last_write(facts, other) > _get_last_write(facts, directory):
-            restore = state.restore_command(*from_data_dir_args(facts.host, other.path))
+def _check_no_later_data(state: ClusterState, facts: HostFacts, path: str, timeline: Timeline) -> None:
+    """Without a state file, only names show which directory is current. Refuse if the times of the files disagree."""
+    write_times = {directory.path: directory.last_written for directory in facts.data_dir.all}
+    write_times[facts.data_dir.path] = max(facts.data_dir.database_written, facts.data_dir.log_written)
+    for directory in facts.data_dir.all:
+        may_be_current = (
+            directory.log and not directory.replaced and get_data_dir_timeline(directory) in (None, timeline)
+        )
+        if may_be_current and write_times[directory.path] > write_times[path]:
+            restore = state.restore_command(*from_data_dir_args(facts.host, directory.path))
             raise Refused(
-                f"{other.path} was written after {directory.path}, but nothing shows which cluster it belongs to",
+                f"{directory.path} was written after {path}, so it is unknown which of them has the current data",
                 host=facts.host,
-                remedy=Message("if its data is not needed, move it to another place; if it is current: ", restore),
+                remedy=Message(
+                    f"if the data in {directory.path} is not needed, move it to another place; if it is current: ",
+                    restore,
+                ),
             )

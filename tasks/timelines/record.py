@@ -39,7 +39,6 @@ MIN_REVISION_BUMP = 1_000_000_000
 EMPTY_REVISION = 1
 #: No more of a record is read from a host; see observe.sh.
 MAX_RECORD_BYTES = 65536
-_TIMELINE_DIR_NAME = re.compile(r"/(\d{14})(-\d{14})?$")
 
 TimelineNumber = Annotated[int, Field(ge=0, le=99991231235959)]
 Revision = Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -283,10 +282,4 @@ def timeline_data_dir(host: Host, timeline: int, joined: int = 0) -> str:
 
 def find_base_data_dir(path: str) -> str:
     """The cluster file's data directory for a directory in use: adopted data may be directly in it."""
-    return _TIMELINE_DIR_NAME.sub("", path)
-
-
-def parse_data_dir_number(path: str) -> int:
-    """The timeline that :func:`timeline_data_dir` has put into a path; 0 for any other name, such as that of a copy."""
-    name = _TIMELINE_DIR_NAME.search(path)
-    return int(name[1]) if name else 0
+    return re.sub(r"/\d{14}(-\d{14})?$", "", path)

@@ -202,7 +202,9 @@ def test_a_lost_host_is_left_out_of_a_restore_and_replaced_at_a_new_address(
     lost.reset()
     lose_data(emptied)
     wait_until("the survivor has no leader", lambda: "no leader" in etcdctl(survivor, "endpoint status"), 30)
-    survivor.exec(f"touch -d '2026-01-02 03:04:05 UTC' {data_dir(survivor)}/member/snap/db")
+    survivor.exec(
+        f"touch -d '2026-01-02 03:04:05 UTC' {data_dir(survivor)}/member/snap/db {data_dir(survivor)}/member/wal/*"
+    )
     restore = ("disaster-restore", "--dead", lost.name)
     dated_by_last_write = "the state of 2026-01-02 03:04:05 UTC"
     assert dated_by_last_write in product.run_ok(*restore, "--plan", as_json=False).output

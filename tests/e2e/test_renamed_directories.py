@@ -6,7 +6,7 @@ import pytest
 
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.support.cli.cluster_cli import assert_healthy, bootstrap_with_store, data_dir, read_timeline
+from tests.support.cli.cluster_cli import assert_healthy, bootstrap_with_store, data_dir
 from tests.support.cli.docs_runner import ROOT, parse_blocks
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.timelines.splits import count_keys, start, write_keys
@@ -37,7 +37,7 @@ def test_a_destroyed_cluster_starts_again_with_its_last_writes(
 ) -> None:
     product, (host,) = make_product(), lab.boot_fresh_hosts(1)
     bootstrap_with_store(product, [host])
-    directory, timeline = data_dir(host), read_timeline(host)
+    directory = data_dir(host)
     change_data_by_hand(host, script)
     write_keys(host, "later", 2)
     product.run_ok("snapshot-backup")
@@ -46,7 +46,6 @@ def test_a_destroyed_cluster_starts_again_with_its_last_writes(
     (command,) = product.follow_advice()
     assert "bootstrap-cluster" in command
     assert (data_dir(host), count_keys(host, "later")) == (directory, 2)
-    assert read_timeline(host)["uuid"] == timeline["uuid"]
     assert_healthy([host])
     assert product.bootstrap().json["plan"]["empty"]
 

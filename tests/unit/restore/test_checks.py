@@ -379,6 +379,21 @@ def test_data_is_refused_if_it_is_foreign_or_corrupt_or_its_members_may_return(
         )
 
 
+@pytest.mark.parametrize(
+    ("source", "name", "is_refused"),
+    [
+        (with_old_member(OWN_SNAPSHOT), "staging", False),
+        (with_old_member(OWN_SNAPSHOT), "", True),
+        (with_old_member(make_file("b1")), "", True),
+        (with_old_member(make_file("c1")), "", False),  # its stores have only an earlier copy
+    ],
+)
+def test_a_clone_needs_another_name_than_its_original(source: RestoreSource, name: str, *, is_refused: bool) -> None:
+    owner = make_state_of("stopped").cluster
+    with refused_with("would share the original's CA" if is_refused else ""):
+        checks.check_clone_is_separate(replace(owner, name=name or owner.name), owner, source)
+
+
 @pytest.mark.parametrize(("peer_url", "machines"), [("https://old:2380", "old"), ("http://localhost:2380", "these")])
 def test_the_machines_to_fence_are_named_by_an_address_that_is_theirs(peer_url: str, machines: str) -> None:
     source = replace(OWN_SNAPSHOT, others=OtherCopies(members=(replace(OLD_MEMBER, peer_urls=(peer_url,)),)))
