@@ -574,4 +574,4 @@ def _complete(evidence: Evidence, advice: Advice) -> Advice:
     if (missing := evidence.missing_data) and rebuilds_member and not evidence.newer_copies:
         advice = advice.with_details(describe_missing_heads(missing.heads, missing.serving))
         advice = advice.with_alternatives(*data.list_missing_data_restores(evidence, missing))
-    return add_prerequisites(evidence, advice)
+    return add_prerequisites(evidence, membership.stop_members_left_behind(evidence, advice))

@@ -16,6 +16,7 @@ from tasks.advice.steps import (
     remove_member_step,
 )
 from tasks.cluster import faults
+from tasks.cluster.member_ids import find_members_left_behind
 from tasks.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.config.cluster import Cluster
 from tasks.config.commands import build_member_command
@@ -51,6 +52,18 @@ def advise_on_copied_members(evidence: Evidence) -> Advice | None:
         if advice.steps:
             return advice
     return None
+
+
+def stop_members_left_behind(evidence: Evidence, advice: Advice) -> Advice:
+    """Add a step before a manual repair, after which the other tool's setup would start a member that must not."""
+    names = tuple(find_members_left_behind(evidence.cluster, evidence.state.facts, evidence.state.quorum))
+    if not names or all(step.kind in ("run", "choose") for step in advice.steps):
+        return advice
+    text = (
+        f"Stop etcd on {join_names(names)}, and keep it stopped: the other members have started empty, and etcd would "
+        "merge the old data with theirs"
+    )
+    return advice.with_steps(NextStep("stop", text, members=names))
 
 
 def advise_on_two_clusters(evidence: Evidence) -> Advice | None:

@@ -3,6 +3,8 @@
 One that was restored by hand would serve clients as a cluster of its own. One that was removed and added again is
 refused by its peers. One with a copy of another member's directory acts as that member, and takes its connections.
 Our own files show none of that, but the ids in etcd's log do.
+
+The ids are the same if another tool's members have started again without their data. The member list shows that.
 """
 
 from __future__ import annotations
@@ -13,8 +15,11 @@ from collections.abc import Collection, Iterable, Mapping
 from tasks.cluster.quorum import Quorum
 from tasks.config.cluster import Cluster
 from tasks.etcd.members import MemberListEntry
-from tasks.hosts.facts import HostFacts
+from tasks.hosts.facts import EtcdIds, HostFacts
 from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
+
+#: Size of the database of a member that has not applied anything yet.
+_NEW_DATABASE_BYTES = 20480
 
 
 def find_copied_members(
@@ -57,7 +62,28 @@ def find_members_with_other_ids(
                 reasons[name] = "the data is from before the member was removed and added again"
         elif _find_expected_cluster_id(cluster, facts, host_facts) not in ("", ids.cluster):
             reasons[name] = "the data is of another etcd cluster, as after a restore by hand"
-    return reasons
+    left_behind = find_members_left_behind(cluster, facts, quorum)
+    return reasons | dict.fromkeys(left_behind, "the data is from before the other members started empty")
+
+
+def find_members_left_behind(cluster: Cluster, facts: Mapping[str, HostFacts], quorum: Quorum | None) -> list[str]:
+    """Return the members that have data, although the quorum has never seen them start.
+
+    The quorum is then a new cluster with the old ids. If such a member connects, etcd merges both histories, or all
+    members hang (rule 37). Our own unit does not start without data.
+    """
+    if quorum is None or not cluster.is_externally_managed:
+        return []
+    names = []
+    for name, entry in quorum.membership_by_host.items():
+        if entry.learner or entry.client_urls or name not in facts:
+            continue
+        data_dir = facts[name].data_dir
+        has_same_ids = data_dir.ids == EtcdIds(entry.member_id, quorum.cluster_id)
+        is_used = data_dir.in_use is not None and not data_dir.in_use.prepared
+        if has_same_ids and is_used and data_dir.database_bytes > _NEW_DATABASE_BYTES:
+            names.append(name)
+    return names
 
 
 def _find_expected_cluster_id(cluster: Cluster, facts: Mapping[str, HostFacts], host_facts: HostFacts) -> str:

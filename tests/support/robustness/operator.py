@@ -62,6 +62,7 @@ class ReportedAdvice:
         patience: For how many seconds the operator checks again if there is nothing to do.
         manual_step: What is to be done by hand before anything else.
         diagnosis: The name of the diagnosis that the commands are advised for.
+        stop_before_repairs: The names of the members that have to be stopped before anything is repaired.
     """
 
     is_healthy: bool
@@ -71,6 +72,7 @@ class ReportedAdvice:
     patience: int = _PATIENCE_SECONDS
     manual_step: ManualStep | None = None
     diagnosis: str = ""
+    stop_before_repairs: tuple[str, ...] = ()
 
 
 class Operator:
@@ -189,7 +191,15 @@ class Operator:
         commands = find_commands("\n".join([report["command"], *list_alternatives(report)])) or find_commands(text)
         requests = {report["diagnosis"], *(step["kind"] for step in (*report["steps"], *report["alternatives"]))}
         commands = [words for words in commands if words[0] != "check-cluster"]
-        return ReportedAdvice(report["ok"], text, commands, frozenset(requests), diagnosis=report["diagnosis"])
+        stops = [step for step in report["steps"] if step["kind"] == "stop" and "keep it stopped" in step["text"]]
+        return ReportedAdvice(
+            report["ok"],
+            text,
+            commands,
+            frozenset(requests),
+            diagnosis=report["diagnosis"],
+            stop_before_repairs=tuple(name for step in stops for name in step["members"]),
+        )
 
     def _find_manual_step(self, report: dict[str, Any]) -> ManualStep | None:
         """Return what a report without a command asks the operator to do with the members' processes."""
@@ -211,6 +221,11 @@ class Operator:
         repairs = self._find_repairs(advice.text, advice.requests)
         if not repairs:
             return advice.commands
+        if names := advice.stop_before_repairs:
+            hosts = [host for host in self._site.hosts if host.name in names]
+            self._take_manual_step(
+                ManualStep(f"stop etcd on {', '.join(names)}", partial(self._site.stop_members, hosts))
+            )
         hosts_are_lost = any(repair.cue == UNREACHABLE for repair in repairs) and self._chance.random() < 1 / 3
         if hosts_are_lost and (commands := [words for words in advice.commands if "--dead" in words]):
             self._apply([repair for repair in repairs if repair.cue != UNREACHABLE])
