@@ -79,6 +79,10 @@ _UNASSIGNABLE_ADDRESS = re.compile(r"listen tcp \[?([0-9a-f.:]+)]?:\d+: bind: ca
 _MESSAGE_FIELDS = ("msg", "error", "panic", "remote-peer-id", "determined-cluster-version")
 
 
+#: After a panic while it applies the log, etcd logs this and the panic's text again, without the fields (pkg/schedule).
+_REPEATED_PANIC = "execute job failed: "
+
+
 _CLEAN_STOP = re.compile(r"^\S+: (Deactivated successfully|Succeeded)\.")
 
 
@@ -229,6 +233,8 @@ def find_failure_in_log(log: str) -> str | None:
         if _SECURITY_DENIAL.search(line):
             denial = line
         severity, message = _classify_log_line(line)
+        if message.startswith(_REPEATED_PANIC) and best_message.startswith(message.removeprefix(_REPEATED_PANIC)):
+            continue
         if severity and severity >= best_severity:
             best_severity, best_message = severity, message
     if denial and (not best_severity or "permi" in best_message.lower()):

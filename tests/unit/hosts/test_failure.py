@@ -102,11 +102,14 @@ def test_the_client_error_is_used_if_the_service_logged_nothing() -> None:
         ("discovery failed", {"error": "address in use"}, ""),
     ],
 )
+@pytest.mark.parametrize("is_repeated", [False, True])
 def test_the_error_of_programs_that_are_too_old_names_the_needed_version(
-    message: str, fields: dict[str, str], version: str
+    message: str, fields: dict[str, str], version: str, *, is_repeated: bool
 ) -> None:
-    report = "\n".join([LOADED, "", etcd_log_line("fatal", message, **fields)])
-    assert find_needed_version(explain_service_failure(report)) == version
+    lines = [etcd_log_line("panic", message, **fields)]
+    if is_repeated:
+        lines.append(etcd_log_line("panic", "execute job failed", panic=message))
+    assert find_needed_version(explain_service_failure("\n".join([LOADED, "", *lines]))) == version
 
 
 CRC_MISMATCH = etcd_log_line("fatal", "discovery failed", error="walpb: crc mismatch")
