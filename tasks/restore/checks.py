@@ -185,8 +185,11 @@ def check_clone_is_separate(clone: Cluster, owner: Cluster, source: RestoreSourc
     Raises:
         Refused: It has that name, and the original is on other machines.
     """
-    members = source.others.members
-    original_members = [member for member in members if not source.is_file or member.id in source.contents.members]
+    original_members = source.others.members
+    if source.is_file:
+        # Each restore changes the ids, so an older file knows the members only by their peer URLs.
+        listed = set(source.contents.members)
+        original_members = tuple(member for member in original_members if listed & {member.id, *member.peer_urls})
     if clone.name == owner.name and members_outside_cluster_file(clone, original_members):
         raise Refused(
             f"a copy can't be called {owner.name}, too: it would share the original's CA and backups",

@@ -385,6 +385,7 @@ def test_data_is_refused_if_it_is_foreign_or_corrupt_or_its_members_may_return(
         (with_old_member(OWN_SNAPSHOT), "staging", False),
         (with_old_member(OWN_SNAPSHOT), "", True),
         (with_old_member(make_file("b1")), "", True),
+        (with_old_member(make_file("c1", "https://127.0.0.9:2")), "", True),  # from before a restore of the original
         (with_old_member(make_file("c1")), "", False),  # its stores have only an earlier copy
     ],
 )
