@@ -225,8 +225,8 @@ _NETWORK = (
     ),
     Diagnosis(
         "newer-data-elsewhere",
-        "Some members serve, but a host or a backup has newer data; or they are a minority that does not list hosts "
-        "with data, as after an emptied node has formed a cluster of its own.",
+        "Some members serve, but a host or a backup has newer data; or they serve without hosts that have data, as "
+        "after emptied nodes have formed a cluster of their own.",
         "Choose: restore that data with `disaster-restore`; or keep what is served, with `add-member`, "
         "`replace-member` or `snapshot-backup`.",
         membership.advise_on_newer_data,

@@ -99,12 +99,13 @@ def advise_on_two_clusters(evidence: Evidence) -> Advice | None:
 def _list_restorable_members(state: ClusterState) -> list[str]:
     """Return the members with data in whose files no damage was seen.
 
-    A member that the others have removed does not start on its data.
+    A member that the others have removed does not start on its data. One that they have left behind has intact data.
     """
+    unusable = state.damaged.keys() - find_members_left_behind(state.cluster, state.facts, state.quorum)
     return [
         name
         for name, facts in state.facts.items()
-        if facts.data_dir.has_wal and name not in state.damaged and not faults.describe_database_damage(facts)
+        if facts.data_dir.has_wal and name not in unusable and not faults.describe_database_damage(facts)
     ]
 
 
@@ -126,8 +127,8 @@ def advise_on_newer_data(evidence: Evidence) -> Advice | None:
     details = [f"newer: {copy.description}: {explain_head(copy, served)}" for copy in copies]
     if not copies:
         headline = f"DATA NOT VERIFIED: {serving} serves clients as a cluster without {join_names(left_out)}."
-    if left_out:
-        details.append(f"{serving} does not list {join_names(left_out)}, as after a start without data")
+    if unlisted := [name for name in left_out if name not in state.quorum.membership_by_host]:
+        details.append(f"{serving} does not list {join_names(unlisted)}, as after a start without data")
     details.append(f"served now: revision {max(state.statuses[name].revision for name in state.serving_members)}")
 
     restores = [
@@ -153,7 +154,7 @@ def _add_uncompared_members(advice: Advice, evidence: Evidence, sources: list[st
     advice = advice.with_details(*(f"not compared: {name} gave no revision, and may be the newest" for name in names))
     if evidence.newer_copies and evidence.newer_copies[0].host:
         return advice
-    undamaged_names = [name for name in names if name not in evidence.damaged_members]
+    undamaged_names = [name for name in names if name not in faults.find_damaged_members(evidence.state)]
     return advice.with_alternatives(*(member_restore_step(evidence.state, name) for name in undamaged_names))
 
 

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import Literal
 
+from tasks.cluster.member_ids import find_members_left_behind
 from tasks.cluster.state import ClusterState
 from tasks.config.cluster import Cluster, Host
 from tasks.errors import Refused
@@ -134,14 +135,15 @@ def find_separate_members(state: ClusterState) -> tuple[str, ...]:
 
 
 def find_hosts_left_out(state: ClusterState) -> tuple[str, ...]:
-    """Return the hosts that have the current data, or may have it, and that a serving minority does not list.
+    """Return the hosts that have the current data, or may have it, and that have no part in the cluster that serves.
 
-    An emptied first node of kubeadm leads such a cluster, and so does a member after ``--force-new-cluster``. Neither
-    its ids nor its revision show whether it has the data of the others.
+    That is a minority which does not list them, as of an emptied first node of kubeadm, or of a member after
+    ``--force-new-cluster``; or it is a majority that has started empty. Neither its ids nor its revision show whether
+    it has the data of the others.
     """
     quorum = state.quorum
     if quorum is None or 2 * len(quorum.membership_by_host) > len(state.cluster.hosts):
-        return ()
+        return tuple(find_members_left_behind(state.cluster, state.facts, quorum))
     return tuple(
         host.name
         for host in state.observed.hosts

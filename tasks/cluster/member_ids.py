@@ -18,9 +18,6 @@ from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
 from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
 
-#: Size of the database of a member that has not applied anything yet.
-_NEW_DATABASE_BYTES = 20480
-
 
 def find_copied_members(
     cluster: Cluster, facts: Mapping[str, HostFacts], entries: Iterable[MemberListEntry]
@@ -67,7 +64,7 @@ def find_members_with_other_ids(
 
 
 def find_members_left_behind(cluster: Cluster, facts: Mapping[str, HostFacts], quorum: Quorum | None) -> list[str]:
-    """Return the members that have data, although the quorum has never seen them start.
+    """Return the members that have run on their data, although the quorum has never seen them start.
 
     The quorum is then a new cluster with the old ids. If such a member connects, etcd merges both histories, or all
     members hang (rule 37). Our own unit does not start without data.
@@ -79,9 +76,7 @@ def find_members_left_behind(cluster: Cluster, facts: Mapping[str, HostFacts], q
         if entry.learner or entry.client_urls or name not in facts:
             continue
         data_dir = facts[name].data_dir
-        has_same_ids = data_dir.ids == EtcdIds(entry.member_id, quorum.cluster_id)
-        is_used = data_dir.in_use is not None and not data_dir.in_use.prepared
-        if has_same_ids and is_used and data_dir.database_bytes > _NEW_DATABASE_BYTES:
+        if data_dir.has_seen_election and data_dir.ids == EtcdIds(entry.member_id, quorum.cluster_id):
             names.append(name)
     return names
 

@@ -276,6 +276,7 @@ def _parse_data_dir_fact(query: FactQuery, lines: FactLines) -> DataDirFact:
         all=[_parse_data_dir(lines, row) for row in lines.rows("data", 3)],
         ids=ids,
         is_log_header_damaged=ids is None and bool(log_header or lines.first("data_log_empty")),
+        has_seen_election=bool(lines.first("data_log_elected")),
         database_bytes=int(lines.first_number("data_database_bytes") or 0),
         database_header=lines.decode_bytes(lines.first("data_database_header") or ""),
         database_written=lines.first_number("data_database_written") or 0.0,

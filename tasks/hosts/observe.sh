@@ -104,6 +104,15 @@ has_other_data_in_place() {
   [ ! -e "$2/prepared.json" ] && [ ! -e "$2/start-empty" ] && [ "$(etcd_directory)" = "$1" ]
 }
 
+# Whether the first file of a log has a raft state with a term above 1; a restore and a first start write term 1. The
+# search runs on the host, since these bytes may contain values.
+has_seen_election() {
+  end_of_length=' 00 00 00 00 [08].'  # of the 8 bytes before each record
+  state_record=' 08 03 10( [89a-f].)* [0-7]. 1a ..'  # walpb.Record: type 3, checksum, length of the data
+  later_term=' 08 (0[2-9a-f]|[1-9a-f].)'  # the first field of raftpb.HardState
+  read_file "$1" count=4096 2>/dev/null | od -An -v -tx1 | tr -d '\n' | grep -qE "$end_of_length$state_record$later_term"
+}
+
 # For a directory that an operator has put aside, such as NUMBER.old, prints NUMBER if that has data; otherwise the
 # directory itself. After a restore by hand, only the one that was put aside has the record.
 find_original_dir() {
@@ -148,6 +157,7 @@ report_data_dir() {
     if [ "$dir" = "$current" ]; then
       [ -z "$flags" ] || plain data_log_header "$(read_file "$log" count=96 2>/dev/null | base64 -w0)"
       [ -z "$flags" ] || [ -s "$log" ] || plain data_log_empty yes  # etcd "repairs" a damaged one like that
+      [ -z "$flags" ] || ! has_seen_election "$log" || plain data_log_elected yes
       size=$(stat -c %s -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_bytes "$size"
       plain data_database_header "$(read_file "$dir/member/snap/db" count=4192 2>/dev/null | base64 -w0)"
       written=$(stat -c %Y -- "$dir/member/snap/db" 2>/dev/null) && plain data_database_written "$written"

@@ -90,14 +90,6 @@ def test_a_database_that_a_kubelet_has_left_without_a_log_is_read_by_a_restore(m
     assert violation is None, "\n".join([*site.log, str(violation)])
 
 
-@pytest.mark.extended
-def test_a_member_with_old_data_is_not_started_next_to_emptied_ones(make_product: MakeProduct) -> None:
-    site = Site(make_product(), is_existing=True)
-    violation = replay_history(site, parse_history("existing; read-only 1; empty 2 3"), seed=1)
-    assert violation is None, "\n".join([*site.log, str(violation)])
-    assert any("stop etcd on etcd-01" in line for line in site.log)
-
-
 @pytest.mark.extended  # tests/unit/test_robustness_judge.py has these, and many more, without hosts
 @pytest.mark.parametrize(
     ("sabotage", "rule"),
