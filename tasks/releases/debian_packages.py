@@ -37,7 +37,8 @@ def unpack_debian_packages(work: Path, suite: str, packages: Sequence[str], *, w
         raise ReleaseError(f"Debian's packages can't be verified: {_KEYRING} is missing", remedy=_REMEDY)
     apt = ("env", f"APT_CONFIG={_configure_private_apt(work, suite)}", "apt-get", "-qq")
     archives = work / "cache/archives"
-    _run_program(work, *apt, "update")
+    # By default, an index that can't be downloaded is only a warning, and its packages then seem not to exist.
+    _run_program(work, *apt, "update", "--option", "APT::Update::Error-Mode=any")
     if with_dependencies:
         _run_program(work, *apt, "install", "--yes", "--download-only", *packages)
     else:
