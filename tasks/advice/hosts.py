@@ -19,6 +19,7 @@ from tasks.advice.steps import (
     describe_newest_backup,
     describe_reasons,
     join_names,
+    list_hosts_to_keep_apart,
     list_store_options,
     remedy_steps,
     start_steps,
@@ -321,7 +322,8 @@ def advise_on_unreachable_minority(evidence: Evidence) -> Advice | None:
         return _advise_on_unreachable_side(state, left_out)
     others = "" if evidence.alarms else "; the other members still serve clients"
     step = NextStep("bring-back", f"Bring {join_names(names)} back", members=names)
-    advice = Advice(f"{join_names(names)} unreachable{others}.", (step,), names)
+    steps = bring_back_steps(state) if list_hosts_to_keep_apart(state) else (step,)
+    advice = Advice(f"{join_names(names)} unreachable{others}.", steps, names)
     if is_control_plane(state):
         first_step = list_rejoin_steps(state, names[0])[0]
         if_lost = Message(f"If {names[0]} is permanently lost: ", first_step.text)

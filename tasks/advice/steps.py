@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
 from tasks.cluster.disk_space import required_bytes_to_join, required_bytes_to_restore
+from tasks.cluster.member_ids import find_unstarted_founders
 from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, from_data_dir_args
 from tasks.config.cluster import Cluster
@@ -92,11 +93,21 @@ def member_restore_step(state: ClusterState, name: str) -> NextStep:
     )
 
 
+def list_hosts_to_keep_apart(state: ClusterState) -> list[str]:
+    """Return the unreachable hosts whose members may be left behind by a majority that has started empty."""
+    return [name for name in find_unstarted_founders(state.cluster, state.quorum) if name in state.unreachable_hosts]
+
+
 def bring_back_steps(state: ClusterState) -> tuple[NextStep, ...]:
     """Return the step that brings the unreachable hosts back before a command; none if all respond."""
     if not state.unreachable_hosts:
         return ()
     text = f"Bring {join_names(state.unreachable_hosts)} back, if possible, and check again"
+    if names := list_hosts_to_keep_apart(state):
+        text += (
+            f". Stop etcd on {join_names(names)} before it can reach the other members: these may have started empty, "
+            "and etcd would merge the old data with theirs"
+        )
     return (NextStep("bring-back", text, members=state.unreachable_hosts),)
 
 

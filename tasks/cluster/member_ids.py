@@ -17,6 +17,7 @@ from tasks.config.cluster import Cluster
 from tasks.etcd.members import MemberListEntry
 from tasks.hosts.facts import EtcdIds, HostFacts
 from tasks.timelines.host_timelines import get_state_file, get_timeline_in_use
+from tasks.timelines.record import compute_cluster_id_of_founders
 
 
 def find_copied_members(
@@ -67,18 +68,29 @@ def find_members_left_behind(cluster: Cluster, facts: Mapping[str, HostFacts], q
     """Return the members that have run on their data, although the quorum has never seen them start.
 
     The quorum is then a new cluster with the old ids. If such a member connects, etcd merges both histories, or all
-    members hang (rule 37). Our own unit does not start without data.
+    members hang (rule 37).
+    """
+    if quorum is None:
+        return []
+    names = []
+    for name in find_unstarted_founders(cluster, quorum):
+        listed_ids = EtcdIds(quorum.membership_by_host[name].member_id, quorum.cluster_id)
+        if name in facts and facts[name].data_dir.has_seen_election and facts[name].data_dir.ids == listed_ids:
+            names.append(name)
+    return names
+
+
+def find_unstarted_founders(cluster: Cluster, quorum: Quorum | None) -> list[str]:
+    """Return the members with which another tool's cluster was founded, and that it has never seen start.
+
+    A member that was added later looks the same while it catches up; but the cluster's id is not made from its id. Our
+    own unit does not start without data.
     """
     if quorum is None or not cluster.is_externally_managed:
         return []
-    names = []
-    for name, entry in quorum.membership_by_host.items():
-        if entry.learner or entry.client_urls or name not in facts:
-            continue
-        data_dir = facts[name].data_dir
-        if data_dir.has_seen_election and data_dir.ids == EtcdIds(entry.member_id, quorum.cluster_id):
-            names.append(name)
-    return names
+    names = [name for name, entry in quorum.membership_by_host.items() if not entry.client_urls]
+    member_ids = [entry.member_id for entry in quorum.members]
+    return names if names and compute_cluster_id_of_founders(member_ids) == quorum.cluster_id else []
 
 
 def _find_expected_cluster_id(cluster: Cluster, facts: Mapping[str, HostFacts], host_facts: HostFacts) -> str:

@@ -72,7 +72,7 @@ def _start_on_previous_data(restore: Restore, context: RunContext) -> str:
     """Start the held members that can be reached, then their clients; returns the state of the cluster in words."""
     facts, host_errors = _inspect_hosts(context.cluster)
     context = context.with_only_hosts(facts)
-    starts = list(_lift_holds(facts))
+    starts = list(_lift_holds(facts, restore.state))
     can_have_quorum = restore.state.quorum is not None and len(facts) > len(host_errors)
     restarted_names = {step.host for step in starts if isinstance(step.action, StartMember)}
     serving_names = restarted_names.intersection(restore.state.serving_members)
@@ -97,7 +97,9 @@ def _start_on_previous_data(restore: Restore, context: RunContext) -> str:
     return state
 
 
-def _lift_holds(facts: Mapping[str, HostFacts]) -> Iterator[Step]:
+def _lift_holds(facts: Mapping[str, HostFacts], previous_state: ClusterState) -> Iterator[Step]:
+    """A stopped member whose data does not belong to that of the others stays stopped; etcd might merge the two."""
+    kept_stopped = [name for name in previous_state.damaged if not previous_state.facts[name].service.running]
     for name, host_facts in facts.items():
         state_file = get_state_file(host_facts)
         if state_file and state_file.held:
@@ -105,7 +107,7 @@ def _lift_holds(facts: Mapping[str, HostFacts]) -> Iterator[Step]:
                 name, "state", "lift its hold", WriteStateFile(replace(state_file, held=False), host_facts.state)
             )
             # One without data can't start, which must not keep the clients of the others stopped.
-            if any(_can_start_on(directory) for directory in host_facts.data_dir.all):
+            if name not in kept_stopped and any(_can_start_on(directory) for directory in host_facts.data_dir.all):
                 yield Step(name, "start", "start etcd", StartMember(restart=False))
 
 

@@ -195,13 +195,19 @@ def new_timeline_number(now: datetime, known_numbers: Iterable[int]) -> int:
 
 
 def compute_etcd_cluster_id(peer_urls: Iterable[str], token: str) -> str:
-    """Id of an etcd cluster in hex, computed as etcd does (api/membership: computeMemberID, genID)."""
+    """Id of an etcd cluster in hex, computed as etcd does (api/membership: computeMemberID)."""
+    return compute_cluster_id_of_founders(_hash_to_id(f"{url}{token}".encode()) for url in peer_urls)
 
-    def digest(data: bytes) -> bytes:
-        return hashlib.sha1(data, usedforsecurity=False).digest()[:8]
 
-    ids = sorted(digest(f"{url}{token}".encode()) for url in peer_urls)
-    return f"{int.from_bytes(digest(b''.join(ids))):x}"
+def compute_cluster_id_of_founders(member_ids: Iterable[str]) -> str:
+    """Id in hex of the etcd cluster that members with these ids, in hex, have founded (api/membership: genID)."""
+    sorted_ids = sorted(int(member_id, 16).to_bytes(8) for member_id in member_ids)
+    return _hash_to_id(b"".join(sorted_ids))
+
+
+def _hash_to_id(data: bytes) -> str:
+    digest = hashlib.sha1(data, usedforsecurity=False).digest()
+    return f"{int.from_bytes(digest[:8]):x}"
 
 
 @dataclass(frozen=True)

@@ -13,12 +13,13 @@ from tests.support.robustness import faults
 from tests.support.robustness.histories import parse_history
 from tests.support.robustness.operator import REFUSED, find_commands
 from tests.support.robustness.replay import replay_history
-from tests.support.robustness.site import Site, is_serving
+from tests.support.robustness.site import Site, has_started, is_serving
 from tests.support.skips import needs_real_power_cuts
 
 pytestmark = [*needs_real_power_cuts(), pytest.mark.extended]
 
 WRITE_KEYS = "for number in $(seq 60); do etcdctl put {prefix}/$number value; done"
+REFUSAL_FILE = "/etc/systemd/system/etcd.service.d/refuse-stop.conf"
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +33,8 @@ def test_a_member_with_old_data_is_not_started_next_to_emptied_ones(site: Site) 
     assert any("stop etcd on etcd-01" in line for line in site.log)
 
 
-def test_the_old_data_is_offered_even_if_no_backup_is_newer_than_the_emptied_members(site: Site) -> None:
+def leave_first_member_behind(site: Site) -> None:
+    """Stop it, and let the others start empty and get to a higher revision than all backups."""
     site.reset(is_large=False)
     survivor, *emptied = site.hosts
     survivor.exec(WRITE_KEYS.format(prefix="old"))
@@ -41,13 +43,33 @@ def test_the_old_data_is_offered_even_if_no_backup_is_newer_than_the_emptied_mem
     wait_until("the emptied members serve", partial(is_serving, emptied[0]), 60)
     emptied[0].exec(WRITE_KEYS.format(prefix="new"))
 
+
+def test_a_host_with_old_data_is_not_advised_to_simply_come_back(site: Site) -> None:
+    leave_first_member_behind(site)
+    site.hosts[0].power_cut()
+
+    first_step = site.product.run("check-cluster").json["steps"][0]
+    assert "Stop etcd on etcd-01 before it can reach the other members" in first_step["text"]
+
+
+def test_the_old_data_is_offered_and_survives_a_failed_restore(site: Site) -> None:
+    leave_first_member_behind(site)
+    survivor, _, failing = site.hosts
+
     assert site.product.run("replace-member", survivor.name, "--plan").code in REFUSED
     report = site.product.run("check-cluster").json
     assert report["diagnosis"] == "newer-data-elsewhere"
     flow, _, *options = find_commands(find_alternative(report, "disaster-restore"))[0]
     assert "--from-data-dir" in options
-    site.product.run_ok(flow, *options, "--confirm", "prod-a")
 
+    failing.write(REFUSAL_FILE, "[Unit]\nRefuseManualStop=yes\n")
+    failing.exec("systemctl daemon-reload")
+    failed_restore = site.product.run(flow, *options, "--confirm", "prod-a")
+    assert "previous data" in failed_restore.errors[0]["state"]
+    assert not has_started(survivor)
+
+    failing.exec(f"rm {REFUSAL_FILE}; systemctl daemon-reload")
+    site.product.run_ok(flow, *options, "--confirm", "prod-a")
     for host in site.hosts:
         assert host.exec("etcdctl get old/60 --print-value-only").strip() == "value"
 

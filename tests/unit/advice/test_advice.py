@@ -15,6 +15,8 @@ from tasks.advice.evidence import Evidence, NewestBackup
 from tasks.advice.model import Advice
 from tasks.advice.restore import list_other_sources
 from tasks.bootstrap.phases import plan_start_stopped_members
+from tasks.cluster.member_ids import find_unstarted_founders
+from tasks.cluster.quorum import Quorum
 from tasks.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import InputError, StoreError
 from tasks.etcd.members import MemberListEntry
@@ -164,6 +166,19 @@ def test_only_members_with_the_ids_of_their_cluster_are_started(conditions: str,
     steps, _ = rules.sequence(state.observed, rules.next_start_step)
     assert " ".join(state.damaged) == unusable
     assert unusable not in [step.host.name for step in steps]
+
+
+@pytest.mark.parametrize(("third_id", "is_founder"), [("fd422379fda50e48", True), ("a8266ecf031671f3", False)])
+def test_a_voter_that_was_added_later_is_not_taken_for_one_left_behind(third_id: str, *, is_founder: bool) -> None:
+    """The ids are those of the cluster in etcd's own Procfile."""
+    members = (
+        MemberListEntry("8211f1d0f64f3269", "etcd-01", (), ("https://a:2379",), False),
+        MemberListEntry("91bc3c398fb3c146", "etcd-02", (), ("https://b:2379",), False),
+        MemberListEntry(third_id, "etcd-03", (), (), False),
+    )
+    quorum = Quorum(members, (), (), (), 0, {member.name: member for member in members}, "ef37ad9dc622a7c4")
+    cluster = replace(CLUSTER, etcd=CLUSTER.etcd.model_copy(update={"existing": "etcd.service"}))
+    assert find_unstarted_founders(cluster, quorum) == (["etcd-03"] if is_founder else [])
 
 
 @pytest.mark.parametrize(
