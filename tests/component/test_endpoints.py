@@ -106,12 +106,13 @@ def test_all_commands_that_need_no_ssh_work_with_endpoints(reader: EndpointsRead
     changes = reader.start("continuous-backup", "--minutes", "1")
     reader.cluster.etcdctl("put", "later", "stored")  # now: the commands below can take longer than that minute
     verification = reader.run("verify-snapshots")
-    assert [verification["ok"] for verification in verification["verified"]] == [True, True], (
-        "before and after the undo"
+    assert [verification["ok"] for verification in verification["verified"]] == [True, True, True], (
+        "before and after the undo, and the first one again in rotation"
     )
     report = reader.run("check-cluster", code=1)
-    failed_checks = {finding["check"] for finding in report["findings"] if finding["level"] != "ok"}
-    assert failed_checks == {"certificates"}, "they are valid for a day"
+    other_levels = {finding["check"]: finding["level"] for finding in report["findings"] if finding["level"] != "ok"}
+    assert other_levels.keys() == {"certificates", "restart"}, "the certificates are valid for a day"
+    assert other_levels["restart"] == "skipped", "that needs SSH"
     assert all("% of the quota" in finding["text"] for finding in report["findings"] if finding["check"] == "database")
     assert len(reader.run("prune-snapshots", "--plan")["stores"][0]["snapshots"]) == 3
     reader.run("snapshots browse", "latest")
@@ -181,7 +182,7 @@ def test_an_emptied_cluster_does_not_become_the_latest_backup(reader: EndpointsR
     reader.run("snapshot-backup", code=1)
     fetch_command, confirmation = list_alternatives(reader.run("check-cluster", code=1))
     assert fetch_command == f"etcd-flows snapshots fetch kube-prod.yaml {backup_report}"
-    assert backup_report in reader.run("snapshots fetch", "latest", "empty.db", code=3)["errors"][0]["message"]
+    assert backup_report in reader.run("snapshots fetch", "latest", "empty.db", code=3)["errors"][0]["remedy"]
     reader.page.run_commands(fetch_command)
     reader.page.run_commands(confirmation)
     assert reader.run("check-cluster", code=1)["diagnosis"] == "healthy", "only the certificates expire soon"

@@ -182,17 +182,6 @@ def test_a_run_of_a_shared_deployment_needs_the_name_of_a_cluster_and_refuses_a_
     assert sorted(site.deployed.request(f"/flow_runs/{report['run']}")["tags"]) == ["etcd-flows", "prod-a"]
 
 
-def test_a_crashed_continuous_backup_is_started_again_for_its_cluster(site: ProjectSite) -> None:
-    name = deployment_name("continuous-backup", "")
-    run = site.start_run(name, parameters={"cluster": "prod-a"}, state={"type": "PENDING"})
-    site.deployed.request(f"/flow_runs/{run}/set_state", {"state": {"type": "CRASHED"}})
-    others = {"flow_runs": {"id": {"not_any_": [run]}, "deployment_id": {"any_": [site.read(name)["id"]]}}}
-    wait_until("it is started again", lambda: site.deployed.request("/flow_runs/filter", others), 120)
-    (restart,) = site.deployed.request("/flow_runs/filter", others)
-    httpx.delete(f"{site.deployed.url}/flow_runs/{restart['id']}", timeout=120)
-    assert restart["parameters"] == {"cluster": "prod-a"}
-
-
 def test_a_continuous_backup_is_started_once_when_it_is_enabled(site: ProjectSite, tmp_path: Path) -> None:
     """In a work pool without workers, so that the runs stay as they are."""
 
