@@ -59,6 +59,9 @@ def wait_for_recorders(site: SoakSite, *, exactly_one: bool = True) -> Iterator[
     began = time.time()
 
     def is_recorded(cluster: str) -> bool:
+        # The first recorder stores changes while it takes the first snapshot; without that, they can't be restored.
+        if not any((site.store_dir / cluster).glob("manifests/*.json")):
+            return False
         return site.last_stored_time(cluster) > began + 1 and not (exactly_one and site.list_recorders(cluster)[1:])
 
     waiting = set(MEMBER_COUNTS)
