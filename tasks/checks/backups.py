@@ -106,7 +106,10 @@ def assess_backups(inspection: HealthInspection, *, deep: bool = False, do_membe
     backup, catalogs = read_backups(inspection.evidence)
     is_usable = backup is not None and bool(backup.name) and not backup.unreadable
     if is_usable and _is_newest_backup_of_other_cluster(inspection, catalogs):
-        problem = Refused("the backups in the stores are of an earlier cluster with this name")
+        problem = Refused(
+            "the backups in the stores are of an earlier cluster with this name",
+            remedy=Command("snapshot-backup", cluster=cluster),
+        )
         backup = NewestBackup(problems=(problem,), stores_empty=True)
     stores = assess_stores(cluster, backup, catalogs)
     missing, comparison_findings, recording_errors = compare_with_heads(
