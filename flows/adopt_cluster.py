@@ -16,8 +16,15 @@ from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.adoption import phases
-from tasks.adoption.progress import (
+from tasks.base.config.cluster import Cluster
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.safety_snapshot import plan_safety_snapshot
+from tasks.machines.pki.authority import load_ca_without_key
+from tasks.machines.plans.model import Plan, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.adoption import phases
+from tasks.operations.adoption.progress import (
     Adoption,
     AdoptionState,
     inspect_for_adoption,
@@ -25,16 +32,9 @@ from tasks.adoption.progress import (
     list_adoption_notes,
     prepare_adoption,
 )
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.safety_snapshot import plan_safety_snapshot
-from tasks.config.cluster import Cluster
-from tasks.monitoring.targets import publish_members_after_adoption
-from tasks.pki.authority import load_ca_without_key
-from tasks.plans.model import Plan, make_plan
-from tasks.plans.render import publish_plan
-from tasks.shared_steps.first_timeline import ClusterIdentity
-from tasks.shared_steps.rolling import plan_pending_restart_hooks
+from tasks.operations.monitoring.targets import publish_members_after_adoption
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity
+from tasks.operations.shared_steps.rolling import plan_pending_restart_hooks
 
 FLOW = AdoptCluster.flow.name
 

@@ -19,31 +19,31 @@ from flows.reports.bootstrap import BootstrapReport, report_bootstrap, report_bo
 from flows.reports.restore import RestoreReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.bootstrap import checks, phases
-from tasks.bootstrap.changes import diff_against_cluster_file
-from tasks.cluster.authority import recover_ca
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.control_plane.phases import replace_lost_nodes
-from tasks.control_plane.prepare import check_endpoint_can_be_set, is_control_plane_lost
-from tasks.control_plane.record import find_unfinished_nodes
-from tasks.hosts.facts import HostFacts
-from tasks.install.binaries import with_installed_version
-from tasks.kubernetes.api_server import find_failing_api_servers, plan_api_repair
-from tasks.kubernetes.certificates import find_outdated_control_planes
-from tasks.pki.authority import CertificateAuthority, load_ca_without_key
-from tasks.plans.model import Phase, Plan, Stage, make_plan
-from tasks.plans.render import publish_plan
-from tasks.preflight.run import add_waiver_notes, check_preflight_passed
-from tasks.restore.hooks import pending_hook_names, plan_post_verification_hooks
-from tasks.restore.previous_data import plan_rest_of_interrupted_restore
-from tasks.restore.repetition import is_created_from_snapshot
-from tasks.run import task
-from tasks.shared_steps.first_timeline import ClusterIdentity
-from tasks.shared_steps.start import start_members, wait_for_members
+from tasks.base.config.cluster import Cluster
+from tasks.base.run import task
+from tasks.data.cluster.authority import recover_ca
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.state import ClusterState
+from tasks.data.kubernetes.api_server import find_failing_api_servers, plan_api_repair
+from tasks.data.kubernetes.certificates import find_outdated_control_planes
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.install.binaries import with_installed_version
+from tasks.machines.pki.authority import CertificateAuthority, load_ca_without_key
+from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.machines.preflight.run import add_waiver_notes, check_preflight_passed
+from tasks.operations.bootstrap import checks, phases
+from tasks.operations.bootstrap.changes import diff_against_cluster_file
+from tasks.operations.control_plane.phases import replace_lost_nodes
+from tasks.operations.control_plane.prepare import check_endpoint_can_be_set, is_control_plane_lost
+from tasks.operations.control_plane.record import find_unfinished_nodes
+from tasks.operations.restore.hooks import pending_hook_names, plan_post_verification_hooks
+from tasks.operations.restore.previous_data import plan_rest_of_interrupted_restore
+from tasks.operations.restore.repetition import is_created_from_snapshot
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity
+from tasks.operations.shared_steps.start import start_members, wait_for_members
 
 FLOW = BootstrapCluster.flow.name
 

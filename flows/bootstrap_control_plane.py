@@ -12,29 +12,29 @@ from collections.abc import Mapping
 from flows.declarations.clusters import BootstrapCluster
 from flows.reports.restore import RestoreReport, report_creation_plan, report_restore
 from flows.runtime.apply import apply_plan
-from tasks.cluster.data_dir_reader import restore_scratch_dir
-from tasks.cluster.inspect import refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.control_plane import phases as nodes
-from tasks.control_plane.prepare import (
+from tasks.base.config.cluster import Cluster
+from tasks.data.cluster.data_dir_reader import restore_scratch_dir
+from tasks.data.cluster.inspect import refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.state import ClusterState
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.plans.executor import stop_with_state
+from tasks.machines.plans.model import Plan, Stage, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.control_plane import phases as nodes
+from tasks.operations.control_plane.prepare import (
     LostControlPlane,
     check_control_plane_request,
     check_hosts_can_become_nodes,
     fetch_lost_control_plane,
 )
-from tasks.hosts.facts import HostFacts
-from tasks.plans.executor import stop_with_state
-from tasks.plans.model import Plan, Stage, make_plan
-from tasks.plans.render import publish_plan
-from tasks.restore import phases
-from tasks.restore.checks import check_hosts_can_restore
-from tasks.restore.model import Restore, RestoreRequest
-from tasks.restore.notes import restore_notes
-from tasks.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
-from tasks.restore.summary import summarize_restore
+from tasks.operations.restore import phases
+from tasks.operations.restore.checks import check_hosts_can_restore
+from tasks.operations.restore.model import Restore, RestoreRequest
+from tasks.operations.restore.notes import restore_notes
+from tasks.operations.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
+from tasks.operations.restore.summary import summarize_restore
 
 FLOW = BootstrapCluster.flow.name
 

@@ -14,30 +14,30 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.reports.restore import RestoreReport, report_creation_plan, report_restore
 from flows.runtime.apply import apply_plan
 from flows.runtime.load import load_cluster_parameter
-from tasks.bootstrap.checks import run_preflight_for_plan
-from tasks.cluster.authority import recover_ca
-from tasks.cluster.data_dir_reader import restore_scratch_dir
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options, list_options
+from tasks.base.overrides import Override
+from tasks.data.cluster.authority import recover_ca
+from tasks.data.cluster.data_dir_reader import restore_scratch_dir
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.state import ClusterState
 from tasks.errors import InputError
-from tasks.messages import Message, Options, list_options
-from tasks.monitoring.targets import update_prometheus_targets
-from tasks.overrides import Override
-from tasks.plans.executor import stop_with_state
-from tasks.plans.model import Plan, Stage, make_plan
-from tasks.plans.render import publish_plan
-from tasks.preflight.checks import WAIVABLE_CHECKS
-from tasks.preflight.run import add_waiver_notes, check_preflight_passed
-from tasks.restore import phases
-from tasks.restore.checks import check_clone_is_separate, check_hosts_can_restore
-from tasks.restore.fetch_source import check_store_configured
-from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
-from tasks.restore.notes import restore_notes
-from tasks.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
-from tasks.restore.recovery import finish_with_majority
-from tasks.restore.summary import summarize_restore
+from tasks.machines.plans.executor import stop_with_state
+from tasks.machines.plans.model import Plan, Stage, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.machines.preflight.checks import WAIVABLE_CHECKS
+from tasks.machines.preflight.run import add_waiver_notes, check_preflight_passed
+from tasks.operations.bootstrap.checks import run_preflight_for_plan
+from tasks.operations.monitoring.targets import update_prometheus_targets
+from tasks.operations.restore import phases
+from tasks.operations.restore.checks import check_clone_is_separate, check_hosts_can_restore
+from tasks.operations.restore.fetch_source import check_store_configured
+from tasks.operations.restore.model import Restore, RestoreRequest, SnapshotChoice
+from tasks.operations.restore.notes import restore_notes
+from tasks.operations.restore.prepare import fetch_source_of, prepare_restore, refresh_restore
+from tasks.operations.restore.recovery import finish_with_majority
+from tasks.operations.restore.summary import summarize_restore
 
 FLOW = BootstrapCluster.flow.name
 

@@ -17,21 +17,21 @@ from flows.declarations.clusters import CheckCluster
 from flows.join_member import plan_join
 from flows.reports.checks import CheckReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.advice.live import add_lock_owner
-from tasks.checks.backups import assess_backups
-from tasks.checks.certificates import certificate_findings
-from tasks.checks.data import assess_data
-from tasks.checks.drift import configuration_findings
-from tasks.checks.inspection import HealthInspection, inspect_health
-from tasks.checks.kubernetes import assess_kubernetes
-from tasks.checks.member_health import select_health_errors
-from tasks.checks.members import member_findings
-from tasks.checks.monitoring import monitoring_findings
-from tasks.checks.publishing import publish_check_failure, publish_health, publish_member_metrics
-from tasks.checks.survival import survival_findings
-from tasks.checks.verdict import Verdict
-from tasks.checks.voters import assess_voters
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.health.advice.live import add_lock_owner
+from tasks.health.checks.backups import assess_backups
+from tasks.health.checks.certificates import certificate_findings
+from tasks.health.checks.data import assess_data
+from tasks.health.checks.drift import configuration_findings
+from tasks.health.checks.inspection import HealthInspection, inspect_health
+from tasks.health.checks.kubernetes import assess_kubernetes
+from tasks.health.checks.member_health import select_health_errors
+from tasks.health.checks.members import member_findings
+from tasks.health.checks.monitoring import monitoring_findings
+from tasks.health.checks.publishing import publish_check_failure, publish_health, publish_member_metrics
+from tasks.health.checks.survival import survival_findings
+from tasks.health.checks.verdict import Verdict
+from tasks.health.checks.voters import assess_voters
 
 
 @cluster_flow(CheckCluster)

@@ -17,8 +17,8 @@ import time
 from flows.declarations.backups import ContinuousBackup
 from flows.reports.continuous_backup import ContinuousBackupReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.backup.continuous import ChangeRecorder, pack_changes, renew_base_snapshot, store_changes
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.operations.backup.continuous import ChangeRecorder, pack_changes, renew_base_snapshot, store_changes
 
 
 @cluster_flow(ContinuousBackup)

@@ -19,21 +19,21 @@ from flows.reports.members import DestroyReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.adoption import rollback as rollback_phases
-from tasks.adoption.rollback import AdoptionRollback
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.safety_snapshot import plan_safety_snapshot
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.hosts.adoption_record import previous_setups_by_host
-from tasks.membership import destroy
-from tasks.monitoring.lock import lock_for_monitoring_removal
-from tasks.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
-from tasks.overrides import Override
-from tasks.plans.model import Phase, Plan, Stage, concatenate_plans, make_plan
-from tasks.plans.render import publish_plan
+from tasks.base.config.cluster import Cluster
+from tasks.base.overrides import Override
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.safety_snapshot import plan_safety_snapshot
+from tasks.data.cluster.state import ClusterState
+from tasks.machines.hosts.adoption_record import previous_setups_by_host
+from tasks.machines.plans.model import Phase, Plan, Stage, concatenate_plans, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.adoption import rollback as rollback_phases
+from tasks.operations.adoption.rollback import AdoptionRollback
+from tasks.operations.membership import destroy
+from tasks.operations.monitoring.lock import lock_for_monitoring_removal
+from tasks.operations.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
 
 FLOW = DestroyCluster.flow.name
 

@@ -25,29 +25,34 @@ from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation, confirm_or_ask_for_approval
 from flows.runtime.approval_model import ApprovalRequest
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.authority import recover_ca
-from tasks.cluster.data_dir_reader import restore_scratch_dir
-from tasks.cluster.inspect import inspect_cluster
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.config.cluster import Cluster
-from tasks.plans.executor import stop_with_state, warn_and_continue
-from tasks.plans.model import Plan, Stage, make_plan
-from tasks.plans.render import publish_plan
-from tasks.restore import phases
-from tasks.restore.checks import check_hosts_can_restore, check_request, check_restore_allowed, check_snapshot_exists
-from tasks.restore.events import publish_completion, publish_start_and_failure
-from tasks.restore.model import Restore, RestoreRequest, SnapshotChoice
-from tasks.restore.notes import restore_notes
-from tasks.restore.prepare import fetch_restore_source, prepare_restore, refresh_restore
-from tasks.restore.recovery import (
+from tasks.base.config.cluster import Cluster
+from tasks.data.cluster.authority import recover_ca
+from tasks.data.cluster.data_dir_reader import restore_scratch_dir
+from tasks.data.cluster.inspect import inspect_cluster
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.machines.plans.executor import stop_with_state, warn_and_continue
+from tasks.machines.plans.model import Plan, Stage, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.restore import phases
+from tasks.operations.restore.checks import (
+    check_hosts_can_restore,
+    check_request,
+    check_restore_allowed,
+    check_snapshot_exists,
+)
+from tasks.operations.restore.events import publish_completion, publish_start_and_failure
+from tasks.operations.restore.model import Restore, RestoreRequest, SnapshotChoice
+from tasks.operations.restore.notes import restore_notes
+from tasks.operations.restore.prepare import fetch_restore_source, prepare_restore, refresh_restore
+from tasks.operations.restore.recovery import (
     finish_with_majority,
     report_api_failure,
     report_storage_failure,
     restart_on_previous_data,
 )
-from tasks.restore.repetition import check_data_unchanged, check_repeated_id, find_completed_restore
-from tasks.restore.summary import summarize_restore
+from tasks.operations.restore.repetition import check_data_unchanged, check_repeated_id, find_completed_restore
+from tasks.operations.restore.summary import summarize_restore
 
 FLOW = DisasterRestore.flow.name
 

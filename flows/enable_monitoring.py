@@ -16,25 +16,25 @@ from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.advice.live import diagnose_cluster
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.monitoring.access import describe_monitoring_access
-from tasks.monitoring.checks import check_members_scrapable, check_monitoring_host, is_monitored
-from tasks.monitoring.facts import MonitoringFacts
-from tasks.monitoring.files import monitoring_host, read_monitoring_inputs
-from tasks.monitoring.lock import lock_for_monitoring_removal, lock_monitoring_host
-from tasks.monitoring.member_metrics import plan_member_metrics, reporting_changed_members
-from tasks.monitoring.plan import MonitoringChanges, diff_monitoring_host
-from tasks.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
-from tasks.monitoring.tasks import fetch_monitoring_releases, inspect_monitoring_host, read_scrape_targets
-from tasks.pki.authority import load_ca_without_key
-from tasks.plans.model import Plan, concatenate_plans, make_plan
-from tasks.plans.phases import host_phase
-from tasks.plans.render import publish_plan
+from tasks.base.config.cluster import Cluster
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.state import ClusterState
+from tasks.health.advice.live import diagnose_cluster
+from tasks.machines.pki.authority import load_ca_without_key
+from tasks.machines.plans.model import Plan, concatenate_plans, make_plan
+from tasks.machines.plans.phases import host_phase
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.monitoring.access import describe_monitoring_access
+from tasks.operations.monitoring.checks import check_members_scrapable, check_monitoring_host, is_monitored
+from tasks.operations.monitoring.facts import MonitoringFacts
+from tasks.operations.monitoring.files import monitoring_host, read_monitoring_inputs
+from tasks.operations.monitoring.lock import lock_for_monitoring_removal, lock_monitoring_host
+from tasks.operations.monitoring.member_metrics import plan_member_metrics, reporting_changed_members
+from tasks.operations.monitoring.plan import MonitoringChanges, diff_monitoring_host
+from tasks.operations.monitoring.removal import inspect_and_plan_monitoring_removal, plan_monitoring_removal
+from tasks.operations.monitoring.tasks import fetch_monitoring_releases, inspect_monitoring_host, read_scrape_targets
 
 FLOW = EnableMonitoring.flow.name
 

@@ -17,26 +17,32 @@ from flows.declarations.clusters import AddMember, ReplaceMember
 from flows.reports.members import JoinReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
-from tasks.advice.live import check_has_newest_data
-from tasks.cluster.authority import recover_ca
-from tasks.cluster.facts import warn_unreachable_hosts
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.findings import Finding
-from tasks.hosts.facts import HostFacts
-from tasks.install.binaries import with_installed_version
-from tasks.membership import join_phases as phases
-from tasks.membership.checks import check_host_reachable, find_host
-from tasks.membership.join import MemberJoin, check_member_network, list_join_notes, prepare_join, run_join_preflight
-from tasks.monitoring.targets import update_targets_and_read_members
-from tasks.pki.authority import load_ca_without_key
-from tasks.plans.model import Phase, Plan, Stage, make_plan
-from tasks.plans.render import publish_plan
-from tasks.preflight.run import add_waiver_notes, check_preflight_passed
-from tasks.shared_steps.first_timeline import ClusterIdentity
+from tasks.base.config.cluster import Cluster
+from tasks.base.findings import Finding
+from tasks.data.cluster.authority import recover_ca
+from tasks.data.cluster.facts import warn_unreachable_hosts
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.state import ClusterState
+from tasks.health.advice.live import check_has_newest_data
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.install.binaries import with_installed_version
+from tasks.machines.pki.authority import load_ca_without_key
+from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.machines.preflight.run import add_waiver_notes, check_preflight_passed
+from tasks.operations.membership import join_phases as phases
+from tasks.operations.membership.checks import check_host_reachable, find_host
+from tasks.operations.membership.join import (
+    MemberJoin,
+    check_member_network,
+    list_join_notes,
+    prepare_join,
+    run_join_preflight,
+)
+from tasks.operations.monitoring.targets import update_targets_and_read_members
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity
 
 
 def join_member(cluster: Cluster, options: AddMember | ReplaceMember) -> JoinReport:

@@ -16,25 +16,25 @@ from flows.reports.common import PlanModel
 from flows.reports.maintenance import MaintenanceReport, compare_database_sizes
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.advice.live import require_healthy_cluster
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.needs import check_needs
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.hosts.facts import HostFacts
-from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.maintenance import checks
-from tasks.maintenance.defragment import plan_defragmentation
-from tasks.maintenance.largest_prefixes import find_largest_prefixes, find_largest_prefixes_or_warn
-from tasks.maintenance.nospace import has_only_nospace_alarms, nospace_recovery_notes, plan_nospace_recovery
-from tasks.maintenance.online import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.state import ClusterState
+from tasks.health.advice.live import require_healthy_cluster
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.plans.model import Plan, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.maintenance import checks
+from tasks.operations.maintenance.defragment import plan_defragmentation
+from tasks.operations.maintenance.largest_prefixes import find_largest_prefixes, find_largest_prefixes_or_warn
+from tasks.operations.maintenance.nospace import has_only_nospace_alarms, nospace_recovery_notes, plan_nospace_recovery
+from tasks.operations.maintenance.online import (
     DatabaseSurvey,
     plan_online_defragmentation,
     survey_databases,
     survey_from_state,
 )
-from tasks.plans.model import Plan, make_plan
-from tasks.plans.render import publish_plan
 
 FLOW = MaintainCluster.flow.name
 

@@ -19,12 +19,12 @@ from flows.runtime.cluster_flow import get_direct_flow
 from flows.runtime.load import load_cluster_with_keys
 from flows.runtime.prefect.run import write_progress_to_run_log
 from flows.snapshot_backup import snapshot_backup
-from tasks.config.cluster import Cluster
-from tasks.config.current_cluster import use_cluster
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.run import Run, current_run
-from tasks.shared_steps import operations
-from tasks.ssh.pool import keep_connections_open
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.run import Run, current_run
+from tasks.machines.ssh.pool import keep_connections_open
+from tasks.operations.shared_steps import operations
 
 
 @task(name="list-members", task_run_name="list members of {cluster}", cache_policy=NO_CACHE)

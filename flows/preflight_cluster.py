@@ -11,10 +11,10 @@ from __future__ import annotations
 from flows.declarations.clusters import PreflightCluster
 from flows.reports.checks import PreflightReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.facts import gather_facts
-from tasks.config.cluster import Cluster
-from tasks.preflight.run import run_preflight_checks
-from tasks.run import task
+from tasks.base.config.cluster import Cluster
+from tasks.base.run import task
+from tasks.data.cluster.facts import gather_facts
+from tasks.machines.preflight.run import run_preflight_checks
 
 inspect_hosts = task("inspect-hosts")(gather_facts)
 

@@ -16,13 +16,16 @@ from flows.reports.members import PruneDataDirsReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.facts import raise_host_errors, warn_unreachable_hosts
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.config.cluster import Cluster
-from tasks.hosts.facts import HostFacts
-from tasks.maintenance.old_data_dirs import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.run import task
+from tasks.data.cluster.facts import raise_host_errors, warn_unreachable_hosts
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.plans.model import Plan, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.maintenance.old_data_dirs import (
     DataDirPruning,
     find_old_data,
     list_pruning_notes,
@@ -30,10 +33,7 @@ from tasks.maintenance.old_data_dirs import (
     plan_old_data_storage,
     plan_old_data_verification,
 )
-from tasks.monitoring.publishing import publish_host_metrics
-from tasks.plans.model import Plan, make_plan
-from tasks.plans.render import publish_plan
-from tasks.run import task
+from tasks.operations.monitoring.publishing import publish_host_metrics
 
 FLOW = PruneDataDirs.flow.name
 

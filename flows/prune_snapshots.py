@@ -14,12 +14,12 @@ from __future__ import annotations
 from flows.declarations.backups import PruneSnapshots
 from flows.reports.prune import PruneReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.backup.pruning import remove_old_snapshots, review_stores
-from tasks.config.cluster import Cluster
-from tasks.monitoring.publishing import publish_metrics
-from tasks.overrides import Override
-from tasks.run import task
-from tasks.snapshots.catalog.repository import open_cluster_stores, select_stores
+from tasks.base.config.cluster import Cluster
+from tasks.base.overrides import Override
+from tasks.base.run import task
+from tasks.data.snapshots.catalog.repository import open_cluster_stores, select_stores
+from tasks.operations.backup.pruning import remove_old_snapshots, review_stores
+from tasks.operations.monitoring.publishing import publish_metrics
 
 _publish_metrics = task("publish-metrics")(publish_metrics)
 

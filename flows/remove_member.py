@@ -17,23 +17,23 @@ from flows.reports.members import RemovalReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.advice.live import check_has_newest_data
-from tasks.cluster.inspect import refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.config.cluster import Cluster
-from tasks.hosts.facts import HostFacts
-from tasks.membership import removal as phases
-from tasks.membership.checks import find_host
-from tasks.membership.removal import (
+from tasks.base.config.cluster import Cluster
+from tasks.data.cluster.inspect import refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.health.advice.live import check_has_newest_data
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.membership import removal as phases
+from tasks.operations.membership.checks import find_host
+from tasks.operations.membership.removal import (
     MemberRemoval,
     format_removal_next_step,
     inspect_for_removal,
     list_removal_notes,
     prepare_removal,
 )
-from tasks.plans.model import Phase, Plan, Stage, make_plan
-from tasks.plans.render import publish_plan
 
 FLOW = RemoveMember.flow.name
 

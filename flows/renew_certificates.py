@@ -16,23 +16,27 @@ from flows.declarations.clusters import RenewCertificates
 from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.certificates.renewal import external_copy_notes, has_expired_certificates, publish_certificate_metrics
-from tasks.cluster.authority import recover_ca
-from tasks.cluster.facts import raise_host_errors
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.data.cluster.authority import recover_ca
+from tasks.data.cluster.facts import raise_host_errors
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError
-from tasks.monitoring.lock import lock_monitoring_host
-from tasks.monitoring.renewal import inspect_and_plan_prometheus_renewal, plan_prometheus_renewal
-from tasks.pki.authority import load_ca_without_key
-from tasks.pki.plan import plan_certificates
-from tasks.pki.renewal import RENEW_AT_HALF_LIFETIME
-from tasks.plans.model import Plan, concatenate_plans, make_plan
-from tasks.plans.render import publish_plan
-from tasks.shared_steps.rolling import plan_certificate_rollout, select_hosts_with_certificates
+from tasks.machines.pki.authority import load_ca_without_key
+from tasks.machines.pki.plan import plan_certificates
+from tasks.machines.pki.renewal import RENEW_AT_HALF_LIFETIME
+from tasks.machines.plans.model import Plan, concatenate_plans, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.certificates.renewal import (
+    external_copy_notes,
+    has_expired_certificates,
+    publish_certificate_metrics,
+)
+from tasks.operations.monitoring.lock import lock_monitoring_host
+from tasks.operations.monitoring.renewal import inspect_and_plan_prometheus_renewal, plan_prometheus_renewal
+from tasks.operations.shared_steps.rolling import plan_certificate_rollout, select_hosts_with_certificates
 
 FLOW = RenewCertificates.flow.name
 #: With ``--all``, a certificate is renewed even if its whole lifetime is left.

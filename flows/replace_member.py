@@ -12,7 +12,7 @@ from flows.declarations.clusters import ReplaceMember
 from flows.join_member import join_member
 from flows.reports.members import JoinReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
 
 
 @cluster_flow(ReplaceMember)

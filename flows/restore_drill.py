@@ -19,7 +19,20 @@ from pathlib import Path
 from flows.declarations.backups import RestoreDrill
 from flows.reports.drill import DrillReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.backup.drill import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message
+from tasks.base.output.progress import emit
+from tasks.base.run import current_run, task
+from tasks.data.kubernetes.stored_keys import expects_stored_keys, verify_stored_keys
+from tasks.data.snapshots.catalog.drills import list_recorded_drills
+from tasks.data.snapshots.catalog.lost_keys import list_reported_lost_keys
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores
+from tasks.data.snapshots.catalog.run_signers import trust_signers_for_run
+from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.verify.integrity import read_stores
+from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
+from tasks.operations.backup.drill import (
     Drill,
     DrillOutcome,
     choose_drill_state,
@@ -28,19 +41,6 @@ from tasks.backup.drill import (
     record_drill,
     record_drill_errors,
 )
-from tasks.config.cluster import Cluster
-from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
-from tasks.kubernetes.stored_keys import expects_stored_keys, verify_stored_keys
-from tasks.messages import Message
-from tasks.output.progress import emit
-from tasks.run import current_run, task
-from tasks.snapshots.catalog.drills import list_recorded_drills
-from tasks.snapshots.catalog.lost_keys import list_reported_lost_keys
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores
-from tasks.snapshots.catalog.run_signers import trust_signers_for_run
-from tasks.snapshots.format.age_keys import load_decryption_keys
-from tasks.snapshots.verify.integrity import read_stores
 
 _download_snapshot = task("download-snapshot")(Drill.download)
 _restore_snapshot = task("restore-snapshot")(Drill.restore)

@@ -21,17 +21,21 @@ from flows.reports.keys import KeysComparedReport, KeysWrittenReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.inspect import inspect_cluster, inspect_members
-from tasks.cluster.keyspace import current_keyspace
-from tasks.cluster.needs import check_needs
-from tasks.cluster.safety_snapshot import plan_final_backup, plan_safety_snapshot
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.base.messages import Message, Options, list_options
+from tasks.base.output.progress import emit_blocks
+from tasks.data.cluster.inspect import inspect_cluster, inspect_members
+from tasks.data.cluster.keyspace import current_keyspace
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.safety_snapshot import plan_final_backup, plan_safety_snapshot
+from tasks.data.cluster.state import ClusterState
 from tasks.errors import InputError
-from tasks.hosts.facts import HostFacts
-from tasks.keys.apply import KeyWriteProgress
-from tasks.keys.omissions import find_related_keys
-from tasks.keys.phases import (
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
+from tasks.operations.undo.apply import KeyWriteProgress
+from tasks.operations.undo.omissions import find_related_keys
+from tasks.operations.undo.phases import (
     KeyRestore,
     check_conflicts,
     check_key_restore_allowed,
@@ -41,17 +45,13 @@ from tasks.keys.phases import (
     lock_majority,
     plan_key_writes,
 )
-from tasks.keys.plan import KeyRestorePolicy, key_plans_dir, load_key_plan
-from tasks.keys.resource_names import resolve_resources
-from tasks.keys.revisions import preserve_revision
-from tasks.keys.selection import build_key_selection, select_all_keys, select_deleted_namespace
-from tasks.keys.source import KeySource, open_keyspaces
-from tasks.keys.undelete import DeletedNamespace, open_state_before_deletion
-from tasks.keys.undo import resolve_undo_resources
-from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.messages import Message, Options, list_options
-from tasks.output.progress import emit_blocks
-from tasks.plans.model import Phase, Plan, Stage, make_plan
+from tasks.operations.undo.plan import KeyRestorePolicy, key_plans_dir, load_key_plan
+from tasks.operations.undo.resource_names import resolve_resources
+from tasks.operations.undo.revisions import preserve_revision
+from tasks.operations.undo.selection import build_key_selection, select_all_keys, select_deleted_namespace
+from tasks.operations.undo.source import KeySource, open_keyspaces
+from tasks.operations.undo.undelete import DeletedNamespace, open_state_before_deletion
+from tasks.operations.undo.undo import resolve_undo_resources
 
 FLOW = RestoreKeys.flow.name
 

@@ -17,28 +17,28 @@ from flows.reports.common import PlanModel, PlannedReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.certificates import rotation as ca_rotation
-from tasks.certificates.renewal import publish_certificate_metrics
-from tasks.cluster.facts import raise_host_errors
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options
+from tasks.base.run import current_run
+from tasks.data.cluster.facts import raise_host_errors
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.state import ClusterState
 from tasks.errors import raise_if_errors
-from tasks.messages import Message, Options
-from tasks.pki.plan import plan_certificates
-from tasks.pki.rotation_files import (
+from tasks.machines.pki.plan import plan_certificates
+from tasks.machines.pki.rotation_files import (
     CaRotation,
     prepare_rotation_stage,
     read_ca_rotation,
     save_rotation_stage,
     write_local_ca_bundle,
 )
-from tasks.plans.model import Plan, make_plan
-from tasks.plans.render import publish_plan
-from tasks.run import current_run
-from tasks.shared_steps.rolling import plan_certificate_rollout
+from tasks.machines.plans.model import Plan, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.certificates import rotation as ca_rotation
+from tasks.operations.certificates.renewal import publish_certificate_metrics
+from tasks.operations.shared_steps.rolling import plan_certificate_rollout
 
 FLOW = RotateCa.flow.name
 #: Share of its lifetime below which a certificate of the new CA is issued again; those of the old CA always are.

@@ -5,13 +5,13 @@ through ``zstd`` and ``age``, copy it to each store, compare the checksums, and 
 
 To follow a backup through the source:
 
-1. :mod:`tasks.backup.run`: the lock, and the events and metrics of the result.
-2. :mod:`tasks.backup.phases`: what each phase of :func:`plan_backup` does.
-3. :mod:`tasks.etcd.connect`: which members respond, and how each is reached.
-4. :mod:`tasks.snapshots.capture.upload`: one member after the other; first the data, then the signed manifest.
-5. :mod:`tasks.snapshots.capture.member`: reading the snapshot from one member.
-6. :mod:`tasks.snapshots.capture.pipeline`: through zstd and age to a temporary file, which all stores read.
-7. :mod:`tasks.backup.pruning`: removing old snapshots.
+1. :mod:`tasks.operations.backup.run`: the lock, and the events and metrics of the result.
+2. :mod:`tasks.operations.backup.phases`: what each phase of :func:`plan_backup` does.
+3. :mod:`tasks.machines.etcd.connect`: which members respond, and how each is reached.
+4. :mod:`tasks.data.snapshots.capture.upload`: one member after the other; first the data, then the signed manifest.
+5. :mod:`tasks.data.snapshots.capture.member`: reading the snapshot from one member.
+6. :mod:`tasks.data.snapshots.capture.pipeline`: through zstd and age to a temporary file, which all stores read.
+7. :mod:`tasks.operations.backup.pruning`: removing old snapshots.
 
 Prefect entrypoint: ``flows.snapshot_backup.snapshot_backup``
 In a checkout, also: ``flows/snapshot_backup.py:snapshot_backup``
@@ -22,7 +22,13 @@ from __future__ import annotations
 from flows.declarations.backups import SnapshotBackup
 from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.backup.phases import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.overrides import Override
+from tasks.data.snapshots.catalog.repository import open_cluster_stores
+from tasks.data.snapshots.stores.phase import apply_store_plan
+from tasks.machines.plans.model import Plan, Stage, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.backup.phases import (
     KEEP_SNAPSHOT_AND_CONTINUE,
     Backup,
     format_backup_notes,
@@ -32,13 +38,7 @@ from tasks.backup.phases import (
     plan_snapshot_pruning,
     plan_verification,
 )
-from tasks.backup.run import BackupPublisher, backup_lock, check_backup_needs, rank_members
-from tasks.config.cluster import Cluster
-from tasks.overrides import Override
-from tasks.plans.model import Plan, Stage, make_plan
-from tasks.plans.render import publish_plan
-from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.stores.phase import apply_store_plan
+from tasks.operations.backup.run import BackupPublisher, backup_lock, check_backup_needs, rank_members
 
 
 @cluster_flow(SnapshotBackup)

@@ -17,26 +17,26 @@ from flows.reports.common import PlanModel
 from flows.reports.upgrade import UpgradeReport
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.cluster.facts import add_lost_host_remedies, raise_host_errors
-from tasks.cluster.inspect import inspect_cluster, refresh_state
-from tasks.cluster.locking import cluster_lock
-from tasks.cluster.needs import check_needs
-from tasks.cluster.safety_snapshot import plan_final_backup
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.overrides import Override
-from tasks.plans.model import Phase, Plan, Stage, make_plan
-from tasks.plans.render import publish_plan
-from tasks.shared_steps.phases import plan_hash_comparison
-from tasks.upgrades import phases
-from tasks.upgrades.recovery import plan_upgrade_repair, roll_back_all_members
-from tasks.upgrades.verification import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.overrides import Override
+from tasks.data.cluster.facts import add_lost_host_remedies, raise_host_errors
+from tasks.data.cluster.inspect import inspect_cluster, refresh_state
+from tasks.data.cluster.locking import cluster_lock
+from tasks.data.cluster.needs import check_needs
+from tasks.data.cluster.safety_snapshot import plan_final_backup
+from tasks.data.cluster.state import ClusterState
+from tasks.machines.plans.model import Phase, Plan, Stage, make_plan
+from tasks.machines.plans.render import publish_plan
+from tasks.operations.shared_steps.phases import plan_hash_comparison
+from tasks.operations.upgrades import phases
+from tasks.operations.upgrades.recovery import plan_upgrade_repair, roll_back_all_members
+from tasks.operations.upgrades.verification import (
     verify_and_publish_members,
     verify_members_unchanged,
     verify_upgrade_repair,
     verify_version_change,
 )
-from tasks.upgrades.versions import (
+from tasks.operations.upgrades.versions import (
     VersionChange,
     check_no_downgrade,
     check_target_version_set,

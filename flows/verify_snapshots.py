@@ -22,7 +22,13 @@ from pathlib import Path
 from flows.declarations.backups import VerifySnapshots
 from flows.reports.verification import VerificationReport
 from flows.runtime.cluster_flow import cluster_flow
-from tasks.backup.verification import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.data.snapshots.catalog.repository import open_cluster_stores
+from tasks.data.snapshots.format.age_keys import find_decryption_keys
+from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, read_stores, verify_snapshot_copy
+from tasks.operations.backup.verification import (
     VerificationRun,
     add_known_damage,
     publish_verification_errors,
@@ -30,12 +36,6 @@ from tasks.backup.verification import (
     select_copies,
     verify_copies,
 )
-from tasks.config.cluster import Cluster
-from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.snapshots.catalog.repository import open_cluster_stores
-from tasks.snapshots.format.age_keys import find_decryption_keys
-from tasks.snapshots.format.signing import ensure_signing_key
-from tasks.snapshots.verify.integrity import make_snapshot_inspector, read_stores, verify_snapshot_copy
 
 
 @cluster_flow(VerifySnapshots)

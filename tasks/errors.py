@@ -17,9 +17,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Self, overload
 
-from tasks.host_names import format_host_names
-from tasks.messages import NO_COMMAND, Message, Wording, join_messages
-from tasks.next_steps import NextStep, format_steps
+from tasks.base.host_names import format_host_names
+from tasks.base.messages import NO_COMMAND, Message, Wording, join_messages
+from tasks.base.next_steps import NextStep, format_steps
 
 #: What moves the cursor, changes colors or reorders text on a terminal; line breaks and tabs are allowed.
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")

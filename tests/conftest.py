@@ -13,8 +13,8 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from tasks.config.current_cluster import use_cluster
-from tasks.config.retries import RetrySettings
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.retries import RetrySettings
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab, lab_unavailable_reason, remove_abandoned_labs

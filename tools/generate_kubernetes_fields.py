@@ -1,8 +1,8 @@
 """Generate the table with which Kubernetes objects are decoded: ``make kubernetes-fields``. Needs Go.
 
 Numbers, JSON names and inlining come from the struct tags of the Go modules k8s.io/api and k8s.io/apimachinery. Types
-come from their ``generated.proto``, since those in the tags are often wrong. :mod:`tasks.kubernetes.objects` explains
-the format of the table.
+come from their ``generated.proto``, since those in the tags are often wrong. :mod:`tasks.data.kubernetes.objects`
+explains the format of the table.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from pydantic_core import from_json
 
-from tasks.kubernetes.objects import FIELD_TABLE_PATH, SCALAR_TYPES, decode_kubernetes_object
+from tasks.data.kubernetes.objects import FIELD_TABLE_PATH, SCALAR_TYPES, decode_kubernetes_object
 
 #: Oldest first; v0.34 belongs to Kubernetes 1.34. Old releases add the kinds and fields that were removed since.
 RELEASES = ("v0.24.3", "v0.28.6", "v0.31.14", "v0.34.13", "v0.37.4")

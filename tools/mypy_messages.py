@@ -1,8 +1,8 @@
 """A plugin for mypy that reports a message or an error of ours in an f-string, or in ``str.format``.
 
 Python would turn its commands into text there, and Prefect's UI could no longer show them as deployments. mypy itself
-reports all other ways to do so by accident, such as ``join``, since a :class:`tasks.messages.Message` is no ``str``.
-Where text is intended, write ``str(message)`` or ``{message!s}``.
+reports all other ways to do so by accident, such as ``join``, since a :class:`tasks.base.messages.Message` is no
+``str``. Where text is intended, write ``str(message)`` or ``{message!s}``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FLATTENED_MESSAGE = ErrorCode("flattened-message", "Check that commands stay dat
 
 #: Tests are not checked: they send nothing to Prefect's UI, and compare with text.
 _TESTS = Path(__file__).resolve().parents[1] / "tests"
-_CLASSES_WITH_COMMANDS = ("tasks.messages.Message", "tasks.errors.EtcdFlowsError")
+_CLASSES_WITH_COMMANDS = ("tasks.base.messages.Message", "tasks.errors.EtcdFlowsError")
 
 
 class MessagePlugin(Plugin):

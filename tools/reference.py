@@ -31,13 +31,13 @@ from deployments.server.automations import AUTOMATION_PREFIX as OURS
 from flows.declarations import FLOWS
 from flows.declarations.deployments import deployment_name
 from flows.declarations.options import FlowOption, FlowOptions
-from tasks.advice.diagnoses import DIAGNOSES_BY_SUBJECT
-from tasks.config.cluster import Cluster
-from tasks.config.load import parse_cluster
-from tasks.monitoring.rules import ALERT_RUNBOOK_FILE
-from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
-from tasks.output.units import format_duration
-from tasks.plans.diagram import format_mermaid
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import parse_cluster
+from tasks.base.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX
+from tasks.base.output.units import format_duration
+from tasks.health.advice.diagnoses import DIAGNOSES_BY_SUBJECT
+from tasks.machines.plans.diagram import format_mermaid
+from tasks.operations.monitoring.rules import ALERT_RUNBOOK_FILE
 from tests.support.plans.examples import EXAMPLE_PLANS
 from tools.stability import EXPERIMENTAL_COMMANDS, get_stability
 

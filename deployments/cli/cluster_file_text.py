@@ -17,13 +17,13 @@ from deployments.cli.etcdctl_variables import (
 )
 from deployments.cli.init_encryption import AgeKeySetup
 from deployments.cli.ssh_config import SshConfigEntry, split_destination
-from tasks.config.cluster import is_loopback_address
-from tasks.config.snapshots import parse_store_location
-from tasks.config.yaml_reader import format_yaml_value
+from tasks.base.config.cluster import is_loopback_address
+from tasks.base.config.snapshots import parse_store_location
+from tasks.base.config.yaml_reader import format_yaml_value
+from tasks.base.messages import NO_CLUSTER, Command
+from tasks.base.untrusted_input import to_printable_text
 from tasks.errors import InputError
-from tasks.install.identity import choose_second_cluster_prefix
-from tasks.messages import NO_CLUSTER, Command
-from tasks.untrusted_input import to_printable_text
+from tasks.machines.install.identity import choose_second_cluster_prefix
 
 #: Files of a client certificate: keys in the cluster file, and ends of their names.
 CERTIFICATE_FILES = {"ca": "ca.crt", "cert": "client.crt", "key": "client.key"}

@@ -11,13 +11,13 @@ from pathlib import Path
 import click
 
 from deployments.cli.output import print_message
-from tasks.config.cluster import Cluster
-from tasks.config.current_cluster import use_cluster
-from tasks.config.load import FOREIGN_FILE_HINT, load_cluster
-from tasks.config.ownership import describe_foreign_control
-from tasks.config.secrets import set_secret_block_reader
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.load import FOREIGN_FILE_HINT, load_cluster
+from tasks.base.config.ownership import describe_foreign_control
+from tasks.base.config.secrets import set_secret_block_reader
+from tasks.base.output.units import replace_unprintable
 from tasks.errors import EtcdFlowsError, InputError, raise_if_errors
-from tasks.output.units import replace_unprintable
 
 #: Examples that are shipped with the package; they are not real clusters.
 _EXAMPLES_DIRECTORY = Path(__file__).resolve().parents[1] / "clusters"

@@ -17,7 +17,7 @@ from click.shell_completion import CompletionItem
 from deployments.cli.suggestions import suggest_option
 from flows.declarations import FLOWS
 from flows.declarations.options import FlowOption, FlowOptions
-from tasks.config.paths import is_url
+from tasks.base.config.paths import is_url
 from tasks.errors import InputError
 
 #: Options of many commands. Help lists them last, in this order.

@@ -8,10 +8,10 @@ import click
 from click.shell_completion import CompletionItem
 
 from deployments.cli.cluster_files import use_cluster_file
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.output.units import format_age
+from tasks.data.snapshots.catalog.repository import open_repository
 from tasks.errors import EtcdFlowsError
-from tasks.output.units import format_age
-from tasks.snapshots.catalog.repository import open_repository
 
 
 def complete_member_or_snapshot(context: click.Context, incomplete: str, kind: str) -> list[CompletionItem]:

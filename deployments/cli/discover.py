@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
-from tasks.config.cluster import Host, bracket_ipv6
+from tasks.base.config.cluster import Host, bracket_ipv6
+from tasks.base.untrusted_input import build_validated, translate_parse_errors
 from tasks.errors import InputError
-from tasks.hosts.facts import EtcdEnvironment
-from tasks.hosts.gather import read_static_pods
-from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH, find_pod_by_manifest
-from tasks.hosts.systemd_units import is_service_name
-from tasks.ssh.scripts import load_script
-from tasks.ssh.shell import open_shell
-from tasks.untrusted_input import build_validated, translate_parse_errors
+from tasks.machines.hosts.facts import EtcdEnvironment
+from tasks.machines.hosts.gather import read_static_pods
+from tasks.machines.hosts.static_pods import KUBEADM_MANIFEST_PATH, find_pod_by_manifest
+from tasks.machines.hosts.systemd_units import is_service_name
+from tasks.machines.ssh.scripts import load_script
+from tasks.machines.ssh.shell import open_shell
 
 _FIND_ETCD_SCRIPT = load_script(__file__, "discover.sh")
 

@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# Finds an etcd whose unit or manifest is not known yet, with the functions of tasks/hosts/kinds/static_pod.sh and
+# Finds an etcd whose unit or manifest is not known yet, with the functions of tasks/machines/hosts/kinds/static_pod.sh and
 # other_setup.sh: one that root has started, in a static pod, as a service of the system, in a container of Docker or
 # Podman, or by hand.
 : "${etcd_pid=0}"

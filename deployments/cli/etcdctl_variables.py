@@ -11,18 +11,18 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from tasks.config.cluster import Cluster, MemberEndpoint, is_loopback_address
-from tasks.config.hosts import ETCDCTL_USER_REFERENCE
-from tasks.config.secrets import SecretRef
-from tasks.config.values import InvalidConfigValue, list_endpoint_urls, validate_endpoint_url
-from tasks.config.yaml_reader import format_yaml_value
+from tasks.base.config.cluster import Cluster, MemberEndpoint, is_loopback_address
+from tasks.base.config.hosts import ETCDCTL_USER_REFERENCE
+from tasks.base.config.secrets import SecretRef
+from tasks.base.config.values import InvalidConfigValue, list_endpoint_urls, validate_endpoint_url
+from tasks.base.config.yaml_reader import format_yaml_value
+from tasks.base.messages import Message
+from tasks.base.output.progress import emit
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.etcd.connect import connect_endpoint, list_member_endpoints
-from tasks.etcd.errors import BehindProxy
-from tasks.etcd.members import MemberListEntry, MemberStatus
-from tasks.messages import Message
-from tasks.output.progress import emit
-from tasks.releases.etcd_versions import describe_old_version, is_older_than_supported
+from tasks.machines.etcd.connect import connect_endpoint, list_member_endpoints
+from tasks.machines.etcd.errors import BehindProxy
+from tasks.machines.etcd.members import MemberListEntry, MemberStatus
+from tasks.machines.releases.etcd_versions import describe_old_version, is_older_than_supported
 
 _DEFAULT_ENDPOINT = "127.0.0.1:2379"
 #: The variables with files for TLS, by their keys below ``client_certificate``.

@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, Any
 from deployments.cli.library_output import show_prefect_log
 from deployments.cli.output import print_error, print_message, print_report, show_progress
 from deployments.server.api import PrefectApi, apply_prefect_settings, find_prefect_api
-from tasks.config.load import load_cluster
+from tasks.base.config.load import load_cluster
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.report import FlowFailed, Report
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.messages import Command, Message, Wording
-from tasks.output.report import FlowFailed, Report
 
 if TYPE_CHECKING:
     from flows.runtime.cluster_flow import DirectFlow
-    from tasks.config.cluster import Cluster
+    from tasks.base.config.cluster import Cluster
 
 #: Seconds for Prefect's API to respond, before the run starts without it, and before its end is not recorded. A
 #: working server on a busy machine can take more than a second.

@@ -12,12 +12,12 @@ import click
 import pyrage
 
 from deployments.cli.output import print_message
-from tasks.config.cluster import Cluster
-from tasks.config.ownership import describe_foreign_control
-from tasks.config.secrets import SecretRef, resolve_secret
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.ownership import describe_foreign_control
+from tasks.base.config.secrets import SecretRef, resolve_secret
+from tasks.base.local.output_files import OutputFile, write_output_files
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.errors import InputError, Refused
-from tasks.local.output_files import OutputFile, write_output_files
-from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 
 
 @dataclass(frozen=True)

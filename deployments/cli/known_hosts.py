@@ -14,10 +14,10 @@ import click
 
 from deployments.cli.output import print_message
 from deployments.cli.ssh_config import SshClientConfig
-from tasks.config.values import PathContext
+from tasks.base.config.values import PathContext
 from tasks.errors import HostUnreachable, InputError
-from tasks.ssh.host_keys import SshPublicKey, parse_known_hosts
-from tasks.ssh.openssh import (
+from tasks.machines.ssh.host_keys import SshPublicKey, parse_known_hosts
+from tasks.machines.ssh.openssh import (
     AUTHENTICATION_SECONDS,
     HOST_KEY_REFUSAL,
     build_login_options,

@@ -19,7 +19,7 @@ from deployments.cli.groups import LazyCommand, SectionedGroup
 from deployments.cli.library_output import silence_libraries
 from flows.declarations.backups import DisasterRestore, SnapshotBackup
 from flows.declarations.clusters import BootstrapCluster, EnableMonitoring
-from tasks.config.ownership import refuse_foreign_prefect_settings
+from tasks.base.config.ownership import refuse_foreign_prefect_settings
 
 _EPILOG = (
     "CLUSTER is the path of a cluster file, or the name of one in this directory, ./deployments/clusters or "

@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, TextIO
 
 import click
 
-from tasks.errors import EtcdFlowsError
-from tasks.messages import Wording
-from tasks.output.blocks import Block, Headline, Notes, Text, Tone
-from tasks.output.errors import ErrorReport, render_error
-from tasks.output.plain import format_plain
-from tasks.output.progress import (
+from tasks.base.messages import Wording
+from tasks.base.output.blocks import Block, Headline, Notes, Text, Tone
+from tasks.base.output.errors import ErrorReport, render_error
+from tasks.base.output.plain import format_plain
+from tasks.base.output.progress import (
     PHASE_END_KINDS,
     PROGRESS_LINE_INTERVAL,
     ProgressEvent,
@@ -29,12 +28,13 @@ from tasks.output.progress import (
     subscribe_to_progress,
     throttle_progress,
 )
-from tasks.output.report import Report
-from tasks.output.running_phase import RunningPhase
-from tasks.output.units import replace_unprintable
+from tasks.base.output.report import Report
+from tasks.base.output.running_phase import RunningPhase
+from tasks.base.output.units import replace_unprintable
+from tasks.errors import EtcdFlowsError
 
 if TYPE_CHECKING:
-    from tasks.output.terminal import Terminal
+    from tasks.base.output.terminal import Terminal
 
 
 @cache
@@ -42,7 +42,7 @@ def _open_terminal(stream: TextIO) -> Terminal | None:
     """Return the terminal behind a stream; None for a pipe, a file, or a terminal without any capabilities."""
     if not stream.isatty() or os.environ.get("TERM") == "dumb":
         return None
-    from tasks.output.terminal import Terminal  # a pipe does not wait for the import of rich
+    from tasks.base.output.terminal import Terminal  # a pipe does not wait for the import of rich
 
     return Terminal(stream)
 

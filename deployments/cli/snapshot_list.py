@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tasks.config.current_cluster import get_current_cluster
-from tasks.output.progress import emit
-from tasks.run import Run
+from tasks.base.config.current_cluster import get_current_cluster
+from tasks.base.output.progress import emit
+from tasks.base.run import Run
 
 
 @contextmanager
@@ -37,7 +37,7 @@ def _publish_backups() -> None:
     use_prefect_api(api, verbose=False)
 
     from flows.runtime.prefect.run import PrefectRun
-    from tasks.checks.overview import publish_backup_overview
+    from tasks.health.checks.overview import publish_backup_overview
 
     with PrefectRun() as run:
         publish_backup_overview(cluster)

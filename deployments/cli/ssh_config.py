@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from tasks.config.cluster import bracket_ipv6
-from tasks.config.values import InvalidConfigValue, PathContext, validate_address
-from tasks.config.yaml_reader import format_yaml_value
+from tasks.base.config.cluster import bracket_ipv6
+from tasks.base.config.values import InvalidConfigValue, PathContext, validate_address
+from tasks.base.config.yaml_reader import format_yaml_value
 from tasks.errors import InputError
-from tasks.ssh.connection import read_ssh_private_key
-from tasks.ssh.openssh import run_openssh
+from tasks.machines.ssh.connection import read_ssh_private_key
+from tasks.machines.ssh.openssh import run_openssh
 
 #: Options that decide how a host is reached or trusted, and that a cluster file has no setting for.
 _OPENSSH_ONLY_OPTIONS = (

@@ -21,13 +21,13 @@ from pydantic import ValidationError
 from deployments.cli.known_hosts import TrustedHostKeys, trust_host
 from deployments.cli.output import print_message
 from deployments.cli.ssh_config import SshClientConfig, SshConfigEntry, is_valid_address
-from tasks.config.cluster import Host, SshSettings, is_ip_address
-from tasks.config.secrets import SecretRef
-from tasks.config.values import PathContext
+from tasks.base.config.cluster import Host, SshSettings, is_ip_address
+from tasks.base.config.secrets import SecretRef
+from tasks.base.config.values import PathContext
 from tasks.errors import AccessDenied, HostError, InputError
-from tasks.ssh.connection import SshLogin, read_verified_host_keys
-from tasks.ssh.openssh import OpenSshConnection
-from tasks.ssh.shell import Shell, SudoPasswordRequired
+from tasks.machines.ssh.connection import SshLogin, read_verified_host_keys
+from tasks.machines.ssh.openssh import OpenSshConnection
+from tasks.machines.ssh.shell import Shell, SudoPasswordRequired
 
 SUDO_PASSWORD_REFERENCE = SecretRef("env", "SUDO_PASSWORD")
 

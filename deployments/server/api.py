@@ -22,13 +22,13 @@ from urllib.parse import urlsplit, urlunsplit
 
 from pydantic_core import from_json
 
-from tasks.bounded_http import read_response
-from tasks.config.ownership import PREFECT_SETTINGS_FILES, describe_foreign_control, is_trusted_user
-from tasks.config.values import PathContext
+from tasks.base.bounded_http import read_response
+from tasks.base.config.ownership import PREFECT_SETTINGS_FILES, describe_foreign_control, is_trusted_user
+from tasks.base.config.values import PathContext
+from tasks.base.local.state_dir import write_file_atomically
+from tasks.base.messages import NO_CLUSTER, Command, Message
+from tasks.base.proxy import exempt_from_proxy
 from tasks.errors import EtcdFlowsError, InputError, PkiError
-from tasks.local.state_dir import write_file_atomically
-from tasks.messages import NO_CLUSTER, Command, Message
-from tasks.proxy import exempt_from_proxy
 
 if TYPE_CHECKING:
     import httpx

@@ -1,6 +1,6 @@
 """Prefect automations: notifications, and the end of runs whose worker was lost.
 
-They are triggered by the events of :mod:`tasks.output.events`, and by Prefect's events about runs. "Backup missed"
+They are triggered by the events of :mod:`tasks.base.output.events`, and by Prefect's events about runs. "Backup missed"
 waits for the event of a complete backup, so it also alerts if no worker is running, if the schedule was paused, or if
 backups reach only some of the stores.
 """
@@ -31,12 +31,12 @@ from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG, RECORDER_SILENCE, SUPERSEDED_STATE
 from flows.runtime.prefect.schedules import SKIPPED_STATE
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import NO_CLUSTER, Command
+from tasks.base.output.events import EVENT_NAME_PREFIX, INCIDENT_LABEL, RECOVERY_BY_FAULT
+from tasks.base.output.units import format_duration
+from tasks.data.snapshots.catalog.backup_age import max_backup_age_for_cron
 from tasks.errors import InputError
-from tasks.messages import NO_CLUSTER, Command
-from tasks.output.events import EVENT_NAME_PREFIX, INCIDENT_LABEL, RECOVERY_BY_FAULT
-from tasks.output.units import format_duration
-from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 
 #: Prefix of the names of our automations; others are never changed.
 AUTOMATION_PREFIX = "etcd-flows: "

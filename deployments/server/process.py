@@ -142,7 +142,7 @@ if hasattr(ctypes.CDLL(None), "prctl"):
     ctypes.CDLL(None).prctl(1, 15)
 if os.getppid() != int(sys.argv.pop(1)):
     sys.exit(0)
-from tasks.config.ownership import refuse_foreign_prefect_settings
+from tasks.base.config.ownership import refuse_foreign_prefect_settings
 refuse_foreign_prefect_settings()
 """
 #: Prefect reads its settings in the working directory. Later it also imports from there, where other users may have put

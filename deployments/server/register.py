@@ -38,12 +38,12 @@ from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.overview import update_overview_page
 from flows.runtime.prefect.recorders import FIRST_RECORDER_TAG
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices, set_form_snapshot_choices
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command
+from tasks.base.output.blocks import Block, CommandLine, Text
+from tasks.base.output.progress import ProgressMeter
+from tasks.base.output.units import plural
 from tasks.errors import InputError
-from tasks.messages import Command
-from tasks.output.blocks import Block, CommandLine, Text
-from tasks.output.progress import ProgressMeter
-from tasks.output.units import plural
 
 _Item = TypeVar("_Item")
 

@@ -11,10 +11,10 @@ from typing import Any, Literal, NamedTuple
 from flows.declarations import FLOWS, FLOWS_BY_NAME
 from flows.declarations.deployments import deployment_name
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG, FlowInfo
-from tasks.config.cluster import Cluster
-from tasks.config.schedule import derive_daily_cron
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.schedule import derive_daily_cron
 from tasks.errors import InputError
-from tasks.plans.model import fingerprint
+from tasks.machines.plans.model import fingerprint
 
 #: Work queue of scheduled runs. It has a limit, and workers have none, so that a restore starts even while all clusters
 #: are being backed up (seen: 61 s behind backups with one queue and all slots busy, 10 s with two queues).

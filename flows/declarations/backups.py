@@ -17,10 +17,10 @@ from flows.declarations.options import (
     store_option,
     trust_signers_option,
 )
-from tasks.config.schedule import expand_hashed_cron
+from tasks.base.config.schedule import expand_hashed_cron
+from tasks.base.messages import Message, Options, list_options
+from tasks.base.overrides import Override
 from tasks.errors import InputError
-from tasks.messages import Message, Options, list_options
-from tasks.overrides import Override
 
 
 class SnapshotBackup(FlowOptions):

@@ -16,11 +16,11 @@ from flows.declarations.options import (
     store_option,
     trust_signers_option,
 )
-from tasks.config.schedule import expand_hashed_cron
-from tasks.overrides import Override
+from tasks.base.config.schedule import expand_hashed_cron
+from tasks.base.overrides import Override
 
 if TYPE_CHECKING:
-    from tasks.config.cluster import Cluster
+    from tasks.base.config.cluster import Cluster
 
 
 class PreflightCluster(FlowOptions):

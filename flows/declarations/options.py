@@ -10,11 +10,11 @@ from dataclasses import dataclass, field, replace
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, dataclass_transform
 
-from tasks.messages import Command, Wording
-from tasks.overrides import Override
+from tasks.base.messages import Command, Wording
+from tasks.base.overrides import Override
 
 if TYPE_CHECKING:
-    from tasks.config.cluster import Cluster, ClusterCapability
+    from tasks.base.config.cluster import Cluster, ClusterCapability
 
 
 @dataclass(frozen=True)
@@ -183,7 +183,7 @@ def preflight_accept_option(*overrides: Override) -> Any:
     """Like :func:`accept_option`, for a flow with preflight checks, which can be overridden, too."""
 
     def list_choices() -> list[str]:
-        preflight_checks = resolve_name("tasks.preflight.checks:WAIVABLE_CHECKS")
+        preflight_checks = resolve_name("tasks.machines.preflight.checks:WAIVABLE_CHECKS")
         return [*(override.value for override in overrides), *preflight_checks]
 
     return replace(accept_option(), choices=list_choices, former_name="waive")

@@ -8,20 +8,20 @@ from typing import Literal
 from pydantic import SkipValidation
 
 from flows.reports.common import PlanModel
-from tasks.backup.phases import Backup
-from tasks.backup.run import PublishedBackup
-from tasks.backup.snapshot_removal import describe_removed, list_retention_warnings
-from tasks.copies.retention_rules import KEPT_FOR_ITS_REASON
-from tasks.messages import Message, Wording
-from tasks.output.blocks import Block, Headline, Notes, Table, Text, Tone
-from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
-from tasks.output.units import format_duration, format_size
-from tasks.plans.model import Plan
-from tasks.snapshots.capture.member import CaptureMethod, get_capture_method
-from tasks.snapshots.capture.upload import CompletedBackup
-from tasks.snapshots.catalog.sidecars import VerificationLevel
-from tasks.snapshots.format.manifest import Manifest, shorten_snapshot_id
-from tasks.snapshots.verify.findings import decryption_findings
+from tasks.base.messages import Message, Wording
+from tasks.base.output.blocks import Block, Headline, Notes, Table, Text, Tone
+from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.base.output.units import format_duration, format_size
+from tasks.data.copies.retention_rules import KEPT_FOR_ITS_REASON
+from tasks.data.snapshots.capture.member import CaptureMethod, get_capture_method
+from tasks.data.snapshots.capture.upload import CompletedBackup
+from tasks.data.snapshots.catalog.sidecars import VerificationLevel
+from tasks.data.snapshots.format.manifest import Manifest, shorten_snapshot_id
+from tasks.data.snapshots.verify.findings import decryption_findings
+from tasks.machines.plans.model import Plan
+from tasks.operations.backup.phases import Backup
+from tasks.operations.backup.run import PublishedBackup
+from tasks.operations.backup.snapshot_removal import describe_removed, list_retention_warnings
 
 
 class SourceMemberModel(ReportPart):
@@ -67,7 +67,7 @@ class PlannedBackupReport(Report):
         return cls(plan=_describe_plan(plan, backup))
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         yield from self.plan.render()
 
 
@@ -137,11 +137,11 @@ class BackupReport(Report):
 
     @property
     def artifact_name(self) -> str:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         return "backup"
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         manifest = self.completed.manifest
         short_id = shorten_snapshot_id(self.snapshot)
         headline = f"{manifest.cluster}: snapshot {short_id} stored in {format_duration(self.seconds)}"

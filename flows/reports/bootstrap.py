@@ -9,22 +9,22 @@ from pydantic import Field
 from flows.reports.common import MemberModel, PlanModel, PlannedReport, render_members
 from flows.reports.loss import LossModel
 from flows.reports.restore import render_failed_hooks
-from tasks.cluster.facts import gather_certificate_facts
-from tasks.cluster.member_status import require_healthy_members
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
-from tasks.findings import Finding, worst_finding_level
-from tasks.messages import NO_CLUSTER, Command, Wording
-from tasks.monitoring.targets import update_prometheus_targets
-from tasks.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
-from tasks.output.findings import format_remedies
-from tasks.output.report import RenderOnly
-from tasks.output.units import plural
-from tasks.plans.model import Outcome, Plan
-from tasks.preflight.run import add_waiver_notes
-from tasks.restore.loss import RestoredOrigin, compute_loss
-from tasks.run import task
-from tasks.timelines.previous_copies import DataComparison
+from tasks.base.config.cluster import Cluster
+from tasks.base.findings import Finding, worst_finding_level
+from tasks.base.messages import NO_CLUSTER, Command, Wording
+from tasks.base.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
+from tasks.base.output.findings import format_remedies
+from tasks.base.output.report import RenderOnly
+from tasks.base.output.units import plural
+from tasks.base.run import task
+from tasks.data.cluster.facts import gather_certificate_facts
+from tasks.data.cluster.member_status import require_healthy_members
+from tasks.data.cluster.state import ClusterState
+from tasks.machines.plans.model import Outcome, Plan
+from tasks.machines.preflight.run import add_waiver_notes
+from tasks.machines.timelines.previous_copies import DataComparison
+from tasks.operations.monitoring.targets import update_prometheus_targets
+from tasks.operations.restore.loss import RestoredOrigin, compute_loss
 
 
 class BootstrapReport(PlannedReport):
@@ -50,7 +50,7 @@ class BootstrapReport(PlannedReport):
         return 1 if self.hooks_failed else 0
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         if errors := [finding for finding in self.preflight if finding.level == "error"]:
             yield from self.plan.render()
             remedies = [line.lstrip(" ") for line in format_remedies(self.plan.cluster, errors)]

@@ -7,18 +7,18 @@ from dataclasses import replace
 
 from pydantic import computed_field
 
-from tasks.advice.model import Advice
-from tasks.checks.promises import describe_reservation
+from tasks.base.findings import Finding, FindingLevel, worst_finding_level
+from tasks.base.messages import Message, Wording
+from tasks.base.next_steps import NextStep
+from tasks.base.output.blocks import Block, Headline, LabelledLines, Notes, Text
+from tasks.base.output.findings import findings_table, format_remedies
+from tasks.base.output.next_steps import render_steps
+from tasks.base.output.promises import PROMISE_SIGNS, Promise
+from tasks.base.output.report import RenderOnly, Report
+from tasks.base.output.units import plural
 from tasks.errors import to_single_line
-from tasks.findings import Finding, FindingLevel, worst_finding_level
-from tasks.messages import Message, Wording
-from tasks.next_steps import NextStep
-from tasks.output.blocks import Block, Headline, LabelledLines, Notes, Text
-from tasks.output.findings import findings_table, format_remedies
-from tasks.output.next_steps import render_steps
-from tasks.output.promises import PROMISE_SIGNS, Promise
-from tasks.output.report import RenderOnly, Report
-from tasks.output.units import plural
+from tasks.health.advice.model import Advice
+from tasks.health.checks.promises import describe_reservation
 
 #: Checks whose errors end when the right members are rebuilt or restored.
 _MEMBER_CHECKS = ("member", "membership", "leader", "data")
@@ -82,7 +82,7 @@ class PreflightReport(FindingsReport):
         return "preflight"
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         yield from self.render_first_error()
         yield from self.render_problems("ready")
         yield Notes(format_remedies(self.cluster, self.findings))
@@ -147,7 +147,7 @@ class CheckReport(FindingsReport):
 
     @property
     def artifact_name(self) -> str:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         return "check"
 
     def render(self) -> Iterator[Block]:

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 
-from tasks.config.cluster import Cluster
-from tasks.etcd.members import MemberStatus
-from tasks.hosts.facts import HostFacts
-from tasks.messages import Message, Options, Wording
-from tasks.output.blocks import Block, Headline, Notes, Table, Text
-from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
-from tasks.output.units import format_size
-from tasks.pki.renewal import host_cert_expiries
-from tasks.plans.model import Outcome, PhaseRole, Plan
-from tasks.plans.render import render_plan
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options, Wording
+from tasks.base.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.base.output.units import format_size
+from tasks.machines.etcd.members import MemberStatus
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.pki.renewal import host_cert_expiries
+from tasks.machines.plans.model import Outcome, PhaseRole, Plan
+from tasks.machines.plans.render import render_plan
 
 
 class StepModel(ReportPart):
@@ -90,7 +90,7 @@ class PlannedReport(Report):
     """Whether the plan was applied."""
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         yield from self.render_summary("done")
 
     def render_summary(self, result: str) -> Iterator[Block]:

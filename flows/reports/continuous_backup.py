@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
-from tasks.backup.recording_status import RecordingStatus
-from tasks.messages import Wording
-from tasks.output.blocks import Block
-from tasks.output.report import RenderOnly, Report
+from tasks.base.messages import Wording
+from tasks.base.output.blocks import Block
+from tasks.base.output.report import RenderOnly, Report
+from tasks.operations.backup.recording_status import RecordingStatus
 
 
 class ContinuousBackupReport(Report):

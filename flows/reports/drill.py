@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from flows.reports.common import PhaseTiming, render_timings
-from tasks.backup.drill import DrillOutcome, build_drills_table
-from tasks.config.cluster import Cluster
-from tasks.messages import Message, Wording
-from tasks.output.blocks import Block, Headline, Notes, Text
-from tasks.output.report import NamedKeys, RenderOnly, Report, Seconds
-from tasks.output.units import format_duration, plural
-from tasks.snapshots.catalog.drills import DrillRecord
-from tasks.snapshots.catalog.lost_keys import LostKeys
-from tasks.snapshots.format.manifest import shorten_snapshot_id
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Wording
+from tasks.base.output.blocks import Block, Headline, Notes, Text
+from tasks.base.output.report import NamedKeys, RenderOnly, Report, Seconds
+from tasks.base.output.units import format_duration, plural
+from tasks.data.snapshots.catalog.drills import DrillRecord
+from tasks.data.snapshots.catalog.lost_keys import LostKeys
+from tasks.data.snapshots.format.manifest import shorten_snapshot_id
+from tasks.operations.backup.drill import DrillOutcome, build_drills_table
 
 #: Maximum number of earlier drills in the report; the artifact ``drills`` has more.
 _MAX_EARLIER_DRILLS = 10
@@ -87,7 +87,7 @@ class DrillReport(Report):
         return 0 if self.passed else 1
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         subject = f"{self.cluster}: snapshot {shorten_snapshot_id(self.snapshot)} from store {self.store}"
         if not self.passed:
             yield Headline(f"{subject} FAILED VERIFICATION: {self.why_failed}", "error")

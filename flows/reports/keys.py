@@ -6,20 +6,20 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 from flows.declarations.backups import RestoreKeys
-from tasks.config.cluster import Cluster
-from tasks.keys.apply import KeyWriteProgress
-from tasks.keys.compare import RESTART_CONTROLLERS_WARNING, KeyComparison
-from tasks.keys.incident_text import MAX_LISTED_KEYS, list_keys
-from tasks.keys.outcomes import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
-from tasks.keys.phases import WRITE_KEYS
-from tasks.keys.plan import SavedKeyPlan
-from tasks.keys.selection import registry_words
-from tasks.messages import Command, Message, Options, Wording
-from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
-from tasks.output.keys import KeyName, format_key
-from tasks.output.report import NamedKeys, RenderOnly, Report, ReportPart, Seconds
-from tasks.output.units import format_duration, format_size, plural, replace_unprintable
-from tasks.plans.model import Outcome
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command, Message, Options, Wording
+from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
+from tasks.base.output.keys import KeyName, format_key
+from tasks.base.output.report import NamedKeys, RenderOnly, Report, ReportPart, Seconds
+from tasks.base.output.units import format_duration, format_size, plural, replace_unprintable
+from tasks.machines.plans.model import Outcome
+from tasks.operations.undo.apply import KeyWriteProgress
+from tasks.operations.undo.compare import RESTART_CONTROLLERS_WARNING, KeyComparison
+from tasks.operations.undo.incident_text import MAX_LISTED_KEYS, list_keys
+from tasks.operations.undo.outcomes import KEY_WRITE_KINDS, KeyOutcome, KeyWriteKind
+from tasks.operations.undo.phases import WRITE_KEYS
+from tasks.operations.undo.plan import SavedKeyPlan
+from tasks.operations.undo.selection import registry_words
 
 #: For each outcome, its name in the table, and an explanation.
 _OUTCOME_TEXTS: Mapping[KeyOutcome, tuple[str, Wording]] = {
@@ -201,7 +201,7 @@ class KeysComparedReport(KeysReport):
         yield from self.render_omitted()
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         yield from self.render_comparison()
         yield Text("")
         if self.has_writes:
@@ -296,7 +296,7 @@ class KeysWrittenReport(KeysReport):
         return 1 if self.left or self.too_large or self.lost or self.duplicates else 0
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         counts = f"{self.done['add']} added, {self.done['overwrite']} overwritten, {self.done['delete']} deleted"
         headline = f"{self.cluster}: {counts} in {format_duration(self.seconds)}, from {self.snapshot}"
         yield Headline(headline, "warning" if self.exit_code else "ok")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Literal
 
-from tasks.output.keys import KeyName
-from tasks.output.report import RenderOnly, ReportPart
-from tasks.restore.auth import AuthLoss
-from tasks.restore.loss import Loss, PreviousHistory
-from tasks.restore.loss_text import LossLine, describe_loss, list_loss_statements
-from tasks.restore.model import Restore
-from tasks.restore.previous_data import compute_planned_loss
-from tasks.timelines.previous_copies import LoggedWrites, LogObstacle, UnreadReason
+from tasks.base.output.keys import KeyName
+from tasks.base.output.report import RenderOnly, ReportPart
+from tasks.machines.timelines.previous_copies import LoggedWrites, LogObstacle, UnreadReason
+from tasks.operations.restore.auth import AuthLoss
+from tasks.operations.restore.loss import Loss, PreviousHistory
+from tasks.operations.restore.loss_text import LossLine, describe_loss, list_loss_statements
+from tasks.operations.restore.model import Restore
+from tasks.operations.restore.previous_data import compute_planned_loss
 
 #: A log whose database is lost may have all writes since the last backup.
 _MAX_LISTED_CHANGES = 1000

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from flows.reports.common import PlannedReport
-from tasks.maintenance.largest_prefixes import PrefixUsage
-from tasks.output.blocks import Block, Table, Text
-from tasks.output.report import ReportPart
-from tasks.output.units import format_size
+from tasks.base.output.blocks import Block, Table, Text
+from tasks.base.output.report import ReportPart
+from tasks.base.output.units import format_size
+from tasks.operations.maintenance.largest_prefixes import PrefixUsage
 
 
 class DatabaseSize(ReportPart):
@@ -36,7 +36,7 @@ class MaintenanceReport(PlannedReport):
     """The largest prefixes; they are listed with --largest, or if the database was full."""
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         yield from super().render()
         if self.applied:
             sizes = [

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
-from tasks.config.cluster import Cluster, Host
-from tasks.copies.missing_data import build_key_comparison_command
-from tasks.maintenance.old_data_dirs import DataDirPruning, OldDataDir, describe_old_data_dir
-from tasks.membership.join import MemberJoin
-from tasks.messages import NO_CLUSTER, Command, Message, Wording
-from tasks.monitoring.targets import PublishedMembers
-from tasks.output.blocks import Block, CommandLine, Headline, Notes, Text
-from tasks.output.report import RenderOnly, ReportPart
-from tasks.plans.model import Outcome, Plan, PreviousDataVerdict, StoredDataDir
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
+from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Text
+from tasks.base.output.report import RenderOnly, ReportPart
+from tasks.data.copies.missing_data import build_key_comparison_command
+from tasks.machines.plans.model import Outcome, Plan, PreviousDataVerdict, StoredDataDir
+from tasks.operations.maintenance.old_data_dirs import DataDirPruning, OldDataDir, describe_old_data_dir
+from tasks.operations.membership.join import MemberJoin
+from tasks.operations.monitoring.targets import PublishedMembers
 
 
 class JoinReport(PlannedReport):
@@ -65,7 +65,7 @@ class JoinReport(PlannedReport):
         )
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         if not self.applied:
             yield from super().render()
             return
@@ -108,7 +108,7 @@ class RemovalReport(PlannedReport):
     """What to change in the cluster file afterwards."""
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         yield from self.render_summary(f"{self.member} was removed")
         if self.applied or self.plan.empty:
             yield Text(Message("now ", self.next))
@@ -137,7 +137,7 @@ class DestroyReport(PlannedReport):
         )
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         yield from super().render()
         if self.safety_snapshot:
             yield Notes([f"stored first: {self.safety_snapshot}"], label="note")
@@ -191,7 +191,7 @@ class PruneDataDirsReport(PlannedReport):
         return cls(plan=PlanModel.from_plan(plan), applied=applied, old_data_dirs=old_data_dirs)
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         if self.applied:
             yield Headline(f"{self.plan.cluster}: done", "ok")
             for phase in self.plan.phases:

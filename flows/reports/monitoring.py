@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from flows.reports.common import PlannedReport
-from tasks.monitoring.access import MonitoringAccess
-from tasks.monitoring.verification import ScrapeTarget
-from tasks.output.blocks import Block, CommandLine, Headline, Table, Text
+from tasks.base.output.blocks import Block, CommandLine, Headline, Table, Text
+from tasks.operations.monitoring.access import MonitoringAccess
+from tasks.operations.monitoring.verification import ScrapeTarget
 
 
 class MonitoringReport(PlannedReport):
@@ -26,7 +26,7 @@ class MonitoringReport(PlannedReport):
         return 0 if all(target.is_healthy for target in self.targets) else 1
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         if not self.host:
             yield from self.render_summary("monitoring removed")
             return

@@ -6,20 +6,20 @@ from collections.abc import Iterator, Mapping
 from typing import Literal
 
 from flows.reports.common import PlanModel, PlannedReport
-from tasks.backup.pruning import (
+from tasks.base.messages import Message, Wording
+from tasks.base.output.blocks import Block, Headline, Table, Text
+from tasks.base.output.report import RenderOnly, ReportPart
+from tasks.base.output.units import format_size, plural
+from tasks.data.copies.retention_rules import RetentionDecision
+from tasks.errors import EtcdFlowsError
+from tasks.operations.backup.pruning import (
     MAX_TABLE_ROWS,
     RETENTION_HEADINGS,
     PruneOutcome,
     PruneReview,
     format_retention_rows,
 )
-from tasks.backup.snapshot_removal import RetentionReview
-from tasks.copies.retention_rules import RetentionDecision
-from tasks.errors import EtcdFlowsError
-from tasks.messages import Message, Wording
-from tasks.output.blocks import Block, Headline, Table, Text
-from tasks.output.report import RenderOnly, ReportPart
-from tasks.output.units import format_size, plural
+from tasks.operations.backup.snapshot_removal import RetentionReview
 
 
 class RetentionDecisionModel(ReportPart):

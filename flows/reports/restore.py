@@ -11,26 +11,26 @@ from flows.declarations.backups import DisasterRestore
 from flows.declarations.clusters import BootstrapCluster
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel, PlannedReport, render_members, render_timings
 from flows.reports.loss import LossModel
-from tasks.cluster.facts import gather_certificate_facts
-from tasks.cluster.member_status import require_healthy_members
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import NO_COMMAND, Command, Message, Wording
+from tasks.base.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
+from tasks.base.output.progress import emit
+from tasks.base.output.report import RenderOnly, ReportPart, Seconds
+from tasks.base.output.units import format_time, plural
+from tasks.base.overrides import Override
+from tasks.base.run import task
+from tasks.data.cluster.facts import gather_certificate_facts
+from tasks.data.cluster.member_status import require_healthy_members
+from tasks.data.cluster.state import ClusterState
+from tasks.data.kubernetes.api_server import API_SERVER_LOG, find_api_servers, find_failing_api_servers
 from tasks.errors import EtcdFlowsError
-from tasks.kubernetes.api_server import API_SERVER_LOG, find_api_servers, find_failing_api_servers
-from tasks.messages import NO_COMMAND, Command, Message, Wording
-from tasks.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Text
-from tasks.output.progress import emit
-from tasks.output.report import RenderOnly, ReportPart, Seconds
-from tasks.output.units import format_time, plural
-from tasks.overrides import Override
-from tasks.plans.model import Outcome, Plan, make_plan
-from tasks.restore.loss import Loss
-from tasks.restore.model import Milestone, Restore
-from tasks.restore.previous_data import compute_final_loss
-from tasks.restore.repetition import find_timeline_restored_from
-from tasks.restore.summary import describe_restored_data
-from tasks.run import task
-from tasks.timelines.record import Timeline, timeline_start_time
+from tasks.machines.plans.model import Outcome, Plan, make_plan
+from tasks.machines.timelines.record import Timeline, timeline_start_time
+from tasks.operations.restore.loss import Loss
+from tasks.operations.restore.model import Milestone, Restore
+from tasks.operations.restore.previous_data import compute_final_loss
+from tasks.operations.restore.repetition import find_timeline_restored_from
+from tasks.operations.restore.summary import describe_restored_data
 
 _FLOW = DisasterRestore.flow.name
 
@@ -118,11 +118,11 @@ class RestoreReport(PlannedReport):
 
     @property
     def artifact_name(self) -> str:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         return "restore" if self.applied else ""
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         if self.restored is None:
             yield from self.plan.render()
             yield CommandLine(self.apply_command, "to apply this plan")

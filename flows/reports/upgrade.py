@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from flows.reports.common import PlannedReport
-from tasks.output.blocks import Block, Headline
+from tasks.base.output.blocks import Block, Headline
 
 
 class UpgradeReport(PlannedReport):
@@ -15,7 +15,7 @@ class UpgradeReport(PlannedReport):
     """The version of etcd in the cluster file; all members run it if the plan was applied."""
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         if self.applied:
             yield Headline(f"{self.plan.cluster}: all members run etcd {self.version}", "ok")
         else:

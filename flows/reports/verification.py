@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tasks.backup.verification import CopyVerification, VerificationRun
-from tasks.findings import Finding
-from tasks.messages import Message, Wording
-from tasks.output.blocks import Block, Headline, Notes, Table, Text
-from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
-from tasks.output.units import format_duration, format_size
-from tasks.snapshots.catalog.sidecars import VerifiedContents
-from tasks.snapshots.format.age_keys import missing_age_key_remedy
+from tasks.base.findings import Finding
+from tasks.base.messages import Message, Wording
+from tasks.base.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.base.output.units import format_duration, format_size
+from tasks.data.snapshots.catalog.sidecars import VerifiedContents
+from tasks.data.snapshots.format.age_keys import missing_age_key_remedy
+from tasks.operations.backup.verification import CopyVerification, VerificationRun
 
 
 class ChosenCopy(ReportPart):
@@ -94,11 +94,11 @@ class VerificationReport(Report):
 
     @property
     def artifact_name(self) -> str:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         return "verification"
 
     def render(self) -> Iterator[Block]:
-        """See :class:`~tasks.output.report.Report`."""
+        """See :class:`~tasks.base.output.report.Report`."""
         yield self._render_copies()
         for copy in self.verification.copies:
             if copy.error and copy.error.remedy:

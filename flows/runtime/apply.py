@@ -11,19 +11,19 @@ from typing import TypeVar
 
 from flows.runtime.approval import approval_needed_error, require_approval
 from flows.runtime.approval_model import ApprovalRequest
-from tasks.checks.overview import announce_change
-from tasks.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
-from tasks.cluster.locking import Locked
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options
+from tasks.base.output.progress import emit
+from tasks.base.run import current_run, task
+from tasks.data.cluster.authority import ensure_ca_for_plan, ensure_operator_certificate
+from tasks.data.cluster.locking import Locked
 from tasks.errors import Refused
-from tasks.install.download import fetch_etcd_releases
-from tasks.messages import Message, Options
-from tasks.output.progress import emit
-from tasks.plans.executor import run_stages
-from tasks.plans.model import Outcome, Plan, RunContext
-from tasks.plans.render import announce_plan, publish_plan
-from tasks.releases.fetch import CachedRelease
-from tasks.run import current_run, task
+from tasks.health.checks.overview import announce_change
+from tasks.machines.install.download import fetch_etcd_releases
+from tasks.machines.plans.executor import run_stages
+from tasks.machines.plans.model import Outcome, Plan, RunContext
+from tasks.machines.plans.render import announce_plan, publish_plan
+from tasks.machines.releases.fetch import CachedRelease
 
 FactsT = TypeVar("FactsT")
 
@@ -44,7 +44,7 @@ def apply_plan(
     Args:
         cluster: The cluster with the hosts that the plan may change.
         plan: The plan that was published.
-        lock: Locks the hosts and observes them: :func:`tasks.cluster.locking.cluster_lock`.
+        lock: Locks the hosts and observes them: :func:`tasks.data.cluster.locking.cluster_lock`.
         replan: Computes the plan from the facts that were observed under the lock.
         exact: Refuse any other plan than the one that was shown, even if it stops no member and deletes nothing.
         approval: How to ask a person for approval, also of a changed plan. None if no approval is needed.

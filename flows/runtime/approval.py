@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from flows.declarations.backups import DisasterRestore
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options
+from tasks.base.output.progress import emit
+from tasks.base.run import current_run
 from tasks.errors import Refused
-from tasks.messages import Message, Options
-from tasks.output.progress import emit
-from tasks.plans.model import Plan
-from tasks.run import current_run
+from tasks.machines.plans.model import Plan
 
 
 def confirm_or_ask_for_approval(cluster: Cluster, options: DisasterRestore) -> ApprovalRequest | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tasks.plans.model import Plan
+from tasks.machines.plans.model import Plan
 
 
 @dataclass(frozen=True)

@@ -22,17 +22,17 @@ from flows.runtime.approval_model import ApprovalNeeded
 from flows.runtime.load import load_flow_cluster
 from flows.runtime.option_times import check_option_times
 from flows.runtime.prefect.blocks import read_secret_block
-from tasks.config.cluster import Cluster
-from tasks.config.commands import check_cluster_supports
-from tasks.config.current_cluster import use_cluster
-from tasks.config.secrets import set_secret_block_reader
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.commands import check_cluster_supports
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.secrets import set_secret_block_reader
+from tasks.base.output.artifacts import publish_blocks
+from tasks.base.output.progress import report_slow_steps
+from tasks.base.output.report import FlowFailed, Report
+from tasks.base.run import Run, current_run
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.output.artifacts import publish_blocks
-from tasks.output.progress import report_slow_steps
-from tasks.output.report import FlowFailed, Report
-from tasks.parallel import start_in_daemon_thread
-from tasks.run import Run, current_run
-from tasks.ssh.pool import close_unused_connections, keep_connections_open
+from tasks.machines.parallel import start_in_daemon_thread
+from tasks.machines.ssh.pool import close_unused_connections, keep_connections_open
 
 if TYPE_CHECKING:
     from prefect import Flow
@@ -133,7 +133,9 @@ def _publish_store_changes(cluster: Cluster) -> Iterator[None]:
     def publish_changes() -> None:
         while not ended.wait(STORE_CHANGE_DELAY_SECONDS):
             if run.unpublished_store_change.is_set():
-                from tasks.checks.overview import publish_backup_overview  # takes time, and most runs end earlier
+                from tasks.health.checks.overview import (
+                    publish_backup_overview,  # takes time, and most runs end earlier
+                )
 
                 run.unpublished_store_change.clear()
                 publish_backup_overview(cluster)
@@ -148,7 +150,7 @@ def _publish_store_changes(cluster: Cluster) -> Iterator[None]:
 
 def _update_overview(cluster: Cluster) -> None:
     if current_run().has_ui and current_run().changed:
-        from tasks.checks.overview import update_overview  # takes time, and runs without Prefect don't need it
+        from tasks.health.checks.overview import update_overview  # takes time, and runs without Prefect don't need it
 
         # It is imported by name, as Prefect loads a flow: that module imports this one.
         update_overview(cluster, resolve_name("flows.check_cluster:judge_cluster"))

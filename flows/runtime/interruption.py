@@ -9,18 +9,18 @@ from typing import NamedTuple
 
 from flows.declarations.backups import DisasterRestore
 from flows.declarations.options import FlowOptions
-from tasks.advice.model import Advice
-from tasks.checks.inspection import inspect_health
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command, Message, join_messages
+from tasks.base.output.events import publish_event
+from tasks.base.output.progress import emit
+from tasks.base.output.units import plural
+from tasks.base.run import current_run
+from tasks.data.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError
-from tasks.hosts.lock import wait_for_running_commands
-from tasks.messages import Command, Message, join_messages
-from tasks.output.events import publish_event
-from tasks.output.progress import emit
-from tasks.output.units import plural
-from tasks.run import current_run
-from tasks.timelines.record import timeline_start_time
+from tasks.health.advice.model import Advice
+from tasks.health.checks.inspection import inspect_health
+from tasks.machines.hosts.lock import wait_for_running_commands
+from tasks.machines.timelines.record import timeline_start_time
 
 _UNKNOWN = "it is unknown whether the cluster serves clients"
 

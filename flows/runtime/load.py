@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from flows.declarations.options import FlowOptions
 from flows.runtime.prefect.blocks import read_secret_block, sync_shared_keys
-from tasks.config.cluster import Cluster, ClusterCapability
-from tasks.config.commands import check_cluster_supports
-from tasks.config.current_cluster import use_cluster
-from tasks.config.load import LoadedCluster, is_cluster_path, load_cluster
-from tasks.config.secrets import set_secret_block_reader
+from tasks.base.config.cluster import Cluster, ClusterCapability
+from tasks.base.config.commands import check_cluster_supports
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.load import LoadedCluster, is_cluster_path, load_cluster
+from tasks.base.config.secrets import set_secret_block_reader
+from tasks.base.output.progress import emit
+from tasks.base.run import current_run
 from tasks.errors import InputError
-from tasks.install.config import check_extra_settings
-from tasks.output.progress import emit
-from tasks.run import current_run
+from tasks.machines.install.config import check_extra_settings
 
 
 def load_flow_cluster(cluster_argument: str, options: FlowOptions) -> Cluster:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from flows.declarations.options import FlowOptions
-from tasks.config.times import check_time_has_zone, looks_like_time, parse_past_time
+from tasks.base.config.times import check_time_has_zone, looks_like_time, parse_past_time
 
 _SELECTOR_OPTIONS = ("snapshot", "snapshots", "from_snapshot")
 

@@ -22,8 +22,8 @@ from typing import Any
 import pyrage
 import pytest
 
-from tasks.etcd.client import connect_etcd
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.machines.etcd.client import connect_etcd
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import DEFAULT_ETCD_VERSION
-from tasks.hosts.data_dir_files import START_EMPTY_MARKER
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
+from tasks.machines.hosts.data_dir_files import START_EMPTY_MARKER
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.etcd.client import connect_etcd
-from tasks.etcd.etcdctl import etcdctl_command_line
+from tasks.machines.etcd.client import connect_etcd
+from tasks.machines.etcd.etcdctl import etcdctl_command_line
 from tests.lab.releases import VERSIONS
 from tests.support.bench.figures import Figure, publish_figure
 from tests.support.bench.measure import MEASURING, RUNS, Timing, format_timings, wall_seconds

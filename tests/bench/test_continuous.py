@@ -18,13 +18,13 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-from tasks.backup.change_watcher import ChangeWatcher
-from tasks.etcd.client import EtcdClient
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.snapshots.download.fetch import download_snapshot
-from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.client import EtcdClient
+from tasks.operations.backup.change_watcher import ChangeWatcher
 from tests.lab.system import wait_until
 from tests.support.bench.measure import MEASURING, MIB, _cpu_of
 from tests.support.etcd.members import Member, make_members
@@ -42,10 +42,10 @@ FOLLOW = f"""
 import sys, time
 from pathlib import Path
 import flows.continuous_backup  # for its memory
-from tasks.etcd.client import connect_etcd
-from tasks.backup.change_watcher import ChangeWatcher
-from tasks.snapshots.catalog.segment_backlog import SegmentWriter
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.client import connect_etcd
+from tasks.operations.backup.change_watcher import ChangeWatcher
+from tasks.data.snapshots.catalog.segment_backlog import SegmentWriter
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import KEY
 after, url, folder, ca, cert, key = sys.argv[1:]
 stores = {{"local": DirectoryStore("local", Path(folder), "prod-a")}}

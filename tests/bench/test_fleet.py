@@ -30,10 +30,10 @@ from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.runtime.prefect.overview import build_line_artifact
 from flows.snapshot_backup import snapshot_backup
-from tasks.output.overview_line import LinePart, LineSubject
-from tasks.output.promises import PROMISE_NAMES
-from tasks.pki.client import get_operator_client_files
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.base.output.overview_line import LinePart, LineSubject
+from tasks.base.output.promises import PROMISE_NAMES
+from tasks.machines.pki.client import get_operator_client_files
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
 from tests.support.bench.fleet import Fleet, run_fleet
 from tests.support.etcd.loopback import run_loopback_cluster

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from tasks.etcd.client import connect_etcd
-from tasks.output.units import format_size
+from tasks.base.output.units import format_size
+from tasks.machines.etcd.client import connect_etcd
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab

@@ -19,7 +19,7 @@ from statistics import median
 
 import pytest
 
-from tasks.etcd.client import connect_etcd
+from tasks.machines.etcd.client import connect_etcd
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab

@@ -19,7 +19,7 @@ from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.declarations.backups import ContinuousBackup
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.suspend import AWAITING_APPROVAL_STATE
-from tasks.output.events import EVENT_NAME_PREFIX, RECOVERY_BY_FAULT
+from tasks.base.output.events import EVENT_NAME_PREFIX, RECOVERY_BY_FAULT
 from tests.lab.system import wait_until
 from tests.support.prefect.server import PrefectServer
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook
@@ -46,7 +46,7 @@ with get_client(sync_client=True) as client:
 SEND = """
 import sys
 from flows.runtime.prefect.run import PrefectRun
-from tasks.output.events import RECOVERY_BY_FAULT, publish_event, publish_fault
+from tasks.base.output.events import RECOVERY_BY_FAULT, publish_event, publish_fault
 cluster, cause, *events = sys.argv[1:]
 with PrefectRun():
     for event in events:

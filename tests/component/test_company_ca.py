@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.cluster.fencing import find_responding_urls
-from tasks.config.release import DEFAULT_ETCD_VERSION
-from tasks.etcd.connect import connect_endpoint, list_member_endpoints
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
+from tasks.data.cluster.fencing import find_responding_urls
+from tasks.machines.etcd.connect import connect_endpoint, list_member_endpoints
 from tests.support.cli.docs_runner import DocsRunner
 from tests.support.etcd.loopback import LoopbackCluster, bare_loopback_hosts
 

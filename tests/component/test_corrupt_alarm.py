@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import DEFAULT_ETCD_VERSION
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import KILLED_CLI
 from tests.support.etcd.changed_values import overwrite_in_database

@@ -17,10 +17,10 @@ import pytest
 
 from deployments.cli.commands.demo import find_processes_under
 from deployments.cli.commands.demo_release import choose_demo_release
-from tasks.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE, ReleaseSpec
+from tasks.base.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE, ReleaseSpec
 from tasks.errors import ReleaseError
-from tasks.releases.etcd_tools import fetch_etcd_release, worker_arch
-from tasks.releases.etcd_versions import ETCD_BINARIES
+from tasks.machines.releases.etcd_tools import fetch_etcd_release, worker_arch
+from tasks.machines.releases.etcd_versions import ETCD_BINARIES
 from tests.lab.system import wait_until
 from tests.support.ci.wheel import install_from_readme
 from tests.support.skips import NOT_RUN

@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.config.load import load_cluster
+from tasks.base.config.load import load_cluster
 from tasks.errors import HostError
-from tasks.etcd.client import EtcdClient
-from tasks.etcd.connect import connect_endpoint
-from tasks.etcd.rpc import import_etcd3
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.etcd.connect import connect_endpoint
+from tasks.machines.etcd.rpc import import_etcd3
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab.system import wait_until
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.loopback import CLI

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.config.release import RELEASES_VARIABLE
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import RELEASES_VARIABLE
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.support.cli.cluster_cli import list_alternatives
 from tests.support.cli.docs_runner import DocsRunner, link_installed_program
 from tests.support.cli.outputs import assert_matches_schema

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tests.support.cli.cluster_cli import ROOT
 from tests.support.etcd.loopback import CLI
 from tests.support.existing_clusters.secured_etcd import run_secured_etcd

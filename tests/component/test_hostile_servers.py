@@ -19,15 +19,15 @@ import grpc
 import pytest
 
 from deployments.server.api import PrefectApi
-from tasks.config.cluster import MemberEndpoint
-from tasks.config.release import ReleaseSpec
-from tasks.config.snapshots import AzureSettings
+from tasks.base.config.cluster import MemberEndpoint
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.config.snapshots import AzureSettings
+from tasks.data.snapshots.stores.azure import AzureStore
 from tasks.errors import CommandFailed, HostError, ReleaseError, RequestTooLarge, StoreError
-from tasks.etcd.client import connect_etcd
-from tasks.etcd.endpoints import scrape_endpoint_metrics
-from tasks.etcd.rpc import import_etcd3
-from tasks.releases.etcd_tools import fetch_etcd_release
-from tasks.snapshots.stores.azure import AzureStore
+from tasks.machines.etcd.client import connect_etcd
+from tasks.machines.etcd.endpoints import scrape_endpoint_metrics
+from tasks.machines.etcd.rpc import import_etcd3
+from tasks.machines.releases.etcd_tools import fetch_etcd_release
 from tests.support.cli.outputs import invoke
 from tests.support.s3.server import put_in_environment
 

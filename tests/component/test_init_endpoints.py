@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tasks.config.load import load_cluster
-from tasks.config.release import RELEASES_VARIABLE
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.base.config.load import load_cluster
+from tasks.base.config.release import RELEASES_VARIABLE
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import CLI, ROOT
 from tests.support.etcd.debian_etcd import require_etcd_34

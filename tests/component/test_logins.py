@@ -12,12 +12,12 @@ from typing import Any, get_args
 
 import pytest
 
-from tasks.config.hosts import ClientLogin
-from tasks.config.release import NEWEST_ETCD_VERSIONS, RELEASES_VARIABLE
-from tasks.config.secrets import SecretRef
-from tasks.etcd import watch
-from tasks.etcd.client import connect_etcd
-from tasks.snapshots.catalog.segments import parse_segment_key
+from tasks.base.config.hosts import ClientLogin
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS, RELEASES_VARIABLE
+from tasks.base.config.secrets import SecretRef
+from tasks.data.snapshots.catalog.segments import parse_segment_key
+from tasks.machines.etcd import watch
+from tasks.machines.etcd.client import connect_etcd
 from tests.lab.system import wait_until
 from tests.support.cli.outputs import assert_matches_schema
 from tests.support.etcd.loopback import CLI, ROOT

@@ -19,7 +19,7 @@ import pytest
 
 from deployments.server.process import SERVER_SETTINGS
 from flows.declarations.deployments import deployment_name
-from tasks.etcd.etcdctl import etcdctl_command_line
+from tasks.machines.etcd.etcdctl import etcdctl_command_line
 from tests.lab.releases import VERSIONS
 from tests.lab.system import run_outside_lab, wait_until
 from tests.support.ci.wheel import install_from_readme

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tasks.install.data_dirs import StopAndHoldMember, WriteStateFile
-from tasks.pki.authority import create_ca, load_ca
-from tasks.plans.model import NoLock, Outcome, RunContext, make_plan
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.ssh.shell import Shell
-from tasks.timelines.record import StateFile
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.install.data_dirs import StopAndHoldMember, WriteStateFile
+from tasks.machines.pki.authority import create_ca, load_ca
+from tasks.machines.plans.model import NoLock, Outcome, RunContext, make_plan
+from tasks.machines.ssh.shell import Shell
+from tasks.machines.timelines.record import StateFile
 from tests.lab.disks import Disk, detach
 from tests.support.hosts.local_cluster import make_local_cluster
 from tests.support.skips import needs_real_power_cuts

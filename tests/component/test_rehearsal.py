@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tasks.cluster.facts import gather_all_facts
-from tasks.config.cluster import DrillHost
-from tasks.etcd.etcdctl import etcdctl_command_line
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.verify.unprivileged import UNPRIVILEGED_ID
-from tasks.upgrades.rehearsal import UpgradeRehearsal, rehearse_upgrade
+from tasks.base.config.cluster import DrillHost
+from tasks.data.cluster.facts import gather_all_facts
+from tasks.data.snapshots.verify.unprivileged import UNPRIVILEGED_ID
+from tasks.machines.etcd.etcdctl import etcdctl_command_line
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.operations.upgrades.rehearsal import UpgradeRehearsal, rehearse_upgrade
 from tests.lab import releases
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, bare_loopback_hosts, run_loopback_cluster
@@ -100,9 +100,9 @@ def test_the_copies_are_removed_after_the_run_is_killed(members: LoopbackCluster
     """The watchdog acts once the last heartbeat is old."""
     program = f"""
 from pathlib import Path
-from tasks.cluster.facts import gather_all_facts
-from tasks.config.cluster import DrillHost
-from tasks.upgrades.rehearsal import rehearse_upgrade
+from tasks.data.cluster.facts import gather_all_facts
+from tasks.base.config.cluster import DrillHost
+from tasks.operations.upgrades.rehearsal import rehearse_upgrade
 from tests.support.etcd.loopback import LoopbackCluster
 cluster = LoopbackCluster(Path({str(members.root)!r}), {{}}).cluster
 drill_host = DrillHost(cluster.hosts[0], {str(tmp_path)!r})

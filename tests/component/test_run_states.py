@@ -21,7 +21,7 @@ from flows.check_cluster import check_cluster
 from flows.destroy_cluster import destroy_cluster
 from flows.prune_snapshots import prune_snapshots
 from tasks.errors import Refused
-from tasks.output.report import FlowFailed
+from tasks.base.output.report import FlowFailed
 
 @flow
 def migrate_after_check():

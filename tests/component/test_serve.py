@@ -26,7 +26,7 @@ from deployments.cli.commands import demo
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.server.automations import EVENT_NOTIFICATIONS
 from flows.runtime.prefect.snapshot_list import get_form_snapshot_choices
-from tasks.pki.certificates import private_key_to_pem
+from tasks.machines.pki.certificates import private_key_to_pem
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.cli.outputs import assert_matches_schema

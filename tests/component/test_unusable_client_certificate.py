@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.cli.subprocess_runner import run_cli
 from tests.support.etcd import pki
 from tests.support.existing_clusters.secured_etcd import SecuredEtcd, run_secured_etcd

@@ -8,9 +8,9 @@ import subprocess
 
 import pytest
 
-from tasks.cluster.facts import gather_all_facts
-from tasks.config.release import NEWEST_ETCD_VERSIONS
-from tasks.upgrades.rehearsal import rehearse_upgrade
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
+from tasks.data.cluster.facts import gather_all_facts
+from tasks.operations.upgrades.rehearsal import rehearse_upgrade
 from tests.lab.releases import ensure_mirror
 from tests.support.etcd.loopback import NAMES, run_loopback_cluster
 

@@ -23,16 +23,16 @@ import yaml
 from markdown_it import MarkdownIt
 from pydantic import ValidationError
 
-from tasks.config.cluster import Cluster
-from tasks.config.cluster_file import ClusterFile
-from tasks.config.load import ClusterFileError
-from tasks.install.config import render_config_files
-from tasks.messages import Command
-from tasks.monitoring.alertmanager import alertmanager_fragment_path, render_alertmanager_fragment
-from tasks.monitoring.files import MonitoringInputs, monitoring_host, render_program_files
-from tasks.monitoring.programs import MONITORING_PROGRAMS, render_managed_yaml
-from tasks.output.blocks import Text
-from tasks.output.markdown import format_markdown
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.cluster_file import ClusterFile
+from tasks.base.config.load import ClusterFileError
+from tasks.base.messages import Command
+from tasks.base.output.blocks import Text
+from tasks.base.output.markdown import format_markdown
+from tasks.machines.install.config import render_config_files
+from tasks.operations.monitoring.alertmanager import alertmanager_fragment_path, render_alertmanager_fragment
+from tasks.operations.monitoring.files import MonitoringInputs, monitoring_host, render_program_files
+from tasks.operations.monitoring.programs import MONITORING_PROGRAMS, render_managed_yaml
 from tests.support.config.cluster_files import EXAMPLES, load_cluster_text
 from tests.support.monitoring.programs import require_program
 from tests.support.skips import NOT_RUN

@@ -17,9 +17,9 @@ import pytest
 import yaml
 
 from deployments.server.api import PrefectApi
-from tasks.config.release import DEFAULT_ETCD_VERSION
-from tasks.monitoring.prometheus import render_prometheus_files
-from tasks.proxy import PROXY_VARIABLES, exempt_from_proxy
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
+from tasks.base.proxy import PROXY_VARIABLES, exempt_from_proxy
+from tasks.operations.monitoring.prometheus import render_prometheus_files
 from tests.lab import releases
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import ROOT

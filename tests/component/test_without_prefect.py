@@ -155,7 +155,7 @@ def delay_six(event, arguments):
 sys.addaudithook(delay_six)
 threading.Thread(target=__import__, args=("six",)).start()
 assert has_started.wait(60)
-import tasks.etcd.rpc
+import tasks.machines.etcd.rpc
 """
 
 

@@ -17,8 +17,8 @@ import httpx
 import pytest
 import yaml
 
-from tasks.config.load import load_cluster
-from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.base.config.load import load_cluster
+from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
 from tests.lab.system import wait_until
 from tests.support.ports import free_ports
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook

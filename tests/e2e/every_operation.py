@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import (
     RunningCluster,

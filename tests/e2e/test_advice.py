@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.checks.backups import assess_backups
-from tasks.checks.inspection import inspect_health
-from tasks.config.load import load_cluster
-from tasks.run import Run
-from tasks.ssh.shell import close_all_connections
+from tasks.base.config.load import load_cluster
+from tasks.base.run import Run
+from tasks.health.checks.backups import assess_backups
+from tasks.health.checks.inspection import inspect_health
+from tasks.machines.ssh.shell import close_all_connections
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until

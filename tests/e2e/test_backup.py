@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.download.fetch import download_snapshot
-from tasks.snapshots.format.signing import load_trusted_public_keys
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import CliResult, ClusterCli, etcdctl, main_pid, read_timeline
@@ -67,7 +67,7 @@ class BackedUpCluster:
         return result
 
     def entries(self, store: SnapshotStore) -> list[CatalogEntry]:
-        from tasks.config.load import load_cluster
+        from tasks.base.config.load import load_cluster
 
         return list(
             read_catalog(store, "prod-a", load_trusted_public_keys(load_cluster(self.product.file).cluster)).entries

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tasks.config.load import load_cluster
-from tasks.etcd.connect import connect_endpoint, list_member_endpoints
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.base.config.load import load_cluster
+from tasks.machines.etcd.connect import connect_endpoint, list_member_endpoints
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tasks.pki.authority import create_ca
+from tasks.machines.pki.authority import create_ca
 from tests.lab import releases
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab

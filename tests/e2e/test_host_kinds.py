@@ -1,4 +1,4 @@
-"""The contract of :class:`tasks.hosts.kinds.base.HostKind`: every kind passes the same tests, with a real etcd.
+"""The contract of ``HostKind``: every kind passes the same tests, with a real etcd.
 
 Each kind gets one cluster of one member, which every test leaves running. A new kind needs an entry in ``SETUPS``. The
 static pod has the stand-in for the kubelet (``tests/lab/kubelet.sh``); ``test_kubeadm.py`` has the real one.
@@ -16,29 +16,29 @@ from pathlib import Path
 
 import pytest
 
-from tasks.cluster.facts import member_fact_query
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.data.cluster.facts import member_fact_query
 from tasks.errors import HealthCheckFailed, Refused
-from tasks.etcd.connect import connect_member
-from tasks.etcd.etcdctl import etcdctl_command_line
-from tasks.etcd.health import list_members_via_peer_port
-from tasks.hosts.facts import HostFacts
-from tasks.hosts.gather import read_host_facts
-from tasks.hosts.kinds import get_host_kind
-from tasks.hosts.kinds.base import HostKind
-from tasks.hosts.kinds.other_unit import OtherUnitHost
-from tasks.hosts.kinds.own_unit import OwnUnitHost
-from tasks.hosts.kinds.static_pod import StaticPodHost
-from tasks.hosts.kinds.supervisor import SupervisorHost
-from tasks.hosts.service_logs import explain_service_failure
-from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH
-from tasks.install.actions import check_runs_given_data, wait_until_ready
-from tasks.install.data_dirs import HELD_MEMBER_KILL_SECONDS
-from tasks.releases.etcd_versions import version_features
-from tasks.ssh.shell import FileWrite, Shell, close_all_connections
-from tasks.timelines.host_timelines import get_state_file
-from tasks.timelines.record import StateFile, timeline_data_dir
+from tasks.machines.etcd.connect import connect_member
+from tasks.machines.etcd.etcdctl import etcdctl_command_line
+from tasks.machines.etcd.health import list_members_via_peer_port
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.gather import read_host_facts
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.hosts.kinds.base import HostKind
+from tasks.machines.hosts.kinds.other_unit import OtherUnitHost
+from tasks.machines.hosts.kinds.own_unit import OwnUnitHost
+from tasks.machines.hosts.kinds.static_pod import StaticPodHost
+from tasks.machines.hosts.kinds.supervisor import SupervisorHost
+from tasks.machines.hosts.service_logs import explain_service_failure
+from tasks.machines.hosts.static_pods import KUBEADM_MANIFEST_PATH
+from tasks.machines.install.actions import check_runs_given_data, wait_until_ready
+from tasks.machines.install.data_dirs import HELD_MEMBER_KILL_SECONDS
+from tasks.machines.releases.etcd_versions import version_features
+from tasks.machines.ssh.shell import FileWrite, Shell, close_all_connections
+from tasks.machines.timelines.host_timelines import get_state_file
+from tasks.machines.timelines.record import StateFile, timeline_data_dir
 from tests.lab import releases
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import ClusterCli

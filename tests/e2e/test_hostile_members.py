@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from deployments.cli.discover import discover_etcd
-from tasks.config.load import load_cluster
+from tasks.base.config.load import load_cluster
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import (

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 import yaml
 
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab import kubernetes
 from tests.lab.kubernetes import KUBECTL, Release, run_kubectl
 from tests.lab.lab import Lab

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.config.load import load_cluster
+from tasks.base.config.load import load_cluster
 from tests.lab import kubernetes
 from tests.lab.hosts import DiskImage, LabHost
 from tests.lab.kubernetes import IGNORED_PREFLIGHT_CHECKS, Release, run_kubectl

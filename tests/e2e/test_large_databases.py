@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.config.load import load_cluster
-from tasks.snapshots.catalog.repository import open_repository
+from tasks.base.config.load import load_cluster
+from tasks.data.snapshots.catalog.repository import open_repository
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until

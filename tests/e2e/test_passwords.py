@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.lab import Lab
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.existing_clusters import other_units

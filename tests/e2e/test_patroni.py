@@ -19,7 +19,7 @@ from urllib.request import Request, urlopen
 import pytest
 import yaml
 
-from tasks.config.release import DEFAULT_ETCD_VERSION
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
 from tests.lab.base import CACHE
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab

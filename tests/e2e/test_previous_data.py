@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.load import load_cluster
+from tasks.base.config.load import load_cluster
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until
 from tests.support.cli.cluster_cli import (

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 import pytest
 import yaml
 
-from tasks.snapshots.format.signing import SIGNING_KEY_FILE
+from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
 from tests.lab.lab import Lab
 from tests.lab.system import run
 from tests.support.cli.cluster_cli import RunningCluster, bootstrap_with_store, find_alternative

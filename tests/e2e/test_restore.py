@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tests.support.cli.fixtures import MakeProduct
 from tests.support.robustness.histories import parse_history
 from tests.support.robustness.replay import replay_history

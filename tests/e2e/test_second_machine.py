@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tasks.config.release import RELEASES_VARIABLE
-from tasks.etcd.client import connect_etcd
+from tasks.base.config.release import RELEASES_VARIABLE
+from tasks.machines.etcd.client import connect_etcd
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import etcdctl, lose_data

@@ -11,7 +11,7 @@ import pyrage
 import pytest
 import yaml
 
-from tasks.etcd.client import connect_etcd
+from tasks.machines.etcd.client import connect_etcd
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import (
     CLI,

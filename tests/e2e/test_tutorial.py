@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tasks.config.release import RELEASES_VARIABLE
+from tasks.base.config.release import RELEASES_VARIABLE
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import ClusterCli, etcdctl

@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from tasks.config.cluster import Host
-from tasks.config.load import load_cluster
-from tasks.hosts.kinds import get_host_kind
-from tasks.hosts.service_logs import explain_service_failure
+from tasks.base.config.cluster import Host
+from tasks.base.config.load import load_cluster
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.hosts.service_logs import explain_service_failure
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.support.cli.cluster_cli import ClusterCli, assert_member_is_clean, etcdctl

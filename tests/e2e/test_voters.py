@@ -9,7 +9,7 @@ import json
 
 import pytest
 
-from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.system import wait_until

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tasks.errors import ReleaseError
-from tasks.releases.debian_packages import unpack_debian_packages
+from tasks.machines.releases.debian_packages import unpack_debian_packages
 from tests.lab.releases import cache_dir
 from tests.lab.system import hold_file_lock
 

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from tasks.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tests.lab.system import hold_file_lock, run_outside_lab
 
 VERSIONS = tuple(

@@ -23,7 +23,7 @@ from deployments.cli.command_builder import CommandWithExamples
 from deployments.cli.main import main
 from deployments.cli.output import show_progress
 from deployments.cli.suggestions import COMMAND_SYNONYMS
-from tasks.output.progress import emit
+from tasks.base.output.progress import emit
 from tests.support.cli.outputs import invoke
 from tests.support.cli.subprocess_runner import CLI, ROOT, VALID_CLUSTER_FILE, run_cli
 from tests.support.prefect.scripted_api import scripted_api

@@ -43,13 +43,13 @@ from flows.declarations import FLOWS, FLOWS_BY_NAME
 from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.declarations.options import FlowOptions
 from flows.runtime.cluster_flow import get_direct_flow
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster, parse_cluster
-from tasks.config.schedule import expand_hashed_cron
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster, parse_cluster
+from tasks.base.config.schedule import expand_hashed_cron
+from tasks.base.config.snapshots import StoreSettings
+from tasks.base.output.plain import format_plain
+from tasks.data.snapshots.catalog.backup_age import max_backup_age_for_cron
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleErrors
-from tasks.output.plain import format_plain
-from tasks.snapshots.catalog.backup_age import max_backup_age_for_cron
 from tests.support.cli.outputs import invoke
 from tests.support.config import etcd_specs
 from tests.support.ports import free_port

@@ -26,16 +26,16 @@ from deployments.cli.commands.doctor import (
     secret_findings,
 )
 from deployments.server.api import PrefectApi, find_prefect_api
-from tasks.config.cluster import Cluster, find_secret_references
-from tasks.config.load import parse_cluster
-from tasks.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
-from tasks.config.secrets import SecretRef
-from tasks.config.snapshots import S3Settings, StoreSettings
+from tasks.base.config.cluster import Cluster, find_secret_references
+from tasks.base.config.load import parse_cluster
+from tasks.base.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
+from tasks.base.config.secrets import SecretRef
+from tasks.base.config.snapshots import S3Settings, StoreSettings
+from tasks.base.findings import Finding
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
-from tasks.findings import Finding
-from tasks.releases import sources
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.ssh.shell import close_all_connections
+from tasks.machines.releases import sources
+from tasks.machines.ssh.shell import close_all_connections
 from tests.support.prefect.scripted_api import scripted_api
 from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot, read_store_catalog
 from tests.support.ssh.sshd import Sshd

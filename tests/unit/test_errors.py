@@ -29,15 +29,15 @@ HANDLED_BY_CALLERS = {
 WITH_OWN_REMEDY = {"StoreElsewhere"}
 #: Where an error means that the program itself is wrong: names and settings were checked before.
 FILES_WITH_INTERNAL_ERRORS = {
-    "tasks/etcd/client.py",
-    "tasks/hosts/env_file.py",
-    "tasks/ssh/scripts.py",
-    "tasks/ssh/transfer.py",
-    "tasks/snapshots/capture/pipeline.py",
-    "tasks/snapshots/stores/directory.py",
-    "tasks/snapshots/stores/azure.py",
-    "tasks/snapshots/stores/base.py",
-    "tasks/snapshots/stores/s3_upload.py",
+    "tasks/machines/etcd/client.py",
+    "tasks/machines/hosts/env_file.py",
+    "tasks/machines/ssh/scripts.py",
+    "tasks/machines/ssh/transfer.py",
+    "tasks/data/snapshots/capture/pipeline.py",
+    "tasks/data/snapshots/stores/directory.py",
+    "tasks/data/snapshots/stores/azure.py",
+    "tasks/data/snapshots/stores/base.py",
+    "tasks/data/snapshots/stores/s3_upload.py",
 }
 
 

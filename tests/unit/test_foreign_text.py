@@ -8,15 +8,15 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from tasks.config.yaml_reader import format_yaml_value
+from tasks.base.config.yaml_reader import format_yaml_value
+from tasks.base.findings import Finding
+from tasks.base.output.blocks import Table, Text
+from tasks.base.output.markdown import format_markdown
+from tasks.base.output.plain import format_plain
 from tasks.errors import HostError
-from tasks.findings import Finding
-from tasks.hosts.facts import DataDirFact, DataDirProcess, FileFact, ServiceFact
-from tasks.install.unmanaged import data_dir_in_use_errors, unmanageable_data_errors
-from tasks.output.blocks import Table, Text
-from tasks.output.markdown import format_markdown
-from tasks.output.plain import format_plain
-from tasks.preflight.probe import ListeningSocket
+from tasks.machines.hosts.facts import DataDirFact, DataDirProcess, FileFact, ServiceFact
+from tasks.machines.install.unmanaged import data_dir_in_use_errors, unmanageable_data_errors
+from tasks.machines.preflight.probe import ListeningSocket
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.preflight.host_facts import DISK, PreflightScenario, passing_facts
 

@@ -19,21 +19,21 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.commands.logs import parse_member_log
+from tasks.data.kubernetes.keys import guess_resource, parse_kubernetes_key, parse_kubernetes_metadata
+from tasks.data.kubernetes.objects import decode_kubernetes_object
+from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
+from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT, read_database_contents
+from tasks.data.snapshots.verify.temporary_member import parse_etcdutl_status
 from tasks.errors import EtcdFlowsError, SnapshotDamaged
-from tasks.etcd.etcdctl import parse_hashkv, parse_member_status
-from tasks.etcd.health import parse_member_metrics
-from tasks.etcd.members import last_error_line, parse_member_list
-from tasks.hosts.env_file import parse_env_file
-from tasks.hosts.json_records import parse_json_object
-from tasks.hosts.service_logs import find_failure_in_log
-from tasks.keys.value_text import ValueFormatter, ValueNotShown
-from tasks.keys.volumes import parse_volume_claim
-from tasks.kubernetes.keys import guess_resource, parse_kubernetes_key, parse_kubernetes_metadata
-from tasks.kubernetes.objects import decode_kubernetes_object
-from tasks.monitoring.verification import summarize_health_responses
-from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
-from tasks.snapshots.database.contents import REVISION_KEY_STRUCT, read_database_contents
-from tasks.snapshots.verify.temporary_member import parse_etcdutl_status
+from tasks.machines.etcd.etcdctl import parse_hashkv, parse_member_status
+from tasks.machines.etcd.health import parse_member_metrics
+from tasks.machines.etcd.members import last_error_line, parse_member_list
+from tasks.machines.hosts.env_file import parse_env_file
+from tasks.machines.hosts.json_records import parse_json_object
+from tasks.machines.hosts.service_logs import find_failure_in_log
+from tasks.operations.monitoring.verification import summarize_health_responses
+from tasks.operations.undo.value_text import ValueFormatter, ValueNotShown
+from tasks.operations.undo.volumes import parse_volume_claim
 from tests.support.keys.key_spaces import POD, json_object, protobuf_object, protobuf_pod, protobuf_volume
 from tests.support.snapshots.etcd_tools import create_empty_database
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from mypy import api as mypy_api
 
-from tasks.config.current_cluster import use_cluster
-from tasks.config.load import load_cluster
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.load import load_cluster
+from tasks.base.messages import NO_CLUSTER, NO_COMMAND, Command, Message, Options, join_messages
+from tasks.base.output.errors import ErrorReport
 from tasks.errors import Refused
-from tasks.messages import NO_CLUSTER, NO_COMMAND, Command, Message, Options, join_messages
-from tasks.output.errors import ErrorReport
 from tests.support.config.cluster_files import FILE, MINIMAL, load_cluster_text
 
 ROOT = Path(__file__).parents[2]
@@ -80,13 +80,15 @@ IS_REPORTED = {
 def test_mypy_reports_a_message_that_becomes_text_by_accident(tmp_path: Path) -> None:
     header = [
         "from tasks.errors import Refused",
-        "from tasks.messages import Command, Message, Wording",
+        "from tasks.base.messages import Command, Message, Wording",
         "def report(command: Command, text_or_message: Wording, error: Refused) -> None:",
     ]
     lines = [*header, *(f"    print({expression})" for expression in IS_REPORTED)]
     module = tmp_path / "example.py"
     module.write_text("\n".join(lines))
     options = [f"--config-file={ROOT / 'pyproject.toml'}", f"--cache-dir={tmp_path}", "--follow-imports=skip"]
-    output, _, _ = mypy_api.run([*options, str(module), str(ROOT / "tasks/messages.py"), str(ROOT / "tasks/errors.py")])
+    output, _, _ = mypy_api.run(
+        [*options, str(module), str(ROOT / "tasks/base/messages.py"), str(ROOT / "tasks/errors.py")]
+    )
     reported_lines = {lines[int(number) - 1] for number in re.findall(r"example\.py:(\d+): error", output)}
     assert {expression: f"    print({expression})" in reported_lines for expression in IS_REPORTED} == IS_REPORTED

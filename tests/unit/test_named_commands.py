@@ -13,9 +13,9 @@ import click
 import pytest
 
 from deployments.cli.main import main
-from tasks.config.current_cluster import use_cluster
-from tasks.messages import Command
-from tasks.parallel import ContextThreadPool
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.messages import Command
+from tasks.machines.parallel import ContextThreadPool
 from tests.support.config import etcd_specs
 
 ROOT = Path(__file__).parents[2]
@@ -135,14 +135,17 @@ def test_messages_name_only_commands_and_options_that_exist() -> None:
 def test_messages_refer_to_no_page_of_the_repository() -> None:
     """An installed program has none of them."""
     page = re.compile(r"(?<![\w/])docs/|\w\.md\b")
-    shipped_files = [*ROOT.glob("tasks/monitoring/*.html"), *ROOT.glob("tasks/monitoring/dashboards/*.json")]
+    shipped_files = [
+        *ROOT.glob("tasks/operations/monitoring/*.html"),
+        *ROOT.glob("tasks/operations/monitoring/dashboards/*.json"),
+    ]
     messages = [text for path in SOURCES for text in collect_strings(path.read_text())]
     messages += [line for path in shipped_files for line in path.read_text().splitlines()]
     assert [message for message in messages if page.search(message)] == []
 
 
 def test_messages_contain_no_handwritten_commands() -> None:
-    """A command in a text is neither quoted nor complete: :mod:`tasks.messages` builds them."""
+    """A command in a text is neither quoted nor complete: :mod:`tasks.base.messages` builds them."""
     names = "|".join(main.commands)
     command = re.compile(rf"etcd-flows (?:{names})\b|\b[Rr]un:? (?=[a-z]+-)(?:{names})\b")
     handwritten_commands = {

@@ -15,12 +15,12 @@ from deployments.cli.main import main
 from flows.reports.checks import CheckReport, PreflightReport
 from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
-from tasks.advice.model import Advice
-from tasks.findings import Finding
-from tasks.monitoring.verification import ScrapeTarget
-from tasks.output.promises import Promise
-from tasks.output.report import Report
-from tasks.plans.model import Plan
+from tasks.base.findings import Finding
+from tasks.base.output.promises import Promise
+from tasks.base.output.report import Report
+from tasks.health.advice.model import Advice
+from tasks.machines.plans.model import Plan
+from tasks.operations.monitoring.verification import ScrapeTarget
 from tests.support.cli.outputs import assert_matches_schema
 from tests.support.cli.subprocess_runner import VALID_CLUSTER_FILE, run_cli
 

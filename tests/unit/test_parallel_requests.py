@@ -8,7 +8,7 @@ import time
 import pytest
 
 from deployments.server.register import MAX_PARALLEL_API_REQUESTS, run_requests_in_parallel
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 
 
 def test_all_requests_are_made_and_counted() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.polling import NO_TIMEOUT, poll_for
+from tasks.base.polling import NO_TIMEOUT, poll_for
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.main import main
-from tasks.config.release import RELEASES_VARIABLE
-from tasks.monitoring.programs import MONITORING_PROGRAMS, program_release
-from tasks.releases.etcd_tools import ETCD_PRODUCT
-from tasks.releases.sources import list_release_sources
+from tasks.base.config.release import RELEASES_VARIABLE
+from tasks.machines.releases.etcd_tools import ETCD_PRODUCT
+from tasks.machines.releases.sources import list_release_sources
+from tasks.operations.monitoring.programs import MONITORING_PROGRAMS, program_release
 from tests.support.ci.wheel import list_project_files
 from tests.support.cli.docs_runner import parse_blocks
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text

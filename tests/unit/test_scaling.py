@@ -13,18 +13,18 @@ from threading import Thread
 
 import pytest
 
-from tasks.backup.resume_point import find_outdated_base_snapshot, find_resume_point
-from tasks.copies.latest import find_latest_stored_state, find_snapshot
-from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes
-from tasks.snapshots.catalog.find import summarize_catalog
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_target import find_base_snapshot_ids, find_segments_before_base
-from tasks.snapshots.catalog.repository import newest_stored_time
-from tasks.snapshots.catalog.segment_chains import SegmentIndex
-from tasks.snapshots.catalog.segments import ChangeSegment
-from tasks.snapshots.catalog.sidecars import VerificationStatus
-from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.copies.latest import find_latest_stored_state, find_snapshot
+from tasks.data.snapshots.catalog.find import summarize_catalog
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.recovery_target import find_base_snapshot_ids, find_segments_before_base
+from tasks.data.snapshots.catalog.repository import newest_stored_time
+from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
+from tasks.data.snapshots.catalog.segments import ChangeSegment
+from tasks.data.snapshots.catalog.sidecars import VerificationStatus
+from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.resume_point import find_outdated_base_snapshot, find_resume_point
+from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes
 from tests.support.restore.sources import make_cluster, make_restored_data
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, make_manifest, read_store_catalog
 

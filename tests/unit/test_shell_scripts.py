@@ -36,7 +36,7 @@ def find_long_scripts(source: str) -> set[int]:
 
 def test_no_python_string_is_a_shell_script_of_more_than_ten_lines() -> None:
     long_scripts = [f"{path}:{line}" for path in find_files("*.py") for line in find_long_scripts(path.read_text())]
-    assert long_scripts == [], "move them to .sh files, and read those with tasks.ssh.scripts.load_script"
+    assert long_scripts == [], "move them to .sh files, and read those with tasks.machines.ssh.scripts.load_script"
 
 
 @pytest.mark.parametrize("prefix", ["", "f"])

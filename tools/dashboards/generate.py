@@ -11,7 +11,7 @@ from grafana_foundation_sdk.builders import dashboard as builders
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.models import dashboard as models
 
-from tasks.monitoring.rules import ETCD_SCRAPE_JOB, promql_selector
+from tasks.operations.monitoring.rules import ETCD_SCRAPE_JOB, promql_selector
 from tools.dashboards import backup, latency, member, overview
 from tools.dashboards.panels import SOURCE, Panel
 

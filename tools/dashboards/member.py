@@ -76,7 +76,7 @@ def _current_state() -> Sequence[Panel]:
             "Peers",
             "Other members that respond to its probes.",
             "none",
-            # The same expression as EtcdPeerDisconnected in tasks/monitoring/rules.yaml.
+            # The same expression as EtcdPeerDisconnected in tasks/operations/monitoring/rules.yaml.
             Query(
                 f"count(rate(etcd_network_peer_round_trip_time_seconds_count{chosen_members()}[2m]) < 0.13)",
                 "peers",

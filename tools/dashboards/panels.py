@@ -15,7 +15,7 @@ from grafana_foundation_sdk.models import dashboard as models
 from grafana_foundation_sdk.models.heatmap import HeatmapColorMode
 from grafana_foundation_sdk.models.prometheus import PromQueryFormat
 
-from tasks.monitoring.rules import FLOWS_SCRAPE_JOB, promql_selector
+from tasks.operations.monitoring.rules import FLOWS_SCRAPE_JOB, promql_selector
 
 Panel: TypeAlias = Builder[models.Panel]
 _Kind = TypeVar("_Kind", timeseries.Panel, stat.Panel, gauge.Panel, heatmap.Panel, table.Panel)
@@ -61,7 +61,7 @@ def chosen_members(*matchers: str) -> str:
 
 
 def flow_metric(name: str, *matchers: str) -> str:
-    """Select a metric of the flows for the chosen cluster; see :mod:`tasks.monitoring.flow_metrics`."""
+    """Select a metric of the flows for the chosen cluster; see :mod:`tasks.operations.monitoring.flow_metrics`."""
     return f"etcd_flows_{name}{promql_selector(CLUSTER, *matchers, job=FLOWS_SCRAPE_JOB)}"
 
 

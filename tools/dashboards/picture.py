@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from xml.sax.saxutils import escape
 
-from tasks.monitoring.grafana import read_grafana_dashboards
-from tasks.output.units import format_size
+from tasks.base.output.units import format_size
+from tasks.operations.monitoring.grafana import read_grafana_dashboards
 
 #: Dashboard and title of the panels, from the left, row by row.
 PANELS = (

@@ -16,8 +16,8 @@ from typing import Any
 import click
 import pyrage
 
-from tasks.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.ssh.compression import zstd
+from tasks.base.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.machines.ssh.compression import zstd
 from tests.lab import releases
 from tests.support.snapshots.frozen_stores import AGE_KEY_FILE, EXPECTED_FILE, FROZEN_STORES_DIR
 from tools.frozen_stores.history import StoreHistory

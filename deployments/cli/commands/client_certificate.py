@@ -16,18 +16,18 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
-from tasks.config.cluster import Cluster, Host
-from tasks.config.commands import check_cluster_supports
-from tasks.config.etcd import MAX_COMMON_NAME_LENGTH
-from tasks.config.load import load_cluster
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.commands import check_cluster_supports
+from tasks.base.config.etcd import MAX_COMMON_NAME_LENGTH
+from tasks.base.config.load import load_cluster
+from tasks.base.messages import Command, Message
+from tasks.base.output.blocks import Block, CommandLine, Headline, Text, Verbatim
+from tasks.base.output.report import RenderOnly, Report
 from tasks.errors import InputError
-from tasks.messages import Command, Message
-from tasks.output.blocks import Block, CommandLine, Headline, Text, Verbatim
-from tasks.output.report import RenderOnly, Report
-from tasks.pki.application_files import write_application_files
-from tasks.pki.authority import load_ca
-from tasks.pki.certificates import CertificateSpec, format_utc_minute, parse_pem_certificates
-from tasks.pki.rotation_files import list_cluster_cas
+from tasks.machines.pki.application_files import write_application_files
+from tasks.machines.pki.authority import load_ca
+from tasks.machines.pki.certificates import CertificateSpec, format_utc_minute, parse_pem_certificates
+from tasks.machines.pki.rotation_files import list_cluster_cas
 
 
 class ClientCertificateReport(Report):

@@ -29,15 +29,15 @@ from deployments.cli.commands.demo_server import serve_demo
 from deployments.cli.commands.serve import SERVE_READY_MESSAGE
 from deployments.cli.output import print_blocks, print_message
 from flows.runtime.prefect.links import format_ui_link
-from tasks.config.load import load_cluster
-from tasks.config.yaml_reader import format_yaml_value
+from tasks.base.config.load import load_cluster
+from tasks.base.config.yaml_reader import format_yaml_value
+from tasks.base.messages import NO_CLUSTER, Command, Message
+from tasks.base.output.blocks import CommandLine, Headline, Verbatim
+from tasks.base.output.errors import render_error
+from tasks.base.polling import poll_for
+from tasks.data.snapshots.format.signing import format_public_key, load_or_create_signing_key
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.keys.plan import key_plans_dir
-from tasks.messages import NO_CLUSTER, Command, Message
-from tasks.output.blocks import CommandLine, Headline, Verbatim
-from tasks.output.errors import render_error
-from tasks.polling import poll_for
-from tasks.snapshots.format.signing import format_public_key, load_or_create_signing_key
+from tasks.operations.undo.plan import key_plans_dir
 
 DEMO_CLUSTER_NAME = "demo"
 DEMO_MEMBERS = ("etcd-01", "etcd-02", "etcd-03")

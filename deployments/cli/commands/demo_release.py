@@ -13,12 +13,12 @@ from io import BytesIO
 from pathlib import Path
 
 from deployments.cli.output import print_message
-from tasks.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE, ReleaseSpec, default_release_source
+from tasks.base.config.release import DEFAULT_ETCD_VERSION, RELEASES_VARIABLE, ReleaseSpec, default_release_source
 from tasks.errors import ReleaseError
-from tasks.releases.debian_packages import unpack_debian_packages
-from tasks.releases.etcd_tools import ETCD_PRODUCT, fetch_etcd_release, worker_arch
-from tasks.releases.etcd_versions import ETCD_BINARIES, is_current_version
-from tasks.releases.sources import download_release_file, list_release_sources
+from tasks.machines.releases.debian_packages import unpack_debian_packages
+from tasks.machines.releases.etcd_tools import ETCD_PRODUCT, fetch_etcd_release, worker_arch
+from tasks.machines.releases.etcd_versions import ETCD_BINARIES, is_current_version
+from tasks.machines.releases.sources import download_release_file, list_release_sources
 
 #: The packages of earlier releases of Debian have an etcd with known defects.
 _DEBIAN_SUITE = "forky"

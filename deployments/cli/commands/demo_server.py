@@ -12,8 +12,8 @@ from pathlib import Path
 from deployments.cli.commands.serve import CHILD_STOP_SECONDS, RUN_SHUTDOWN_SECONDS, SERVE_READY_MESSAGE
 from deployments.server.api import LocalPrefectServer
 from deployments.server.process import terminate_process
+from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.errors import EtcdFlowsError
-from tasks.polling import NO_TIMEOUT, poll_for
 
 _USUAL_PORT = 4200
 

@@ -22,9 +22,9 @@ from deployments.cli.options import notify_option
 from deployments.cli.output import print_blocks, print_report, print_warning
 from deployments.server.api import REGISTRATION_INCOMPLETE, configure_prefect_client, translate_api_errors
 from deployments.server.specs import RegistrationChange, build_git_pull_steps
+from tasks.base.output.blocks import Block, CommandLine, Headline, Notes
+from tasks.base.output.report import Report, ReportPart
 from tasks.errors import InputError, raise_if_errors
-from tasks.output.blocks import Block, CommandLine, Headline, Notes
-from tasks.output.report import Report, ReportPart
 
 
 class DeploymentChange(ReportPart):

@@ -43,17 +43,17 @@ from deployments.cli.commands.doctor_access import (
 )
 from deployments.cli.output import print_report, save_traceback
 from deployments.server.api import find_prefect_api
-from tasks.config.cluster import Cluster, find_secret_references
-from tasks.config.current_cluster import use_cluster
-from tasks.config.load import FOREIGN_FILE_HINT, ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
-from tasks.config.secrets import SecretRef, resolve_secret
+from tasks.base.config.cluster import Cluster, find_secret_references
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.load import FOREIGN_FILE_HINT, ClusterFileError, ConfigProblem, find_cluster_file, load_cluster
+from tasks.base.config.secrets import SecretRef, resolve_secret
+from tasks.base.findings import Finding, FindingLevel, worst_finding_level
+from tasks.base.messages import NO_CLUSTER, Command, Message
+from tasks.base.output.blocks import Block, Headline, Notes
+from tasks.base.output.findings import findings_table, format_remedies
+from tasks.base.output.report import Report
+from tasks.base.output.units import plural
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.findings import Finding, FindingLevel, worst_finding_level
-from tasks.messages import NO_CLUSTER, Command, Message
-from tasks.output.blocks import Block, Headline, Notes
-from tasks.output.findings import findings_table, format_remedies
-from tasks.output.report import Report
-from tasks.output.units import plural
 
 
 class DoctorReport(Report):

@@ -18,24 +18,20 @@ from packaging.version import InvalidVersion, Version
 from pydantic_core import from_json
 
 from deployments.server.api import CREDENTIALS_REJECTED, LocalPrefectServer, PrefectApi
-from tasks.config.cluster import Cluster, Host, MemberEndpoint, find_secret_references
-from tasks.config.encryption import ENCRYPTION_CHOICE_REMEDY
-from tasks.config.release import ReleaseSpec
-from tasks.config.secrets import SecretRef
-from tasks.config.snapshots import StoreSettings
-from tasks.errors import EtcdFlowsError, InputError, ReleaseError, TransientHostError, UploadWithheld
-from tasks.etcd.connect import connect_endpoint
-from tasks.findings import Finding, FindingLevel
-from tasks.local.state_dir import cluster_state_dir
-from tasks.messages import NO_CLUSTER, Command, Message, Wording
-from tasks.output.units import format_age, plural
-from tasks.pki.authority import CertificateAuthority, load_ca
-from tasks.releases.etcd_tools import list_cached_releases, locate_etcd_release
-from tasks.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
-from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.repository import read_repository
-from tasks.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys, missing_age_key_remedy
-from tasks.snapshots.format.signing import (
+from tasks.base.config.cluster import Cluster, Host, MemberEndpoint, find_secret_references
+from tasks.base.config.encryption import ENCRYPTION_CHOICE_REMEDY
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.config.secrets import SecretRef
+from tasks.base.config.snapshots import StoreSettings
+from tasks.base.findings import Finding, FindingLevel
+from tasks.base.local.state_dir import cluster_state_dir
+from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
+from tasks.base.output.units import format_age, plural
+from tasks.data.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.repository import read_repository
+from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys, missing_age_key_remedy
+from tasks.data.snapshots.format.signing import (
     UNLISTED_KEY_PROBLEM,
     format_line_to_add,
     format_public_key,
@@ -43,10 +39,14 @@ from tasks.snapshots.format.signing import (
     load_signing_key,
     load_trusted_public_keys,
 )
-from tasks.snapshots.stores.kinds import create_store_client
-from tasks.snapshots.stores.probe import probe_store
-from tasks.snapshots.verify.integrity import can_decrypt_snapshot
-from tasks.ssh.shell import Shell
+from tasks.data.snapshots.stores.kinds import create_store_client
+from tasks.data.snapshots.stores.probe import probe_store
+from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot
+from tasks.errors import EtcdFlowsError, InputError, ReleaseError, TransientHostError, UploadWithheld
+from tasks.machines.etcd.connect import connect_endpoint
+from tasks.machines.pki.authority import CertificateAuthority, load_ca
+from tasks.machines.releases.etcd_tools import list_cached_releases, locate_etcd_release
+from tasks.machines.ssh.shell import Shell
 
 
 def list_ssh_hosts(cluster: Cluster) -> list[Host]:

@@ -12,9 +12,9 @@ from deployments.cli.command_builder import (
     CommandWithExamples,
     cluster_argument,
 )
-from tasks.pki.client import check_client_cert_not_expired, get_operator_client_files
-from tasks.proxy import PROXY_VARIABLES
-from tasks.releases.etcd_tools import ensure_local_etcd_binaries
+from tasks.base.proxy import PROXY_VARIABLES
+from tasks.machines.pki.client import check_client_cert_not_expired, get_operator_client_files
+from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries
 
 
 @click.command(

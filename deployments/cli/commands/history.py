@@ -26,21 +26,21 @@ from deployments.cli.commands.history_values import print_changes, print_version
 from deployments.cli.options import show_secrets_option
 from deployments.cli.output import print_message, print_report
 from flows.declarations.backups import RestoreKeys
-from tasks.config.cluster import Cluster
-from tasks.config.times import parse_past_time
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.times import parse_past_time
+from tasks.base.messages import Command, Message, Wording
+from tasks.data.kubernetes.keys import parse_kubernetes_key
+from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.errors import InputError
-from tasks.etcd.connect import connect_to_members
-from tasks.etcd.failover import MemberClients
-from tasks.keys.change_log import ChangeLog, read_change_log
-from tasks.keys.history import read_key_history
-from tasks.keys.resource_names import resolve_past_resources
-from tasks.keys.selection import KeySelection, build_key_selection
-from tasks.keys.source import find_older_backups
-from tasks.keys.suggestions import compare_with_backups, suggest_undos
-from tasks.keys.value_text import ValueFormatter
-from tasks.kubernetes.keys import parse_kubernetes_key
-from tasks.messages import Command, Message, Wording
-from tasks.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.machines.etcd.connect import connect_to_members
+from tasks.machines.etcd.failover import MemberClients
+from tasks.operations.undo.change_log import ChangeLog, read_change_log
+from tasks.operations.undo.history import read_key_history
+from tasks.operations.undo.resource_names import resolve_past_resources
+from tasks.operations.undo.selection import KeySelection, build_key_selection
+from tasks.operations.undo.source import find_older_backups
+from tasks.operations.undo.suggestions import compare_with_backups, suggest_undos
+from tasks.operations.undo.value_text import ValueFormatter
 
 
 @click.command(

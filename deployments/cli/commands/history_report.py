@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from deployments.cli.output import truncate_rows
-from tasks.keys.history import KeyEventKind, KeyVersion
-from tasks.keys.suggestions import ComparedBackup, SuggestedUndo
-from tasks.messages import Command, Message, Options, Wording
-from tasks.output.blocks import Block, CommandLine, Headline, Table, Text
-from tasks.output.keys import KeyName
-from tasks.output.report import RenderOnly, Report, ReportPart
-from tasks.output.units import format_size, format_time
+from tasks.base.messages import Command, Message, Options, Wording
+from tasks.base.output.blocks import Block, CommandLine, Headline, Table, Text
+from tasks.base.output.keys import KeyName
+from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.base.output.units import format_size, format_time
+from tasks.operations.undo.history import KeyEventKind, KeyVersion
+from tasks.operations.undo.suggestions import ComparedBackup, SuggestedUndo
 
 #: Maximum number of incidents in a list as text; --json has all.
 _MAX_INCIDENTS = 10

@@ -7,17 +7,17 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from deployments.cli.output import print_data, print_message
-from tasks.cluster.keyspace import single_key_range
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.local.output_files import OutputFile, write_output_files
+from tasks.base.messages import Message
+from tasks.base.output.keys import format_key
+from tasks.base.output.units import format_size, format_time
+from tasks.data.cluster.keyspace import single_key_range
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.keys.history import KeyHistory, KeyVersion
-from tasks.keys.source import KeySource, open_keyspaces
-from tasks.keys.undo import parse_undo_range, resolve_revision_range
-from tasks.keys.value_text import ValueFormatter, ValueNotShown
-from tasks.local.output_files import OutputFile, write_output_files
-from tasks.messages import Message
-from tasks.output.keys import format_key
-from tasks.output.units import format_size, format_time
+from tasks.operations.undo.history import KeyHistory, KeyVersion
+from tasks.operations.undo.source import KeySource, open_keyspaces
+from tasks.operations.undo.undo import parse_undo_range, resolve_revision_range
+from tasks.operations.undo.value_text import ValueFormatter, ValueNotShown
 
 
 def print_version(versions: Sequence[KeyVersion], revision: int, out: Path | None, formatter: ValueFormatter) -> int:
@@ -51,7 +51,7 @@ def print_changes(cluster: Cluster, cluster_id: str, history: KeyHistory, text: 
 
     Args:
         cluster_id: etcd's id of the running cluster.
-        text: Revisions or times; see :func:`tasks.keys.undo.parse_undo_range`.
+        text: Revisions or times; see :func:`tasks.operations.undo.undo.parse_undo_range`.
 
     Raises:
         InputError: None of the keys was changed then.

@@ -40,22 +40,22 @@ from deployments.cli.init_encryption import AgeKeySetup, EncryptionOptions, set_
 from deployments.cli.output import print_message, print_report
 from deployments.cli.ssh_config import SshClientConfig, SshConfigEntry, read_ssh_config
 from deployments.cli.ssh_login import SUDO_PASSWORD_REFERENCE, add_sudo_password, find_login
-from tasks.cluster.keyspace import prefix_key_range
-from tasks.config.cluster import Cluster, Host
-from tasks.config.current_cluster import use_cluster
-from tasks.config.load import parse_cluster
-from tasks.config.snapshots import parse_store_location
-from tasks.config.values import ClusterName
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.load import parse_cluster
+from tasks.base.config.snapshots import parse_store_location
+from tasks.base.config.values import ClusterName
+from tasks.base.local.output_files import OutputFile, write_output_files
+from tasks.base.local.state_dir import may_create_files_in
+from tasks.base.messages import Command, Message, Wording, join_messages
+from tasks.base.output.blocks import Block, CommandLine, Headline, Text
+from tasks.base.output.report import Report
+from tasks.data.cluster.keyspace import prefix_key_range
+from tasks.data.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
+from tasks.data.snapshots.catalog.sidecars import current_user_at_host
+from tasks.data.snapshots.format.signing import format_public_key, load_or_create_signing_key
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
-from tasks.etcd.connect import connect_member, connect_to_members, find_reachable_members
-from tasks.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
-from tasks.local.output_files import OutputFile, write_output_files
-from tasks.local.state_dir import may_create_files_in
-from tasks.messages import Command, Message, Wording, join_messages
-from tasks.output.blocks import Block, CommandLine, Headline, Text
-from tasks.output.report import Report
-from tasks.snapshots.catalog.sidecars import current_user_at_host
-from tasks.snapshots.format.signing import format_public_key, load_or_create_signing_key
+from tasks.machines.etcd.connect import connect_member, connect_to_members, find_reachable_members
 
 _TAKEN_NAME_REMEDY = "move that away, or run this in another directory"
 

@@ -13,12 +13,12 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
-from tasks.config.commands import check_cluster_supports
-from tasks.hosts.lock import read_lock_owners
-from tasks.output.blocks import Block, Headline, Table
-from tasks.output.errors import ErrorDetails
-from tasks.output.report import RenderOnly, Report, ReportPart
-from tasks.ssh.shell import close_all_connections
+from tasks.base.config.commands import check_cluster_supports
+from tasks.base.output.blocks import Block, Headline, Table
+from tasks.base.output.errors import ErrorDetails
+from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.machines.hosts.lock import read_lock_owners
+from tasks.machines.ssh.shell import close_all_connections
 
 
 class LockHolding(ReportPart):

@@ -20,17 +20,17 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
-from tasks.config.cluster import Host
-from tasks.config.commands import check_cluster_supports
-from tasks.config.times import parse_time_or_age
+from tasks.base.config.cluster import Host
+from tasks.base.config.commands import check_cluster_supports
+from tasks.base.config.times import parse_time_or_age
+from tasks.base.output.blocks import Block, Text, Tone
+from tasks.base.output.errors import ErrorDetails
+from tasks.base.output.report import Report, ReportPart
 from tasks.errors import to_single_line
-from tasks.hosts.kinds import get_host_kind
-from tasks.membership.checks import find_host
-from tasks.output.blocks import Block, Text, Tone
-from tasks.output.errors import ErrorDetails
-from tasks.output.report import Report, ReportPart
-from tasks.parallel import in_thread, run_on_hosts
-from tasks.ssh.shell import close_all_connections, open_shell
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.parallel import in_thread, run_on_hosts
+from tasks.machines.ssh.shell import close_all_connections, open_shell
+from tasks.operations.membership.checks import find_host
 
 
 class LogLine(ReportPart):

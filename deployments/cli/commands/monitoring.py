@@ -1,7 +1,7 @@
 """``etcd-flows monitoring``: files for your own Prometheus, Alertmanager, Grafana or Prometheus operator.
 
-Rules, targets and dashboards are those of :mod:`tasks.monitoring`. Sources for the operator: its API reference and its
-``pkg/prometheus/promcfg.go`` (a ``jobName`` would replace the label ``job`` of the targets).
+Rules, targets and dashboards are those of :mod:`tasks.operations.monitoring`. Sources for the operator: its API
+reference and its ``pkg/prometheus/promcfg.go`` (a ``jobName`` would replace the label ``job`` of the targets).
 """
 
 from __future__ import annotations
@@ -28,28 +28,33 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
-from tasks.config.ownership import describe_foreign_control
-from tasks.errors import InputError
-from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
-from tasks.local.output_files import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.base.config.ownership import describe_foreign_control
+from tasks.base.local.output_files import (
     OutputFile,
     check_output_files,
     make_output_directory,
     read_replaceable_file,
     write_output_files,
 )
-from tasks.monitoring.alertmanager import render_inhibit_rules
-from tasks.monitoring.grafana import (
+from tasks.base.output.blocks import Block, CommandLine, Text, Verbatim
+from tasks.base.output.report import RenderOnly, Report
+from tasks.errors import InputError
+from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
+from tasks.machines.pki.authority import load_ca
+from tasks.machines.pki.certificates import format_utc_minute, parse_pem_certificates
+from tasks.machines.pki.client import check_client_cert_not_expired, ensure_client_certificate, prometheus_cert_spec
+from tasks.operations.monitoring.alertmanager import render_inhibit_rules
+from tasks.operations.monitoring.grafana import (
     DEFAULT_SCRAPE_INTERVAL,
     GRAFANA_PROVISIONING_DIR,
     MIN_GRAFANA_VERSION,
     read_grafana_dashboards,
     render_grafana_files,
 )
-from tasks.monitoring.programs import GoYamlDumper
-from tasks.monitoring.prometheus import (
+from tasks.operations.monitoring.programs import GoYamlDumper
+from tasks.operations.monitoring.prometheus import (
     MIN_PROMETHEUS_VERSION,
     SCRAPE_CERTIFICATE_WARNING,
     flow_metrics_scrape_jobs,
@@ -59,12 +64,7 @@ from tasks.monitoring.prometheus import (
     scrape_target_groups,
     scrape_tls_dir_name,
 )
-from tasks.monitoring.rules import ALERT_RUNBOOK_FILE, alert_runbook_url, build_alert_rule_groups
-from tasks.output.blocks import Block, CommandLine, Text, Verbatim
-from tasks.output.report import RenderOnly, Report
-from tasks.pki.authority import load_ca
-from tasks.pki.certificates import format_utc_minute, parse_pem_certificates
-from tasks.pki.client import check_client_cert_not_expired, ensure_client_certificate, prometheus_cert_spec
+from tasks.operations.monitoring.rules import ALERT_RUNBOOK_FILE, alert_runbook_url, build_alert_rule_groups
 
 #: Manifest of the Secret with the client certificate. No other manifest contains a private key.
 _SECRET_FILE = "etcd-{}.secret.yaml"  # noqa: S105 - a file's name
@@ -163,7 +163,7 @@ def _render_files(
 ) -> dict[str, str]:
     """All files, by path relative to the directory."""
     prometheus_files = render_prometheus_files(cluster)
-    page = importlib.resources.files("tasks.monitoring").joinpath(ALERT_RUNBOOK_FILE).read_text()
+    page = importlib.resources.files("tasks.operations.monitoring").joinpath(ALERT_RUNBOOK_FILE).read_text()
     common_files = {"alertmanager/inhibit_rules.yml": render_inhibit_rules(), f"runbook/{ALERT_RUNBOOK_FILE}": page}
     if request.target == "prometheus-operator":
         return _render_operator_files(cluster, request.release, client_files) | common_files

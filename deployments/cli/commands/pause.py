@@ -17,15 +17,15 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.output import print_report
 from deployments.server.api import configure_prefect_client, translate_api_errors
-from tasks.config.cluster import Cluster
-from tasks.config.problems import InvalidConfigValue
-from tasks.config.times import parse_future_time
-from tasks.config.units import parse_duration
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.problems import InvalidConfigValue
+from tasks.base.config.times import parse_future_time
+from tasks.base.config.units import parse_duration
+from tasks.base.output.blocks import Block, Headline, Text
+from tasks.base.output.report import RenderOnly, Report
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.monitoring.programs import ALERTMANAGER, ProgramCli, get_program_cli
-from tasks.output.blocks import Block, Headline, Text
-from tasks.output.report import RenderOnly, Report
-from tasks.ssh.shell import Shell, open_shell
+from tasks.machines.ssh.shell import Shell, open_shell
+from tasks.operations.monitoring.programs import ALERTMANAGER, ProgramCli, get_program_cli
 
 _SILENCE_AUTHOR = "etcd-flows"
 

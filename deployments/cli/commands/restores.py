@@ -14,12 +14,12 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_report
-from tasks.output.blocks import Block, Headline, Table
-from tasks.output.errors import ErrorDetails
-from tasks.output.report import RenderOnly, Report, ReportPart
-from tasks.output.units import replace_unprintable
-from tasks.snapshots.catalog.repository import open_repository
-from tasks.timelines.record import Timeline
+from tasks.base.output.blocks import Block, Headline, Table
+from tasks.base.output.errors import ErrorDetails
+from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.base.output.units import replace_unprintable
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.machines.timelines.record import Timeline
 
 #: What the table shows for timelines that are not restores.
 _OTHER_SOURCES = {"empty": "(a new cluster)", "adopted": "(the cluster as it was adopted)"}

@@ -15,25 +15,25 @@ import click
 from deployments.cli.cluster_files import load_cluster_with_secrets
 from deployments.cli.command_builder import CommandWithProgress, json_option
 from deployments.cli.output import print_report, truncate_rows
-from tasks.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
-from tasks.config.cluster import Cluster
-from tasks.config.release import load_default_release
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.release import load_default_release
+from tasks.base.local.output_files import check_name_unused
+from tasks.base.messages import Command, Wording
+from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Tone
+from tasks.base.output.keys import KeyName
+from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.base.output.units import plural
+from tasks.data.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.data.kubernetes.keys import parse_kubernetes_key
+from tasks.data.snapshots.database.contents import SalvageVerdict
+from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
+from tasks.data.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
+from tasks.data.snapshots.salvage.index import Doubt
+from tasks.data.snapshots.salvage.snapshot import salvage_database
+from tasks.data.snapshots.salvage.verdict import Origin, Risk
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import InputError
-from tasks.kubernetes.keys import parse_kubernetes_key
-from tasks.local.output_files import check_name_unused
-from tasks.messages import Command, Wording
-from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Tone
-from tasks.output.keys import KeyName
-from tasks.output.report import RenderOnly, Report, ReportPart
-from tasks.output.units import plural
-from tasks.snapshots.database.contents import SalvageVerdict
-from tasks.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
-from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
-from tasks.snapshots.salvage.index import Doubt
-from tasks.snapshots.salvage.snapshot import salvage_database
-from tasks.snapshots.salvage.verdict import Origin, Risk
-from tasks.snapshots.verify.temporary_member import local_scratch_directory
-from tasks.timelines.record import MIN_REVISION_BUMP
+from tasks.machines.timelines.record import MIN_REVISION_BUMP
 
 _MAX_SHOWN_GAPS = 10
 _VERDICT_TEXTS: Mapping[SalvageVerdict, tuple[str, Tone]] = {

@@ -17,8 +17,8 @@ from deployments.cli.command_builder import (
     CommandWithExamples,
 )
 from flows.declarations import FLOWS
-from tasks.output.errors import ErrorReport
-from tasks.output.report import Report
+from tasks.base.output.errors import ErrorReport
+from tasks.base.output.report import Report
 
 JsonSchema = dict[str, Any]
 
@@ -119,7 +119,7 @@ def build_cluster_file_schema() -> JsonSchema:
     Every property has a description, an example, and a default unless it is required. Numbers, booleans and choices
     also accept ``${NAME}``, which only the loader can resolve.
     """
-    from tasks.config.cluster_file import ClusterFile
+    from tasks.base.config.cluster_file import ClusterFile
 
     schema = ClusterFile.model_json_schema(mode="validation")
     for group in (schema, *schema["$defs"].values()):

@@ -57,13 +57,13 @@ from deployments.server.process import (
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import deployment_name
 from flows.runtime.prefect.links import format_ui_link
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.output.blocks import CommandLine
+from tasks.base.output.units import plural
+from tasks.base.polling import poll_for
+from tasks.base.proxy import exempt_from_proxy
+from tasks.data.snapshots.catalog.withheld_uploads import list_encryption_choice_errors
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.output.blocks import CommandLine
-from tasks.output.units import plural
-from tasks.polling import poll_for
-from tasks.proxy import exempt_from_proxy
-from tasks.snapshots.catalog.withheld_uploads import list_encryption_choice_errors
 
 if TYPE_CHECKING:
     from prefect.client.orchestration import SyncPrefectClient

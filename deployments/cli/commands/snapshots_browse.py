@@ -20,7 +20,12 @@ from deployments.cli.command_builder import (
 from deployments.cli.options import scratch_option, show_secrets_option, snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_data, print_report, truncate_rows
 from flows.declarations.backups import RestoreKeys
-from tasks.cluster.keyspace import (
+from tasks.base.messages import Command, Message
+from tasks.base.output.blocks import Block, Headline, Notes, Table
+from tasks.base.output.keys import KeyName, format_key
+from tasks.base.output.report import Report, ReportPart
+from tasks.base.output.units import format_size, plural
+from tasks.data.cluster.keyspace import (
     KeyDiff,
     Keyspace,
     PrefixStatistics,
@@ -29,20 +34,15 @@ from tasks.cluster.keyspace import (
     pair_by_key,
     prefix_key_range,
 )
-from tasks.copies.latest import select_stored_state
+from tasks.data.copies.latest import select_stored_state
+from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
 from tasks.errors import InputError
-from tasks.etcd.connect import connect_to_members
-from tasks.etcd.rpc import KeyValue
-from tasks.keys.resource_names import resolve_resources
-from tasks.keys.selection import KeySelection, build_key_selection
-from tasks.keys.value_text import ValueFormatter, ValueNotShown
-from tasks.messages import Command, Message
-from tasks.output.blocks import Block, Headline, Notes, Table
-from tasks.output.keys import KeyName, format_key
-from tasks.output.report import Report, ReportPart
-from tasks.output.units import format_size, plural
-from tasks.releases.etcd_tools import ensure_local_etcd_binaries
-from tasks.snapshots.catalog.pending_changes import open_repository_with_pending_changes
+from tasks.machines.etcd.connect import connect_to_members
+from tasks.machines.etcd.rpc import KeyValue
+from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries
+from tasks.operations.undo.resource_names import resolve_resources
+from tasks.operations.undo.selection import KeySelection, build_key_selection
+from tasks.operations.undo.value_text import ValueFormatter, ValueNotShown
 
 
 class SnapshotPrefixUsage(ReportPart):

@@ -18,23 +18,23 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.output import print_report
 from deployments.cli.ssh_config import read_configured_login, split_destination
-from tasks.backup.bundle_search import find_recovery_bundle
-from tasks.cluster.fencing import describe_fencing
-from tasks.config.cluster import Cluster
-from tasks.config.load import ClusterFileError, parse_cluster
-from tasks.config.snapshots import parse_store_location
-from tasks.config.values import PathContext
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import ClusterFileError, parse_cluster
+from tasks.base.config.snapshots import parse_store_location
+from tasks.base.config.values import PathContext
+from tasks.base.messages import NO_CLUSTER, Command, Message
+from tasks.base.output.blocks import Block, Headline, Notes, Text
+from tasks.base.output.report import RenderOnly, Report
+from tasks.base.overrides import Override
+from tasks.data.cluster.fencing import describe_fencing
+from tasks.data.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
+from tasks.data.snapshots.catalog.recovery_bundle import RecoveryBundle, extract_recovery_bundle
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.errors import InputError
-from tasks.hosts.control_plane_files import ControlPlaneFiles
-from tasks.messages import NO_CLUSTER, Command, Message
-from tasks.output.blocks import Block, Headline, Notes, Text
-from tasks.output.report import RenderOnly, Report
-from tasks.overrides import Override
-from tasks.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
-from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, extract_recovery_bundle
-from tasks.snapshots.catalog.repository import open_repository
-from tasks.snapshots.format.age_keys import load_decryption_keys
-from tasks.snapshots.format.signing import load_trusted_public_keys
+from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
+from tasks.operations.backup.bundle_search import find_recovery_bundle
 
 _MISSING_CA_KEY = (
     "the CA's key is NOT in the bundle: copy it next to ca.crt. If it is lost, delete ca.crt: a new CA is made, and "

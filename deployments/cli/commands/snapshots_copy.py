@@ -17,29 +17,29 @@ from deployments.cli.command_builder import (
     make_completer,
 )
 from deployments.cli.output import print_message, print_report
-from tasks.config.cluster import Cluster
-from tasks.copies.latest import find_snapshot
-from tasks.errors import InputError, UploadWithheld
-from tasks.messages import Command, Message
-from tasks.output.blocks import Block, Headline
-from tasks.output.report import RenderOnly, Report, ReportPart
-from tasks.output.units import format_size, plural, replace_unprintable
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.repository import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command, Message
+from tasks.base.output.blocks import Block, Headline
+from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.base.output.units import format_size, plural, replace_unprintable
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.repository import (
     SnapshotRepository,
     open_repository,
     select_stores,
 )
-from tasks.snapshots.catalog.segments import SEGMENT_KEY_PREFIX
-from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
-from tasks.snapshots.catalog.withheld_uploads import list_encryption_choice_errors
-from tasks.snapshots.download.store_copy import (
+from tasks.data.snapshots.catalog.segments import SEGMENT_KEY_PREFIX
+from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
+from tasks.data.snapshots.catalog.withheld_uploads import list_encryption_choice_errors
+from tasks.data.snapshots.download.store_copy import (
     copy_signed_objects,
     copy_snapshot,
     find_snapshots_to_copy,
 )
-from tasks.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.errors import InputError, UploadWithheld
 
 
 class CopyResult(ReportPart):

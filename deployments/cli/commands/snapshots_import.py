@@ -17,24 +17,24 @@ from deployments.cli.command_builder import (
 from deployments.cli.commands.snapshots_show import format_database_contents
 from deployments.cli.options import scratch_option, store_option
 from deployments.cli.output import print_report
-from tasks.messages import Wording
-from tasks.output.blocks import Block, Headline, Text
-from tasks.output.report import RenderOnly, Report
-from tasks.output.units import format_size
-from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
-from tasks.snapshots.capture.importing import identify_database_file, import_database
-from tasks.snapshots.capture.upload import BackupRequest, UploadTarget
-from tasks.snapshots.catalog.repository import (
+from tasks.base.messages import Wording
+from tasks.base.output.blocks import Block, Headline, Text
+from tasks.base.output.report import RenderOnly, Report
+from tasks.base.output.units import format_size
+from tasks.data.snapshots.capture.importing import identify_database_file, import_database
+from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
+from tasks.data.snapshots.catalog.repository import (
     open_cluster_stores,
 )
-from tasks.snapshots.catalog.sidecars import VerifiedContents, current_user_at_host
-from tasks.snapshots.database.contents import check_local_disk_space
-from tasks.snapshots.database.unpacking import unpack_snapshot_file
-from tasks.snapshots.verify.temporary_member import (
+from tasks.data.snapshots.catalog.sidecars import VerifiedContents, current_user_at_host
+from tasks.data.snapshots.database.contents import check_local_disk_space
+from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
+from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
     inspect_snapshot_file,
     local_scratch_directory,
 )
+from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 
 
 class ImportReport(Report):

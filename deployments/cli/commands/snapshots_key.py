@@ -15,23 +15,23 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_message, print_report
-from tasks.backup.sign_again import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command, Wording
+from tasks.base.output.blocks import Block, CommandLine, Headline, Verbatim
+from tasks.base.output.plain import format_plain
+from tasks.base.output.report import RenderOnly, Report
+from tasks.data.snapshots.catalog.repository import open_repository, run_on_stores
+from tasks.data.snapshots.format.signing import ensure_signing_key, format_public_key, load_or_create_signing_key
+from tasks.data.snapshots.stores.phase import apply_store_plan
+from tasks.errors import EtcdFlowsError, InputError
+from tasks.machines.plans.render import render_plan
+from tasks.operations.backup.sign_again import (
     build_unfinished_error,
     check_can_sign_again,
     find_incomplete_stores,
     find_signed_objects,
     plan_sign_again,
 )
-from tasks.config.cluster import Cluster
-from tasks.errors import EtcdFlowsError, InputError
-from tasks.messages import Command, Wording
-from tasks.output.blocks import Block, CommandLine, Headline, Verbatim
-from tasks.output.plain import format_plain
-from tasks.output.report import RenderOnly, Report
-from tasks.plans.render import render_plan
-from tasks.snapshots.catalog.repository import open_repository, run_on_stores
-from tasks.snapshots.format.signing import ensure_signing_key, format_public_key, load_or_create_signing_key
-from tasks.snapshots.stores.phase import apply_store_plan
 
 
 class SigningKeyReport(Report):

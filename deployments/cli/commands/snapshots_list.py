@@ -15,12 +15,12 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import store_option, trust_signer_option
 from deployments.cli.output import print_report
-from tasks.messages import Message, Wording
-from tasks.output.blocks import Block, Notes, Text
-from tasks.output.report import RenderOnly, Report, ReportPart
-from tasks.output.units import replace_unprintable
-from tasks.snapshots.catalog.damage import list_unrepaired_records
-from tasks.snapshots.catalog.find import (
+from tasks.base.messages import Message, Wording
+from tasks.base.output.blocks import Block, Notes, Text
+from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.base.output.units import replace_unprintable
+from tasks.data.snapshots.catalog.damage import list_unrepaired_records
+from tasks.data.snapshots.catalog.find import (
     SnapshotCopies,
     build_snapshots_table,
     count_snapshot_keys,
@@ -28,13 +28,13 @@ from tasks.snapshots.catalog.find import (
     lost_snapshots_remedy,
     summarize_catalog,
 )
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
-from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
-from tasks.snapshots.catalog.run_signers import trust_signers_for_run
-from tasks.snapshots.catalog.sidecars import (
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.data.snapshots.catalog.run_signers import trust_signers_for_run
+from tasks.data.snapshots.catalog.sidecars import (
     VerificationLevel,
 )
-from tasks.snapshots.format.manifest import SnapshotKind
+from tasks.data.snapshots.format.manifest import SnapshotKind
 
 #: Number of ignored manifests to print.
 MAX_IGNORED_SHOWN = 10

@@ -15,22 +15,22 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
-from tasks.copies.latest import find_snapshot
-from tasks.errors import Refused
-from tasks.messages import Command, Message
-from tasks.output.blocks import Block, Headline, Notes
-from tasks.output.report import RenderOnly, Report
-from tasks.snapshots.catalog.damage import MISSING_KEY_ID, list_warning_ids
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
-from tasks.snapshots.catalog.sidecars import (
+from tasks.base.messages import Command, Message
+from tasks.base.output.blocks import Block, Headline, Notes
+from tasks.base.output.report import RenderOnly, Report
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.catalog.damage import MISSING_KEY_ID, list_warning_ids
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.data.snapshots.catalog.sidecars import (
     make_acceptance_sidecar,
     make_pin_sidecar,
     make_unpin_sidecar,
     write_sidecar,
 )
-from tasks.snapshots.catalog.unverified_records import list_unverified_sidecars
-from tasks.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.catalog.unverified_records import list_unverified_sidecars
+from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.errors import Refused
 
 
 class PinReport(Report):

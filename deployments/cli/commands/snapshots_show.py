@@ -19,24 +19,24 @@ from deployments.cli.command_builder import (
 from deployments.cli.commands.snapshots_list import ListedCopy
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
-from tasks.copies.latest import find_snapshot
-from tasks.messages import Message, Wording
-from tasks.output.blocks import Block, Notes, Text
-from tasks.output.report import RenderOnly, Report, ReportPart
-from tasks.output.units import format_duration, format_size, plural, replace_unprintable
-from tasks.snapshots.catalog.find import (
+from tasks.base.messages import Message, Wording
+from tasks.base.output.blocks import Block, Notes, Text
+from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.base.output.units import format_duration, format_size, plural, replace_unprintable
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.catalog.find import (
     describe_verification,
     format_revision_range,
     format_time_ago,
     group_snapshot_copies,
 )
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.repository import open_repository
-from tasks.snapshots.catalog.sidecars import (
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.catalog.sidecars import (
     StoredSidecar,
     VerifiedContents,
 )
-from tasks.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_to_json
+from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_to_json
 
 #: How a snapshot was read, by the manifest's ``via``.
 _CAPTURE_METHODS = {

@@ -16,19 +16,19 @@ from deployments.cli.command_builder import (
 )
 from deployments.cli.options import store_option
 from deployments.cli.output import print_message, print_report
-from tasks.backup.undelete import find_snapshots_to_undelete, plan_undelete
-from tasks.errors import EtcdFlowsError, StoreError
-from tasks.messages import Command, Wording
-from tasks.output.blocks import Block, CommandLine
-from tasks.output.plain import format_plain
-from tasks.output.report import RenderOnly, Report, ReportPart
-from tasks.plans.model import Plan
-from tasks.plans.render import render_plan
-from tasks.snapshots.catalog.repository import (
+from tasks.base.messages import Command, Wording
+from tasks.base.output.blocks import Block, CommandLine
+from tasks.base.output.plain import format_plain
+from tasks.base.output.report import RenderOnly, Report, ReportPart
+from tasks.data.snapshots.catalog.repository import (
     SnapshotRepository,
     open_repository,
 )
-from tasks.snapshots.stores.phase import apply_store_plan
+from tasks.data.snapshots.stores.phase import apply_store_plan
+from tasks.errors import EtcdFlowsError, StoreError
+from tasks.machines.plans.model import Plan
+from tasks.machines.plans.render import render_plan
+from tasks.operations.backup.undelete import find_snapshots_to_undelete, plan_undelete
 
 
 class PlannedRecovery(ReportPart):

@@ -16,20 +16,20 @@ from deployments.cli.cluster_files import discover_cluster_files, use_cluster_fi
 from deployments.cli.command_builder import CommandWithExamples, json_option
 from deployments.cli.output import print_report
 from flows.check_cluster import judge_cluster
-from tasks.checks.inspection import inspect_health
-from tasks.checks.summary import find_backup_figures, read_member_figures
-from tasks.checks.survival import MIN_MEMBERS_TO_SURVIVE
-from tasks.checks.verdict import Verdict
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import NO_CLUSTER, Command, Message, Wording, join_messages
+from tasks.base.output.blocks import Block, CommandLine, Table, Text, Tone
+from tasks.base.output.promises import PROMISE_LEGEND, ClusterHealth, Promise, combine_promises, format_promise_signs
+from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
+from tasks.base.output.units import format_age, format_duration, format_size
+from tasks.base.run import Run
+from tasks.data.snapshots.catalog.sidecars import VerificationLevel
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.etcd.connect import list_member_endpoints
-from tasks.messages import NO_CLUSTER, Command, Message, Wording, join_messages
-from tasks.output.blocks import Block, CommandLine, Table, Text, Tone
-from tasks.output.promises import PROMISE_LEGEND, ClusterHealth, Promise, combine_promises, format_promise_signs
-from tasks.output.report import RenderOnly, Report, ReportPart, Seconds
-from tasks.output.units import format_age, format_duration, format_size
-from tasks.run import Run
-from tasks.snapshots.catalog.sidecars import VerificationLevel
+from tasks.health.checks.inspection import inspect_health
+from tasks.health.checks.summary import find_backup_figures, read_member_figures
+from tasks.health.checks.survival import MIN_MEMBERS_TO_SURVIVE
+from tasks.health.checks.verdict import Verdict
+from tasks.machines.etcd.connect import list_member_endpoints
 
 #: Seconds between two refreshes with ``--watch``. Each is a check, in which small databases are hashed.
 STATUS_REFRESH_SECONDS = 60.0

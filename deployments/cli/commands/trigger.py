@@ -24,11 +24,11 @@ from flows.declarations import FLOWS, FLOWS_BY_NAME
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.options import SHARED_DEPLOYMENT_TAG
 from flows.runtime.prefect.links import format_ui_link
+from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
+from tasks.base.output.blocks import Block, Text, Verbatim
+from tasks.base.output.report import RenderOnly, Report
+from tasks.base.polling import NO_TIMEOUT, poll_for
 from tasks.errors import EtcdFlowsError, InputError, Refused
-from tasks.messages import NO_CLUSTER, Command, Message, Wording
-from tasks.output.blocks import Block, Text, Verbatim
-from tasks.output.report import RenderOnly, Report
-from tasks.polling import NO_TIMEOUT, poll_for
 
 if TYPE_CHECKING:
     from prefect.client.orchestration import SyncPrefectClient

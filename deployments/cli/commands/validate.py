@@ -16,19 +16,19 @@ from deployments.cli.command_builder import (
     json_option,
 )
 from deployments.cli.output import print_blocks, print_report
-from tasks.config.cluster import Cluster
-from tasks.config.load import ClusterFileError, load_cluster
-from tasks.config.problems import ConfigProblem
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import ClusterFileError, load_cluster
+from tasks.base.config.problems import ConfigProblem
+from tasks.base.output.blocks import Block, Headline, Text
+from tasks.base.output.errors import render_error
+from tasks.base.output.report import RenderOnly, Report
+from tasks.base.output.units import plural
+from tasks.data.snapshots.format.age_keys import load_encryption_keys
+from tasks.data.snapshots.format.signing import load_signing_key
 from tasks.errors import EtcdFlowsError, InputError
-from tasks.install.config import check_extra_settings, render_config_files
-from tasks.monitoring.files import read_rule_file
-from tasks.output.blocks import Block, Headline, Text
-from tasks.output.errors import render_error
-from tasks.output.report import RenderOnly, Report
-from tasks.output.units import plural
-from tasks.pki.tls_files import check_tls_files
-from tasks.snapshots.format.age_keys import load_encryption_keys
-from tasks.snapshots.format.signing import load_signing_key
+from tasks.machines.install.config import check_extra_settings, render_config_files
+from tasks.machines.pki.tls_files import check_tls_files
+from tasks.operations.monitoring.files import read_rule_file
 
 
 class ValidationReport(Report):

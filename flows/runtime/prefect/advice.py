@@ -1,9 +1,9 @@
 """How a command reaches Prefect's UI, where people have no shell on the worker.
 
-1. Code puts a ``Command`` or ``Options`` into a ``Message`` (:mod:`tasks.messages`). There it stays data, through
+1. Code puts a ``Command`` or ``Options`` into a ``Message`` (:mod:`tasks.base.messages`). There it stays data, through
    errors, findings, plans and reports.
 2. Whatever is sent to Prefect (log lines, states, artifacts, events, the overview page, the approval form) becomes text
-   in ``format_message`` of the current run (:class:`tasks.run.Run`).
+   in ``format_message`` of the current run (:class:`tasks.base.run.Run`).
 3. If the run's cluster has deployments, that is :meth:`DeployedCluster.format_message`: a command becomes a deployment
    to run, and an option becomes a parameter. Otherwise, it is the command line that a terminal shows.
 
@@ -28,9 +28,9 @@ from flows.declarations import FLOWS
 from flows.declarations.clusters import CheckCluster
 from flows.declarations.deployments import DEFAULT_WORK_POOL, deployment_name
 from flows.declarations.options import FlowOption
-from tasks.config.load import find_cluster_file
+from tasks.base.config.load import find_cluster_file
+from tasks.base.messages import Command, Message, Options, Wording
 from tasks.errors import InputError
-from tasks.messages import Command, Message, Options, Wording
 
 
 @dataclass(frozen=True)

@@ -9,11 +9,11 @@ from typing import cast
 
 from pydantic_core import from_json
 
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message
+from tasks.base.output.progress import emit
 from tasks.errors import InputError
-from tasks.messages import Message
-from tasks.output.progress import emit
-from tasks.pki.shared_keys import LAST_SYNC_FILE, KeyFileContents, SharedKeys
+from tasks.machines.pki.shared_keys import LAST_SYNC_FILE, KeyFileContents, SharedKeys
 
 
 @cache

@@ -18,13 +18,13 @@ from flows.declarations.clusters import CheckCluster
 from flows.runtime.load import load_cluster_parameter
 from flows.runtime.prefect.overview import update_line
 from flows.runtime.prefect.recorders import is_unattended
+from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
+from tasks.base.output.artifacts import format_artifact
+from tasks.base.output.blocks import Notes
+from tasks.base.output.events import publish_fault
+from tasks.base.output.overview_line import LinePart
+from tasks.base.run import current_run
 from tasks.errors import EtcdFlowsError, InputError, to_single_line
-from tasks.messages import NO_CLUSTER, Command, Message, Wording
-from tasks.output.artifacts import format_artifact
-from tasks.output.blocks import Notes
-from tasks.output.events import publish_fault
-from tasks.output.overview_line import LinePart
-from tasks.run import current_run
 
 
 def publish_run_failure(run: FlowRun, error: Exception) -> None:

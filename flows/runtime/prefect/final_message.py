@@ -16,7 +16,7 @@ from prefect import State
 from prefect.client.orchestration import get_client
 from prefect.settings import get_current_settings
 
-from tasks.polling import poll_for
+from tasks.base.polling import poll_for
 
 #: Name of the state with our message; its type stays. Under Prefect's name, automations would react a second time.
 INTERRUPTED_STATE = "Interrupted"

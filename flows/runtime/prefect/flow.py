@@ -29,12 +29,12 @@ from flows.runtime.prefect.recorders import SUPERSEDED_STATE, yield_to_newer_rec
 from flows.runtime.prefect.run import API_RETRY_SECONDS, use_prefect_run
 from flows.runtime.prefect.schedules import SKIPPED_STATE, scheduled_run_skip_reason
 from flows.runtime.prefect.suspend import suspend_until_approved
+from tasks.base.output.errors import render_error
+from tasks.base.output.plain import format_plain, format_state_message
+from tasks.base.output.report import Report
+from tasks.base.polling import NO_TIMEOUT, poll_for
+from tasks.base.run import THREADS, current_run
 from tasks.errors import EtcdFlowsError
-from tasks.output.errors import render_error
-from tasks.output.plain import format_plain, format_state_message
-from tasks.output.report import Report
-from tasks.polling import NO_TIMEOUT, poll_for
-from tasks.run import THREADS, current_run
 
 #: Characters of a run's name that Prefect's lists still show on one line.
 MAX_RUN_NAME_LENGTH = 100

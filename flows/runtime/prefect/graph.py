@@ -14,9 +14,9 @@ from prefect.context import TaskRunContext
 from prefect.futures import PrefectFuture
 from prefect.states import Completed
 
-from tasks.config.current_cluster import get_retry_settings
-from tasks.config.retries import RetrySettings
-from tasks.run import Pending, TaskCall
+from tasks.base.config.current_cluster import get_retry_settings
+from tasks.base.config.retries import RetrySettings
+from tasks.base.run import Pending, TaskCall
 
 T = TypeVar("T")
 

@@ -17,13 +17,13 @@ from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.final_message import replace_final_message, replace_final_message_later
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME
 from flows.runtime.prefect.run import PrefectRun
-from tasks.config.current_cluster import use_cluster
-from tasks.output.blocks import Text
-from tasks.output.errors import render_error
-from tasks.output.plain import format_plain, format_state_message
-from tasks.output.progress import emit_blocks
-from tasks.run import Run
-from tasks.ssh.pool import close_unused_connections
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.output.blocks import Text
+from tasks.base.output.errors import render_error
+from tasks.base.output.plain import format_plain, format_state_message
+from tasks.base.output.progress import emit_blocks
+from tasks.base.run import Run
+from tasks.machines.ssh.pool import close_unused_connections
 
 
 class _EndedRun(PrefectRun):

@@ -19,10 +19,10 @@ from prefect.client.schemas.objects import ArtifactCollection
 from prefect.client.schemas.sorting import ArtifactCollectionSort
 from pydantic_core import from_json
 
-from tasks.output.artifacts import artifact_key
-from tasks.output.markdown import escape_markdown, format_cell, join_table_cells
-from tasks.output.overview_line import LinePart, LineSubject
-from tasks.output.promises import PROMISE_LEGEND, Promise, combine_promises, format_promise_signs
+from tasks.base.output.artifacts import artifact_key
+from tasks.base.output.markdown import escape_markdown, format_cell, join_table_cells
+from tasks.base.output.overview_line import LinePart, LineSubject
+from tasks.base.output.promises import PROMISE_LEGEND, Promise, combine_promises, format_promise_signs
 
 #: Key of the overview page, and prefix of the keys of its lines.
 OVERVIEW_PAGE_KEY, OVERVIEW_ROW_KEY_PREFIX = "clusters", "state-of"

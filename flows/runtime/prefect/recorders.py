@@ -18,8 +18,8 @@ from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.filters import FlowRunFilter
 from prefect.client.schemas.objects import FlowRun
 
-from tasks.parallel import start_in_daemon_thread
-from tasks.run import current_run
+from tasks.base.run import current_run
+from tasks.machines.parallel import start_in_daemon_thread
 
 #: A recorder without a sign of life for this time gets a successor. Prefect sends a heartbeat every three minutes.
 RECORDER_SILENCE = timedelta(minutes=4)

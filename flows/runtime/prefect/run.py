@@ -33,10 +33,10 @@ from flows.runtime.prefect.links import format_ui_link
 from flows.runtime.prefect.logs import STEP_LOGGER_NAME, write_run_log
 from flows.runtime.prefect.overview import update_line
 from flows.runtime.prefect.snapshot_list import update_snapshots
-from tasks.messages import Wording
-from tasks.output.overview_line import LinePart
-from tasks.output.plain import format_plain
-from tasks.output.progress import (
+from tasks.base.messages import Wording
+from tasks.base.output.overview_line import LinePart
+from tasks.base.output.plain import format_plain
+from tasks.base.output.progress import (
     PHASE_END_KINDS,
     ProgressEvent,
     emit,
@@ -44,9 +44,9 @@ from tasks.output.progress import (
     subscribe_to_progress,
     throttle_progress,
 )
-from tasks.output.snapshot_list import SnapshotList
-from tasks.output.units import plural
-from tasks.run import Pending, Run, TaskCall, current_run
+from tasks.base.output.snapshot_list import SnapshotList
+from tasks.base.output.units import plural
+from tasks.base.run import Pending, Run, TaskCall, current_run
 
 T = TypeVar("T")
 

@@ -23,8 +23,8 @@ from prefect.runtime import flow_run
 from flows.declarations import FLOWS
 from flows.runtime.load import load_cluster_parameter
 from flows.runtime.prefect.recorders import is_unattended, successor_skip_reason
-from tasks.output.events import publish_event
-from tasks.output.units import format_duration
+from tasks.base.output.events import publish_event
+from tasks.base.output.units import format_duration
 
 #: Name of the completed state of a run that was not needed.
 SKIPPED_STATE = "Skipped"

@@ -12,8 +12,8 @@ from prefect.client.schemas.filters import DeploymentFilter, DeploymentFilterTag
 
 from flows.declarations.options import DEPLOYMENT_TAG
 from flows.runtime.prefect.overview import read_line_part, replace_artifact
-from tasks.output.artifacts import artifact_key
-from tasks.output.snapshot_list import SnapshotList
+from tasks.base.output.artifacts import artifact_key
+from tasks.base.output.snapshot_list import SnapshotList
 
 #: Maximum number of snapshots that a form offers.
 _MAX_FORM_CHOICES = 20

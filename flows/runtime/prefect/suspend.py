@@ -27,17 +27,17 @@ from pydantic import Field, create_model
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
 from flows.runtime.prefect.run import API_RETRY_SECONDS
 from flows.runtime.prefect.schedules import format_late_start
+from tasks.base.output.artifacts import artifact_key, format_artifact
+from tasks.base.output.blocks import Notes, Text
+from tasks.base.output.markdown import escape_markdown
+from tasks.base.output.plain import format_state_message
+from tasks.base.output.progress import emit
+from tasks.base.output.units import plural
+from tasks.base.polling import NO_TIMEOUT, poll_for
+from tasks.base.run import current_run
 from tasks.errors import to_single_line
-from tasks.output.artifacts import artifact_key, format_artifact
-from tasks.output.blocks import Notes, Text
-from tasks.output.markdown import escape_markdown
-from tasks.output.plain import format_state_message
-from tasks.output.progress import emit
-from tasks.output.units import plural
-from tasks.plans.model import Plan
-from tasks.plans.render import render_plan_cost
-from tasks.polling import NO_TIMEOUT, poll_for
-from tasks.run import current_run
+from tasks.machines.plans.model import Plan
+from tasks.machines.plans.render import render_plan_cost
 
 #: Name of the state of a run that waits for approval, and of Prefect's event about it.
 AWAITING_APPROVAL_STATE = "AwaitingApproval"

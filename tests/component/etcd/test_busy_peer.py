@@ -9,10 +9,10 @@ from threading import Timer
 
 import pytest
 
-from tasks.etcd.tasks import get_member_status
-from tasks.install import actions
-from tasks.plans.model import NoLock, Outcome, RunContext, make_plan
-from tasks.ssh.shell import Shell, close_all_connections
+from tasks.machines.etcd.tasks import get_member_status
+from tasks.machines.install import actions
+from tasks.machines.plans.model import NoLock, Outcome, RunContext, make_plan
+from tasks.machines.ssh.shell import Shell, close_all_connections
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import run_loopback_cluster
 
@@ -26,7 +26,7 @@ def test_the_next_member_responds_after_a_restart_although_it_was_busy(
     etcd_release_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A suspended process stands for one that hashes gigabytes; `make bench ONLY=largest` has the real thing."""
-    monkeypatch.setattr("tasks.etcd.members.MAX_HASHED_BYTES", 0)
+    monkeypatch.setattr("tasks.machines.etcd.members.MAX_HASHED_BYTES", 0)
     with run_loopback_cluster(etcd_release_dir, VERSIONS[0], {}) as members:
         restarted, busy_host, _ = members.cluster.hosts
         plan = make_plan("maintain-cluster", "demo", [])

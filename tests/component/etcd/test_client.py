@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import HostError, HostUnreachable, InputError, PkiError, TransientHostError
-from tasks.etcd.client import connect_etcd, prefix_range_end
-from tasks.etcd.health import list_members_via_peer_port
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.etcd.client import connect_etcd, prefix_range_end
+from tasks.machines.etcd.health import list_members_via_peer_port
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd import pki
 from tests.support.etcd.members import Member
@@ -22,7 +22,9 @@ Make = Callable[..., list[Member]]
 
 
 def test_etcd3_is_imported_without_a_warning() -> None:
-    code = "import tasks.etcd.client as c; assert c.etcd3.etcdrpc.StatusResponse(dbSizeInUse=5).dbSizeInUse == 5"
+    code = (
+        "import tasks.machines.etcd.client as c; assert c.etcd3.etcdrpc.StatusResponse(dbSizeInUse=5).dbSizeInUse == 5"
+    )
     process = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, check=False)
     assert (process.returncode, process.stdout, process.stderr) == (0, "", "")
 

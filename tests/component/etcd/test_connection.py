@@ -12,20 +12,20 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.current_cluster import use_cluster
-from tasks.config.hosts import ClientLogin
-from tasks.config.secrets import SecretRef
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.hosts import ClientLogin
+from tasks.base.config.secrets import SecretRef
+from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database
+from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import AccessDenied, HostError
-from tasks.etcd.connect import connect_endpoint, connect_member
-from tasks.etcd.connection import MemberConnection
-from tasks.etcd.errors import DatabaseFull, HistoryCompacted, LoginFailed
-from tasks.etcd.members import AuthStatus, parse_alarms
-from tasks.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.snapshots.database.contents import DatabaseEdits, edit_database
-from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
-from tasks.ssh.shell import close_all_connections
-from tasks.ssh.tunnel import open_ssh_tunnel
+from tasks.machines.etcd.connect import connect_endpoint, connect_member
+from tasks.machines.etcd.connection import MemberConnection
+from tasks.machines.etcd.errors import DatabaseFull, HistoryCompacted, LoginFailed
+from tasks.machines.etcd.members import AuthStatus, parse_alarms
+from tasks.machines.hosts.kinds.own_setup import ETCDCTL_CERT_NAME
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.machines.ssh.shell import close_all_connections
+from tasks.machines.ssh.tunnel import open_ssh_tunnel
 from tests.lab.system import wait_until
 from tests.support.etcd.members import Member, prepare_members
 from tests.support.snapshots.etcd_tools import snapshot_revision

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import ReleaseSpec
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.proxy import PROXY_VARIABLES
 from tasks.errors import ReleaseError
-from tasks.proxy import PROXY_VARIABLES
-from tasks.releases import sources
-from tasks.releases.etcd_tools import fetch_etcd_release
+from tasks.machines.releases import sources
+from tasks.machines.releases.etcd_tools import fetch_etcd_release
 from tests.support.cli.transfers import record_transfers
 from tests.support.etcd.release_archives import NAME, VERSION, file_sha256, release_files, write_archive
 from tests.support.ports import free_ports

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.cluster.hashes import find_diverged_members, get_compaction_hashes, get_full_hashes
-from tasks.config.cluster import MemberEndpoint
+from tasks.base.config.cluster import MemberEndpoint
+from tasks.data.cluster.hashes import find_diverged_members, get_compaction_hashes, get_full_hashes
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.members import Member, raw_client
 

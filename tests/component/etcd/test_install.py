@@ -14,21 +14,21 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Host
-from tasks.config.release import ReleaseSpec
+from tasks.base.config.cluster import Host
+from tasks.base.config.release import ReleaseSpec
 from tasks.errors import CommandFailed, ReleaseError
-from tasks.hosts.gather import FactQuery, read_host_facts
-from tasks.install.binaries import (
+from tasks.machines.hosts.gather import FactQuery, read_host_facts
+from tasks.machines.install.binaries import (
     ActivateRelease,
     InstallRelease,
     etcd_binary_paths,
     install_etcd_release,
     install_fact_paths,
 )
-from tasks.releases.etcd_tools import fetch_etcd_release
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.releases.fetch import CachedRelease
-from tasks.ssh.shell import close_all_connections, open_shell
+from tasks.machines.releases.etcd_tools import fetch_etcd_release
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.machines.releases.fetch import CachedRelease
+from tasks.machines.ssh.shell import close_all_connections, open_shell
 from tests.support.config import etcd_specs as specs
 from tests.support.etcd.members import require_binaries
 

@@ -14,22 +14,22 @@ from pathlib import Path
 
 import pytest
 
-from tasks.checks.member_health import member_health_findings
-from tasks.config.hosts import ClientLogin
-from tasks.config.secrets import SecretRef
+from tasks.base.config.hosts import ClientLogin
+from tasks.base.config.secrets import SecretRef
+from tasks.base.findings import Finding
+from tasks.data.snapshots.database.contents import DatabaseEdits, edit_database
+from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import AccessDenied, HealthCheckFailed, TransientHostError
-from tasks.etcd.client import EtcdClient
-from tasks.etcd.etcdctl import EtcdctlConnection
-from tasks.findings import Finding
-from tasks.hosts.lock import acquire_cluster_lock, new_lock_owner
-from tasks.install.actions import wait_until_ready
-from tasks.membership.learner import AddLearner, PromoteLearner
-from tasks.plans.model import Outcome, RunContext, make_plan
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.shared_steps.member_list import RemoveFromMemberList
-from tasks.snapshots.database.contents import DatabaseEdits, edit_database
-from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
-from tasks.ssh.shell import Shell, close_all_connections, open_shell
+from tasks.health.checks.member_health import member_health_findings
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.etcd.etcdctl import EtcdctlConnection
+from tasks.machines.hosts.lock import acquire_cluster_lock, new_lock_owner
+from tasks.machines.install.actions import wait_until_ready
+from tasks.machines.plans.model import Outcome, RunContext, make_plan
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.ssh.shell import Shell, close_all_connections, open_shell
+from tasks.operations.membership.learner import AddLearner, PromoteLearner
+from tasks.operations.shared_steps.member_list import RemoveFromMemberList
 from tests.support.etcd.members import Member, raw_client
 
 pytestmark = pytest.mark.component

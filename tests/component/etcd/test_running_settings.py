@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.membership.join_phases import _query_quorum
-from tasks.plans.executor import run_phase
-from tasks.plans.model import NoLock, Outcome, RunContext, make_plan
-from tasks.shared_steps.phases import plan_hash_comparison
-from tasks.ssh.shell import close_all_connections
+from tasks.machines.plans.executor import run_phase
+from tasks.machines.plans.model import NoLock, Outcome, RunContext, make_plan
+from tasks.machines.ssh.shell import close_all_connections
+from tasks.operations.membership.join_phases import _query_quorum
+from tasks.operations.shared_steps.phases import plan_hash_comparison
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import NAMES, run_loopback_cluster
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.hosts.data_dir_files import START_EMPTY_MARKER
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.hosts.data_dir_files import START_EMPTY_MARKER
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.support.etcd.members import Member
 
 pytestmark = pytest.mark.component

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.hosts.kinds import get_host_kind
-from tasks.install.data_dirs import HELD_MEMBER_KILL_SECONDS
-from tasks.ssh.shell import Shell
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.install.data_dirs import HELD_MEMBER_KILL_SECONDS
+from tasks.machines.ssh.shell import Shell
 from tests.support.config.etcd_specs import LOCAL
 from tests.support.etcd.members import Member
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.cli.outputs import invoke
 from tests.support.existing_clusters.kubeadm import KubeadmEtcd, run_kubeadm_etcd
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import ReleaseSpec
-from tasks.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import ReleaseSpec
+from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 
 pytestmark = pytest.mark.component
 

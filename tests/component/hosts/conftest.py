@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.ssh.shell import close_all_connections
+from tasks.machines.ssh.shell import close_all_connections
 from tests.support.ssh.client import SshClient
 from tests.support.ssh.sshd import BINARY, Sshd
 

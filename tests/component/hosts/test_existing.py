@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
 from tasks.errors import CommandFailed
-from tasks.hosts.gather import FactQuery, read_data_facts
-from tasks.ssh.shell import Shell
+from tasks.machines.hosts.gather import FactQuery, read_data_facts
+from tasks.machines.ssh.shell import Shell
 from tests.support.config import etcd_specs
 
 OLD, NEW = "20261222093949", "20261222093950"

@@ -30,28 +30,28 @@ import pytest
 from flows.declarations import backups, clusters
 from flows.declarations.options import FlowOptions
 from flows.runtime.cluster_flow import get_direct_flow
-from tasks.cluster.facts import member_fact_query
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.base.messages import Message
+from tasks.base.output.blocks import Block
+from tasks.base.output.plain import format_plain
+from tasks.base.output.progress import subscribe_to_progress
+from tasks.base.output.report import FlowFailed
+from tasks.data.cluster.facts import member_fact_query
+from tasks.data.snapshots.capture.data_dir_copy import list_remote_data_dir
 from tasks.errors import CommandFailed, EtcdFlowsError, replace_control_chars, to_single_line
-from tasks.etcd.etcdctl import EtcdctlConnection
-from tasks.hosts.facts import HostFacts, record_copy_name
-from tasks.hosts.gather import read_host_facts
-from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
-from tasks.install.download import fetch_etcd_releases
-from tasks.messages import Message
-from tasks.output.blocks import Block
-from tasks.output.plain import format_plain
-from tasks.output.progress import subscribe_to_progress
-from tasks.output.report import FlowFailed
-from tasks.pki.authority import load_ca
-from tasks.plans.model import HostAction, Outcome, Plan, RunContext
-from tasks.plans.render import render_plan_page
-from tasks.preflight.probe import ProbeQuery, run_host_probe
-from tasks.snapshots.capture.data_dir_copy import list_remote_data_dir
-from tasks.ssh.errors import classify_ssh_error
-from tasks.ssh.runner import ProcessResult
-from tasks.ssh.shell import ScriptOutput, Shell
+from tasks.machines.etcd.etcdctl import EtcdctlConnection
+from tasks.machines.hosts.facts import HostFacts, record_copy_name
+from tasks.machines.hosts.gather import read_host_facts
+from tasks.machines.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
+from tasks.machines.install.download import fetch_etcd_releases
+from tasks.machines.pki.authority import load_ca
+from tasks.machines.plans.model import HostAction, Outcome, Plan, RunContext
+from tasks.machines.plans.render import render_plan_page
+from tasks.machines.preflight.probe import ProbeQuery, run_host_probe
+from tasks.machines.ssh.errors import classify_ssh_error
+from tasks.machines.ssh.runner import ProcessResult
+from tasks.machines.ssh.shell import ScriptOutput, Shell
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 from tests.support.processes import NOBODY
@@ -363,8 +363,8 @@ def test_no_flow_executes_or_prints_hostile_text(
     # Other values are refused before a flow sees them.
     monkeypatch.setitem(globals(), "TEXTS", ())
     monkeypatch.setitem(globals(), "OTHERS", ())
-    monkeypatch.setattr("tasks.plans.render.render_plan_page", record_plan)
-    monkeypatch.setattr("tasks.parallel.classify_ssh_error", record_foreign_error)
+    monkeypatch.setattr("tasks.machines.plans.render.render_plan_page", record_plan)
+    monkeypatch.setattr("tasks.machines.parallel.classify_ssh_error", record_foreign_error)
     file = members.root / "changed.yaml"
     file.write_text(members.file.read_text().replace("\netcd:\n", "\netcd:\n  heartbeat_ms: 200\n"))
     with suppress(FlowFailed):

@@ -9,7 +9,7 @@ from click.testing import Result
 
 from deployments.cli.cluster_file_text import render_cluster_file
 from deployments.cli.ssh_config import SshConfigEntry, read_configured_login, read_ssh_config
-from tasks.config.load import load_cluster
+from tasks.base.config.load import load_cluster
 from tasks.errors import InputError
 from tests.support.cli.outputs import invoke
 from tests.support.ssh.client import SshClient

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
 from tasks.errors import CommandFailed, LockHeld, LockLost
-from tasks.hosts import lock
-from tasks.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
-from tasks.ssh.shell import Shell, close_all_connections
+from tasks.machines.hosts import lock
+from tasks.machines.hosts.lock import ClusterLock, acquire_cluster_lock, new_lock_owner, read_lock_owners
+from tasks.machines.ssh.shell import Shell, close_all_connections
 from tests.lab.system import wait_until
 from tests.support.ssh.sshd import Sshd, local_host, local_hosts, make_host
 
@@ -29,8 +29,8 @@ RUN = """
 import sys
 from pathlib import Path
 from tasks.errors import EtcdFlowsError
-from tasks.hosts import lock
-from tasks.ssh.shell import Shell
+from tasks.machines.hosts import lock
+from tasks.machines.ssh.shell import Shell
 from tests.support.ssh.sshd import local_hosts
 lock.LOCK_LEASE_SECONDS = float(sys.argv[2])
 lock.LOCK_HEARTBEAT_SECONDS = lock.LOCK_LEASE_SECONDS / 8

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Host
-from tasks.config.secrets import SecretRef
+from tasks.base.config.cluster import Host
+from tasks.base.config.secrets import SecretRef
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, InputError
-from tasks.ssh.errors import is_transient_host_error
-from tasks.ssh.shell import open_shell
+from tasks.machines.ssh.errors import is_transient_host_error
+from tasks.machines.ssh.shell import open_shell
 from tests.support.ports import free_port
 from tests.support.ssh.client import SshClient
 from tests.support.ssh.sshd import Sshd, generate_key

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from deployments.cli import discover
-from tasks.hosts.gather import FactQuery, build_facts_script
-from tasks.hosts.kinds import get_host_kind
-from tasks.ssh.scripts import shell_assignments
-from tasks.ssh.shell import Shell
+from tasks.machines.hosts.gather import FactQuery, build_facts_script
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.ssh.scripts import shell_assignments
+from tasks.machines.ssh.shell import Shell
 from tests.support.existing_clusters.etcdadm import EtcdadmAuthority
 from tests.support.hosts.hostile_user import (
     SECRET,

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
 from tasks.errors import AccessDenied
-from tasks.hosts.facts import HostFacts
-from tasks.hosts.gather import FactQuery, build_facts_script, parse_host_facts, read_host_facts
-from tasks.hosts.kinds import get_host_kind
-from tasks.hosts.kinds.supervisor import supervisor_program_path, supervisorctl_command
-from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS
-from tasks.ssh.shell import open_shell
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.gather import FactQuery, build_facts_script, parse_host_facts, read_host_facts
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.hosts.kinds.supervisor import supervisor_program_path, supervisorctl_command
+from tasks.machines.ssh.scripts import PRIVILEGE_FUNCTIONS
+from tasks.machines.ssh.shell import open_shell
 from tests.support.ssh.sshd import Sshd, local_host
 
 pytestmark = pytest.mark.component

@@ -12,9 +12,9 @@ from collections.abc import Callable
 import pytest
 
 from tasks.errors import AccessDenied, CommandTimeout, HostUnreachable, InputError, TransientHostError
-from tasks.ssh.errors import is_transient_host_error
-from tasks.ssh.shell import Shell, close_all_connections
-from tasks.ssh.tunnel import open_socket_via_host
+from tasks.machines.ssh.errors import is_transient_host_error
+from tasks.machines.ssh.shell import Shell, close_all_connections
+from tasks.machines.ssh.tunnel import open_socket_via_host
 from tests.lab.system import wait_until
 from tests.support.ports import free_port
 from tests.support.ssh.client import SshClient, read_public_key
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.component
 
 HOLD_CONNECTION = """
 import sys
-from tasks.config.cluster import SshSettings
-from tasks.ssh.openssh import OpenSshConnection
+from tasks.base.config.cluster import SshSettings
+from tasks.machines.ssh.openssh import OpenSshConnection
 connection = OpenSshConnection("node", SshSettings(address="node.invalid", alias="node", user=sys.argv[1]))
 connection.open()
 print("open", flush=True)
@@ -82,7 +82,7 @@ def test_a_failed_login_has_the_reason_that_ssh_gives(
 def test_a_connection_that_fails_during_a_command_is_a_transient_error(
     sshd: Sshd, ssh_client: SshClient, monkeypatch: pytest.MonkeyPatch, signal_number: int
 ) -> None:
-    monkeypatch.setattr("tasks.ssh.shell.TIMEOUT_GRACE_SECONDS", 1.0)
+    monkeypatch.setattr("tasks.machines.ssh.shell.TIMEOUT_GRACE_SECONDS", 1.0)
     shell = Shell(ssh_client.add_host(sshd))
     shell.run("true")
     with pytest.raises(TransientHostError) as excinfo:
@@ -95,7 +95,7 @@ def test_a_connection_that_fails_during_a_command_is_a_transient_error(
 def test_a_command_that_hangs_is_not_repeated(
     make_sshd: Callable[..., Sshd], ssh_client: SshClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tasks.ssh.shell.TIMEOUT_GRACE_SECONDS", -7.0)
+    monkeypatch.setattr("tasks.machines.ssh.shell.TIMEOUT_GRACE_SECONDS", -7.0)
     with pytest.raises(CommandTimeout, match="did not end within 1 s"):
         Shell(ssh_client.add_host(make_sshd(options=("MaxSessions 1",)))).run("sleep 8", timeout=8)
 

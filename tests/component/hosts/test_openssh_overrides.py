@@ -6,7 +6,7 @@ import pytest
 
 from deployments.cli.commands import doctor
 from tasks.errors import AccessDenied, HostUnreachable
-from tasks.ssh.shell import Shell
+from tasks.machines.ssh.shell import Shell
 from tests.support.config.cluster_files import load_cluster_text
 from tests.support.ssh.client import SshClient, read_public_key
 from tests.support.ssh.sshd import USER, Sshd

@@ -16,27 +16,27 @@ from pathlib import Path
 
 import pytest
 
-from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence
-from tasks.cluster.state import build_cluster_state
-from tasks.config.ownership import describe_foreign_control
-from tasks.control_plane.phases import DeleteNodes, PullImages
-from tasks.control_plane.prepare import _read_node_facts
+from tasks.base.config.ownership import describe_foreign_control
+from tasks.data.cluster.state import build_cluster_state
 from tasks.errors import CommandFailed, CommandTimeout, EtcdFlowsError
-from tasks.etcd.connect import connect_member
-from tasks.hosts.control_plane_files import _read_from_api
-from tasks.hosts.gather import FactQuery, read_host_facts
-from tasks.hosts.kinds import get_host_kind
-from tasks.install import data_dirs
-from tasks.install.actions import chown_script, mkdir_script
-from tasks.install.removal import RemoveMemberFiles
-from tasks.monitoring.flow_metrics import edit_remote_file
-from tasks.restore.unpack import PushSnapshot, UnpackSnapshot
-from tasks.restore.verification import CompareRevision
-from tasks.ssh.scripts import PRIVILEGE_FUNCTIONS
-from tasks.ssh.shell import FileWrite, Shell
-from tasks.ssh.transfer import pull_file
-from tasks.timelines.record import StateFile
+from tasks.health.advice.diagnoses import diagnose
+from tasks.health.advice.evidence import Evidence
+from tasks.machines.etcd.connect import connect_member
+from tasks.machines.hosts.control_plane_files import _read_from_api
+from tasks.machines.hosts.gather import FactQuery, read_host_facts
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.install import data_dirs
+from tasks.machines.install.actions import chown_script, mkdir_script
+from tasks.machines.install.removal import RemoveMemberFiles
+from tasks.machines.ssh.scripts import PRIVILEGE_FUNCTIONS
+from tasks.machines.ssh.shell import FileWrite, Shell
+from tasks.machines.ssh.transfer import pull_file
+from tasks.machines.timelines.record import StateFile
+from tasks.operations.control_plane.phases import DeleteNodes, PullImages
+from tasks.operations.control_plane.prepare import _read_node_facts
+from tasks.operations.monitoring.flow_metrics import edit_remote_file
+from tasks.operations.restore.unpack import PushSnapshot, UnpackSnapshot
+from tasks.operations.restore.verification import CompareRevision
 from tests.support.config import etcd_specs
 from tests.support.hosts.hostile_user import (
     OLD,

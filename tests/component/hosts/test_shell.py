@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Host
-from tasks.config.secrets import SecretRef
+from tasks.base.config.cluster import Host
+from tasks.base.config.secrets import SecretRef
 from tasks.errors import AccessDenied, CommandFailed, CommandTimeout, InputError, TransientHostError
-from tasks.ssh import pool, scripts
-from tasks.ssh.errors import is_transient_host_error
-from tasks.ssh.shell import FileWrite, Shell, close_all_connections, open_shell
+from tasks.machines.ssh import pool, scripts
+from tasks.machines.ssh.errors import is_transient_host_error
+from tasks.machines.ssh.shell import FileWrite, Shell, close_all_connections, open_shell
 from tests.support.ssh.sshd import Sshd, local_host
 
 pytestmark = [pytest.mark.component, pytest.mark.slow]
@@ -264,8 +264,8 @@ def test_the_shell_recovers_from_a_server_that_hung_between_commands(sshd: Sshd)
 
 
 def test_a_server_that_hangs_during_a_command_is_a_transient_error(sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tasks.ssh.shell.TIMEOUT_GRACE_SECONDS", 1.0)
-    monkeypatch.setattr("tasks.ssh.runner.RESPONSE_SECONDS", 1.0)
+    monkeypatch.setattr("tasks.machines.ssh.shell.TIMEOUT_GRACE_SECONDS", 1.0)
+    monkeypatch.setattr("tasks.machines.ssh.runner.RESPONSE_SECONDS", 1.0)
     with open_shell(sshd.host()) as shell:
         shell.run("true")
         started = time.monotonic()
@@ -283,7 +283,7 @@ def test_a_command_that_hangs_is_not_repeated(
     """Not even the host can end a process that waits for a broken disk."""
     sshd = make_sshd(options=(f"MaxSessions {sessions}",))
     sshd.write_known_hosts()
-    monkeypatch.setattr("tasks.ssh.shell.TIMEOUT_GRACE_SECONDS", -2.0)
+    monkeypatch.setattr("tasks.machines.ssh.shell.TIMEOUT_GRACE_SECONDS", -2.0)
     with open_shell(sshd.host()) as shell, pytest.raises(CommandTimeout, match="did not end within 1 s") as excinfo:
         shell.run("sleep 3", timeout=3)
     assert not is_transient_host_error(excinfo.value)

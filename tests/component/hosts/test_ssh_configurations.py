@@ -12,7 +12,7 @@ from typing import Any, Literal
 import pytest
 import yaml
 
-from tasks.config.release import RELEASES_VARIABLE
+from tasks.base.config.release import RELEASES_VARIABLE
 from tests.support.ci.wheel import install_from_readme
 from tests.support.ports import free_ports
 from tests.support.ssh.client import SshClient, describe_server, read_public_key, sign_key

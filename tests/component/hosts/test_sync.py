@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE, START_EMPTY_MARKER
-from tasks.hosts.kinds.own_setup import start_guard_script
-from tasks.ssh.scripts import SCRIPT_FUNCTIONS
+from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE, START_EMPTY_MARKER
+from tasks.machines.hosts.kinds.own_setup import start_guard_script
+from tasks.machines.ssh.scripts import SCRIPT_FUNCTIONS
 from tests.lab.debian import PackagesUnavailable, unpack_packages
 from tests.lab.system import run_outside_lab
 from tests.support.skips import NOT_RUN

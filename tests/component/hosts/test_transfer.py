@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import CommandFailed, HostError, HostUnreachable, InputError, TransientHostError
-from tasks.ssh import link_speed, pool, transfer
-from tasks.ssh.compression import TransferCodec, compress_for_transfer
-from tasks.ssh.shell import Shell, open_shell
-from tasks.ssh.transfer import pull_file, push_file
+from tasks.machines.ssh import link_speed, pool, transfer
+from tasks.machines.ssh.compression import TransferCodec, compress_for_transfer
+from tasks.machines.ssh.shell import Shell, open_shell
+from tasks.machines.ssh.transfer import pull_file, push_file
 from tests.support.cli.cluster_cli import ROOT
 from tests.support.cli.transfers import record_transfers
 from tests.support.ssh.sshd import Sshd, local_host
@@ -347,8 +347,8 @@ def test_a_transfer_fails_if_the_host_stays_unreachable(sshd: Sshd, source: Path
 # The idle threads stand for those of a run: they take the heaps that the downloads have left.
 DOWNLOAD_REPEATEDLY = """
 import sys, threading
-from tasks.ssh.shell import Shell
-from tasks.ssh.transfer import pull_file
+from tasks.machines.ssh.shell import Shell
+from tasks.machines.ssh.transfer import pull_file
 from tests.support.bench.timed_run import peak_memory_mib
 from tests.support.ssh.sshd import local_host
 

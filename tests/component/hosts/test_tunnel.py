@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import AccessDenied, HostUnreachable
-from tasks.ssh import tunnel as module
-from tasks.ssh.tunnel import open_ssh_tunnel
+from tasks.machines.ssh import tunnel as module
+from tasks.machines.ssh.tunnel import open_ssh_tunnel
 from tests.support.ports import free_port
 from tests.support.ssh.sshd import Sshd
 

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from tasks.cluster.keyspace import Keyspace
-from tasks.keys.resource_names import resolve_resources
+from tasks.data.cluster.keyspace import Keyspace
+from tasks.operations.undo.resource_names import resolve_resources
 from tests.lab.system import wait_until
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.keys.seeded_cluster import back_up_with_changes

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.load import load_cluster
-from tasks.keys.plan import key_plans_dir, load_key_plan
-from tasks.kubernetes.objects import decode_kubernetes_object
+from tasks.base.config.load import load_cluster
+from tasks.data.kubernetes.objects import decode_kubernetes_object
+from tasks.operations.undo.plan import key_plans_dir, load_key_plan
 from tests.lab.system import wait_until
 from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.apiserver import controller_manager

@@ -14,8 +14,8 @@ from unittest.mock import patch
 import pytest
 import yaml
 
+from tasks.data.kubernetes.objects import decode_kubernetes_object
 from tasks.errors import HostError
-from tasks.kubernetes.objects import decode_kubernetes_object
 from tests.lab.system import wait_until
 from tests.support.cli.outputs import invoke
 from tests.support.etcd.members import raw_client
@@ -208,7 +208,7 @@ def test_a_random_namespace_is_undeleted_with_one_command(
     if source == "later snapshot":
         etcd.back_up()
     if source == "interrupted":
-        with patch("tasks.keys.phases.check_quota", side_effect=[None, None, HostError("it has failed")]):
+        with patch("tasks.operations.undo.phases.check_quota", side_effect=[None, None, HostError("it has failed")]):
             assert "keys processed" in run(etcd, "restore-keys", "--undelete", namespace, "--confirm", "prod-a", code=1)
     elif source != "cluster":
         compact(etcd)

@@ -17,22 +17,22 @@ from typing import Any
 
 import pytest
 
-from tasks.cluster.keyspace import ALL_KEYS_RANGE, Keyspace, current_keyspace, open_snapshot_keyspace
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
-from tasks.copies.latest import find_snapshot
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.data.cluster.keyspace import ALL_KEYS_RANGE, Keyspace, current_keyspace, open_snapshot_keyspace
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.kubernetes.keys import parse_kubernetes_metadata
+from tasks.data.snapshots.catalog.repository import open_repository
 from tasks.errors import HostError, InputError, TransientHostError
-from tasks.etcd.connect import connect_to_members
-from tasks.etcd.failover import MemberClients
-from tasks.etcd.rpc import ConditionalWrite
-from tasks.keys.apply import KeyWriteProgress, TransactionLimits, apply_key_plan
-from tasks.keys.compare import KeyComparison, compare_keyspaces
-from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, key_plans_dir
-from tasks.keys.selection import KeySelection, build_key_selection
-from tasks.keys.source import KeySource, open_keyspaces
-from tasks.kubernetes.keys import parse_kubernetes_metadata
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.catalog.repository import open_repository
+from tasks.machines.etcd.connect import connect_to_members
+from tasks.machines.etcd.failover import MemberClients
+from tasks.machines.etcd.rpc import ConditionalWrite
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.operations.undo.apply import KeyWriteProgress, TransactionLimits, apply_key_plan
+from tasks.operations.undo.compare import KeyComparison, compare_keyspaces
+from tasks.operations.undo.plan import KeyPlanHeader, KeyRestorePolicy, key_plans_dir
+from tasks.operations.undo.selection import KeySelection, build_key_selection
+from tasks.operations.undo.source import KeySource, open_keyspaces
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.members import Member, raw_client
 from tests.support.keys.key_spaces import json_object, protobuf_object

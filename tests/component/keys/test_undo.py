@@ -15,16 +15,16 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tasks.cluster.keyspace import current_keyspace, keyspace_at
-from tasks.config.load import load_cluster
-from tasks.etcd.client import EtcdClient
-from tasks.etcd.connect import connect_to_members
-from tasks.etcd.failover import MemberClients
-from tasks.keys.apply import TransactionLimits, apply_key_plan
-from tasks.keys.compare import compare_keyspaces
-from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy, key_plans_dir
-from tasks.keys.selection import build_key_selection, select_all_keys
-from tasks.keys.undo import read_changes_to_undo
+from tasks.base.config.load import load_cluster
+from tasks.data.cluster.keyspace import current_keyspace, keyspace_at
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.etcd.connect import connect_to_members
+from tasks.machines.etcd.failover import MemberClients
+from tasks.operations.undo.apply import TransactionLimits, apply_key_plan
+from tasks.operations.undo.compare import compare_keyspaces
+from tasks.operations.undo.plan import KeyPlanHeader, KeyRestorePolicy, key_plans_dir
+from tasks.operations.undo.selection import build_key_selection, select_all_keys
+from tasks.operations.undo.undo import read_changes_to_undo
 from tests.support.cli.outputs import invoke
 from tests.support.etcd.members import raw_client
 from tests.support.keys.key_spaces import protobuf_object

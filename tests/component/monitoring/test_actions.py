@@ -12,12 +12,16 @@ from typing import Any, cast
 import pytest
 
 from tasks.errors import Refused, ReleaseError
-from tasks.monitoring import actions, programs
-from tasks.monitoring.actions import ConfigureMonitoringProgram, InstallMonitoringProgram, MonitoringConfigFile
-from tasks.monitoring.programs import PROMETHEUS, MonitoringProgram
-from tasks.plans.model import RunContext
-from tasks.releases.fetch import BinaryInfo, CachedRelease
-from tasks.ssh.shell import Shell
+from tasks.machines.plans.model import RunContext
+from tasks.machines.releases.fetch import BinaryInfo, CachedRelease
+from tasks.machines.ssh.shell import Shell
+from tasks.operations.monitoring import actions, programs
+from tasks.operations.monitoring.actions import (
+    ConfigureMonitoringProgram,
+    InstallMonitoringProgram,
+    MonitoringConfigFile,
+)
+from tasks.operations.monitoring.programs import PROMETHEUS, MonitoringProgram
 from tests.support.ssh.sshd import local_host
 
 pytestmark = pytest.mark.component

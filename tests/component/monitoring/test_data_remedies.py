@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.commands import demo
-from tasks.hosts.kinds.supervisor import SupervisorHost
+from tasks.machines.hosts.kinds.supervisor import SupervisorHost
 from tests.support.etcd.loopback import NAMES
 from tests.support.monitoring.scraped_cluster import (
     ScrapedCluster,

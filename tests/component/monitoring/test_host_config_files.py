@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tasks.monitoring import targets
-from tasks.monitoring.alertmanager import receiver_secret_files
-from tasks.monitoring.files import MonitoringInputs, monitoring_host
-from tasks.monitoring.programs import PROMETHEUS
-from tasks.monitoring.prometheus import render_prometheus_files
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.operations.monitoring import targets
+from tasks.operations.monitoring.alertmanager import receiver_secret_files
+from tasks.operations.monitoring.files import MonitoringInputs, monitoring_host
+from tasks.operations.monitoring.programs import PROMETHEUS
+from tasks.operations.monitoring.prometheus import render_prometheus_files
 from tests.support.monitoring.plans import apply_monitoring_plan, make_monitored_cluster
 from tests.support.monitoring.programs import require_program
 

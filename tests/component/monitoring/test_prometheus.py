@@ -13,13 +13,13 @@ import pytest
 import yaml
 
 from deployments.cli.commands.monitoring import write_changed_files
-from tasks.config.cluster import Cluster
-from tasks.config.monitoring import MonitoringSettings
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.monitoring import MonitoringSettings
 from tasks.errors import EtcdFlowsError
-from tasks.etcd.client import EtcdClient
-from tasks.monitoring.prometheus import render_prometheus_files, scrape_tls_dir_name
-from tasks.monitoring.rules import build_alert_rule_groups
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.operations.monitoring.prometheus import render_prometheus_files, scrape_tls_dir_name
+from tasks.operations.monitoring.rules import build_alert_rule_groups
 from tests.support.etcd.members import Member, prepare_members
 from tests.support.monitoring.servers import Prometheus, run_prometheus
 

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.config.monitoring import AlertSettings, MetricsSettings, MonitoringSettings
-from tasks.config.restore import DrillSettings
-from tasks.config.snapshots import ContinuousBackupSettings, StoreSettings
-from tasks.monitoring.rules import build_alert_rule_groups, render_alert_rules
+from tasks.base.config.monitoring import AlertSettings, MetricsSettings, MonitoringSettings
+from tasks.base.config.restore import DrillSettings
+from tasks.base.config.snapshots import ContinuousBackupSettings, StoreSettings
+from tasks.operations.monitoring.rules import build_alert_rule_groups, render_alert_rules
 from tests.support.config import etcd_specs as specs
 from tests.support.monitoring.alert_cases import CASES, AlertCase, healthy_series
 from tests.support.monitoring.plans import make_monitored_cluster

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tasks.checks.certificates import client_certificate_findings
-from tasks.config.cluster import Cluster
-from tasks.config.hosts import ClientCertificate
-from tasks.config.load import load_cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.hosts import ClientCertificate
+from tasks.base.config.load import load_cluster
 from tasks.errors import PkiError
-from tasks.etcd.connect import connect_endpoint, list_member_endpoints
-from tasks.hosts.kinds import get_host_kind
-from tasks.pki.client import get_operator_client_files
+from tasks.health.checks.certificates import client_certificate_findings
+from tasks.machines.etcd.connect import connect_endpoint, list_member_endpoints
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.pki.client import get_operator_client_files
 from tests.support.existing_clusters.etcdadm import EtcdadmAuthority
 
 pytestmark = pytest.mark.component

@@ -18,22 +18,22 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Cluster, Host
+from tasks.base.config.cluster import Cluster, Host
 from tasks.errors import CommandFailed
-from tasks.etcd.health import list_members_via_peer_port
-from tasks.hosts.env_file import parse_env_file
-from tasks.hosts.facts import HostFacts
-from tasks.hosts.gather import FactQuery, read_host_facts
-from tasks.install.config import render_etcd_env
-from tasks.pki.authority import CertificateAuthority, create_ca, load_ca
-from tasks.pki.certificates import HOST_CERT_NAMES
-from tasks.pki.client import ensure_client_certificate
-from tasks.pki.plan import PkiPlan, plan_certificates
-from tasks.pki.renewal import pki_fact_paths
-from tasks.pki.writing import WriteCertificates, issue_and_write_certificates
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.ssh.shell import FileWrite, Shell
-from tasks.timelines.record import StateFile
+from tasks.machines.etcd.health import list_members_via_peer_port
+from tasks.machines.hosts.env_file import parse_env_file
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.gather import FactQuery, read_host_facts
+from tasks.machines.install.config import render_etcd_env
+from tasks.machines.pki.authority import CertificateAuthority, create_ca, load_ca
+from tasks.machines.pki.certificates import HOST_CERT_NAMES
+from tasks.machines.pki.client import ensure_client_certificate
+from tasks.machines.pki.plan import PkiPlan, plan_certificates
+from tasks.machines.pki.renewal import pki_fact_paths
+from tasks.machines.pki.writing import WriteCertificates, issue_and_write_certificates
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.ssh.shell import FileWrite, Shell
+from tasks.machines.timelines.record import StateFile
 from tests.support.pki.factory import make_cluster, make_host
 from tests.support.ports import free_ports
 

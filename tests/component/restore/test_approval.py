@@ -14,7 +14,7 @@ from flows.reports.restore import RestoreReport
 from flows.runtime import approval
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
 from flows.runtime.cluster_flow import get_direct_flow
-from tasks.cluster.inspect import inspect_cluster
+from tasks.data.cluster.inspect import inspect_cluster
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import NAMES, run_loopback_cluster
 

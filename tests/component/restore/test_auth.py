@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.commands import demo
-from tasks.config.etcd import admin_common_names
-from tasks.config.release import DEFAULT_ETCD_VERSION
-from tasks.snapshots.catalog.repository import open_repository
+from tasks.base.config.etcd import admin_common_names
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
+from tasks.data.snapshots.catalog.repository import open_repository
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster, run_loopback_cluster
 

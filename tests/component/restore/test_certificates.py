@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.pki.authority import load_ca
-from tasks.pki.certificates import host_cert_specs
+from tasks.machines.pki.authority import load_ca
+from tasks.machines.pki.certificates import host_cert_specs
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster
 

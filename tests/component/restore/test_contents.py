@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.commands import demo
-from tasks.etcd.client import EtcdClient, connect_etcd
+from tasks.machines.etcd.client import EtcdClient, connect_etcd
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER

@@ -10,7 +10,7 @@ import pytest
 from flows.bootstrap_cluster import bootstrap_cluster
 from flows.declarations.clusters import BootstrapCluster
 from flows.runtime.cluster_flow import get_direct_flow
-from tasks.cluster.inspect import inspect_cluster
+from tasks.data.cluster.inspect import inspect_cluster
 from tasks.errors import CommandFailed
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until

@@ -19,11 +19,11 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.disaster_restore import disaster_restore
 from flows.reports.restore import RestoreReport
 from flows.runtime.cluster_flow import get_direct_flow
-from tasks.cluster.inspect import inspect_cluster
+from tasks.base.messages import Command
+from tasks.base.output.report import FlowFailed
+from tasks.data.cluster.inspect import inspect_cluster
 from tasks.errors import CommandFailed, EtcdFlowsError, LockLost
-from tasks.messages import Command
-from tasks.output.report import FlowFailed
-from tasks.restore.hooks import pending_hook_names
+from tasks.operations.restore.hooks import pending_hook_names
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tests.lab.releases import ensure_binaries
 from tests.support.etcd.loopback import LoopbackCluster, run_loopback_cluster
 from tests.support.ports import free_ports

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.config.cluster import RestoreHook
-from tasks.config.secrets import SecretRef
+from tasks.base.config.cluster import RestoreHook
+from tasks.base.config.secrets import SecretRef
 from tasks.errors import CommandFailed, InputError, TransientHostError
-from tasks.restore.hooks import check_hook_secrets
+from tasks.operations.restore.hooks import check_hook_secrets
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.hook_runner import run_local_hook
 

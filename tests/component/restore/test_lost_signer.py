@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tasks.snapshots.format.signing import SIGNING_KEY_FILE
+from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
 from tests.support.etcd.loopback import NAMES
 from tests.support.prefect.restore_deployment import RestoreDeployment
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.release import DEFAULT_ETCD_VERSION
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
 from tests.support.etcd.loopback import NAMES, run_loopback_cluster
 
 # tests/component/etcd/test_connection.py has each request with a password.

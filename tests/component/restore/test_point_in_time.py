@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.etcd.connect import connect_to_members
-from tasks.snapshots.catalog.recovery_target import find_recovery_windows
-from tasks.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.catalog.recovery_target import find_recovery_windows
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.machines.etcd.connect import connect_to_members
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster
 from tests.support.prefect.restore_deployment import kept_values
@@ -171,8 +171,8 @@ def test_continuous_backup_resumes_after_a_kill_and_a_restore(continuously_backe
 DYING_CLI = """
 import os, sys
 from deployments.cli.main import main
-from tasks.etcd import watch
-from tasks.snapshots.catalog.segment_backlog import SegmentWriter
+from tasks.machines.etcd import watch
+from tasks.data.snapshots.catalog.segment_backlog import SegmentWriter
 watch.MAX_WATCH_BUFFER_BYTES = 1
 write = SegmentWriter.write
 def write_and_die(writer, segment):
@@ -234,9 +234,9 @@ def test_an_interrupted_catch_up_does_not_make_the_backup_look_newer(continuousl
 ACCELERATED_CLI = """
 import importlib, sys, time, types
 from deployments.cli.main import main
-from tasks.backup import resume_point
+from tasks.operations.backup import resume_point
 flow = importlib.import_module("flows.continuous_backup")
-flow.time = importlib.import_module("tasks.backup.continuous").time = types.SimpleNamespace(
+flow.time = importlib.import_module("tasks.operations.backup.continuous").time = types.SimpleNamespace(
     monotonic=lambda: 10 * time.monotonic(), time=time.time, sleep=lambda seconds: time.sleep(seconds / 10)
 )
 resume_point.MIN_BYTES_FOR_NEW_BASE = 0

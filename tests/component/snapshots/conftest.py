@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.etcd.members import make_members
 from tests.support.s3.fixtures import make_s3_store, proxied_store, s3_proxy, s3_server, s3_store, shared_s3
 from tests.support.stores.fixtures import azurite, get_s3_server, make_store

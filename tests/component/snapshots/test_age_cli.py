@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.secrets import Secret
-from tasks.snapshots.capture.pipeline import stream_snapshot_to_stores
-from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.format.codec import SnapshotCodec
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.base.config.secrets import Secret
+from tasks.data.snapshots.capture.pipeline import stream_snapshot_to_stores
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.data.snapshots.format.codec import SnapshotCodec
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.skips import not_run
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import CHUNK, decrypt_bytes, encrypt_bytes, make_plaintext

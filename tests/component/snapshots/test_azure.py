@@ -19,10 +19,10 @@ from typing import Any
 import pytest
 from azure.storage.blob import ContentSettings, generate_container_sas
 
+from tasks.data.snapshots.stores import azure
+from tasks.data.snapshots.stores.azure import AzureBackend, AzureStore
+from tasks.data.snapshots.stores.probe import probe_store
 from tasks.errors import StoreError
-from tasks.snapshots.stores import azure
-from tasks.snapshots.stores.azure import AzureBackend, AzureStore
-from tasks.snapshots.stores.probe import probe_store
 from tests.lab.conda import CondaUnavailable
 from tests.lab.system import run_outside_lab
 from tests.support.s3.server import put_in_environment
@@ -124,9 +124,9 @@ def test_without_the_extra_the_error_says_what_to_install() -> None:
     code = """
 import sys
 sys.modules["azure"] = None
-from tasks.config.snapshots import AzureSettings
-from tasks.snapshots.stores.azure import AzureStore
-from tasks.snapshots.stores.probe import probe_store
+from tasks.base.config.snapshots import AzureSettings
+from tasks.data.snapshots.stores.azure import AzureStore
+from tasks.data.snapshots.stores.probe import probe_store
 store = AzureStore("offsite", AzureSettings(account="acme", container="backups"), "prod-a")
 print(probe_store(store).errors["backups"].remedy)
 """

@@ -12,17 +12,17 @@ from typing import Any
 import pyrage
 import pytest
 
-from tasks.config.secrets import Secret
+from tasks.base.config.secrets import Secret
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.snapshots.capture.pipeline import UploadProgress
+from tasks.data.snapshots.catalog.recovery_bundle import open_recovery_bundle, recovery_bundle_key
+from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload, SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError, StoreError
-from tasks.etcd.connect import find_reachable_members
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
-from tasks.snapshots.capture.pipeline import UploadProgress
-from tasks.snapshots.catalog.recovery_bundle import open_recovery_bundle, recovery_bundle_key
-from tasks.snapshots.download.fetch import download_snapshot
-from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.stores.base import ObjectInfo, ObjectUpload, SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.connect import find_reachable_members
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.etcd.members import Member
 from tests.support.snapshots.backup_runner import list_entries, run_backup
 

@@ -7,13 +7,13 @@ from datetime import timedelta
 
 import pytest
 
-from tasks.backup.snapshot_removal import plan_prune, prune_store, review_retention
-from tasks.config.snapshots import RetentionSettings
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
+from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreError
-from tasks.plans.model import Step
-from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
-from tasks.snapshots.format.manifest import Manifest, manifest_key
-from tasks.snapshots.stores.s3 import S3Store
+from tasks.machines.plans.model import Step
+from tasks.operations.backup.snapshot_removal import plan_prune, prune_store, review_retention
 from tests.support.s3.proxy import FaultProxy
 from tests.support.s3.server import S3Server
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog

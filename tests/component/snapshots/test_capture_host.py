@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.snapshots.capture.member import open_snapshot_capture
 from tasks.errors import SnapshotError
-from tasks.etcd import etcdctl
-from tasks.etcd.connect import connect_member
-from tasks.etcd.etcdctl import STALE_CAPTURE_SECONDS
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.capture.member import open_snapshot_capture
-from tasks.ssh import link_speed, transfer, unnamed_file
-from tasks.ssh.pool import close_all_connections, reserve_connection
+from tasks.machines.etcd import etcdctl
+from tasks.machines.etcd.connect import connect_member
+from tasks.machines.etcd.etcdctl import STALE_CAPTURE_SECONDS
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.ssh import link_speed, transfer, unnamed_file
+from tasks.machines.ssh.pool import close_all_connections, reserve_connection
 from tests.lab.system import wait_until
 from tests.support.etcd.members import Member
 from tests.support.snapshots.etcd_tools import snapshot_revision
@@ -106,8 +106,8 @@ def test_a_slow_link_is_spared_the_stream_if_the_host_can_save_the_snapshot(
 #: Reads the start of a snapshot over SSH, and waits. Its arguments are pickled on its input.
 KILLED_WORKER = """
 import pickle, sys, time
-from tasks.snapshots.capture.member import open_snapshot_capture
-from tasks.ssh import unnamed_file
+from tasks.data.snapshots.capture.member import open_snapshot_capture
+from tasks.machines.ssh import unnamed_file
 unnamed_file.MAX_IDLE_SECONDS = 5
 with open_snapshot_capture(*pickle.load(sys.stdin.buffer)) as capture:
     print(bool(next(iter(capture))), flush=True)

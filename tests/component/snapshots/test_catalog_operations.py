@@ -16,25 +16,29 @@ from typing import Any, Literal
 import pytest
 
 from flows.reports.prune import PruneReport
-from tasks.backup.pruning import PruneReview
-from tasks.backup.snapshot_removal import plan_prune, review_retention
-from tasks.config.snapshots import RetentionSettings
-from tasks.copies.latest import find_snapshot
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.capture.importing import ImportableDatabase, import_database
+from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.download.store_copy import copy_snapshot
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.verify.integrity import record_verification, verify_snapshot_copy
+from tasks.data.snapshots.verify.temporary_member import (
+    SnapshotInspection,
+    inspect_snapshot_file,
+    local_scratch_directory,
+)
 from tasks.errors import InputError, SnapshotError
-from tasks.etcd.members import HashKV
-from tasks.releases.etcd_tools import LocalEtcdBinaries
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.capture.importing import ImportableDatabase, import_database
-from tasks.snapshots.capture.upload import BackupRequest, UploadTarget
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.download.fetch import download_snapshot
-from tasks.snapshots.download.store_copy import copy_snapshot
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.stores.s3 import S3Store
-from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
-from tasks.snapshots.verify.temporary_member import SnapshotInspection, inspect_snapshot_file, local_scratch_directory
+from tasks.machines.etcd.members import HashKV
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.operations.backup.pruning import PruneReview
+from tasks.operations.backup.snapshot_removal import plan_prune, review_retention
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.members import Member, require_binaries
 from tests.support.s3.server import S3Server
@@ -207,7 +211,7 @@ snapshots:
 
 
 def test_prune_snapshots_as_a_flow_shows_and_then_removes_the_same(tmp_path: Path) -> None:
-    from tasks.snapshots.format.signing import format_public_key
+    from tasks.data.snapshots.format.signing import format_public_key
 
     store = DirectoryStore("local", tmp_path, "prod-a")
     kept_manifests = [

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tasks.etcd.client import EtcdClient
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.snapshots.database.contradictions import compare_keys
-from tasks.snapshots.download.rebuild import write_compacted_copy
+from tasks.data.snapshots.database.contradictions import compare_keys
+from tasks.data.snapshots.download.rebuild import write_compacted_copy
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tests.support.etcd.members import raw_client, write_random_changes
 from tests.support.snapshots.real_databases import run_etcd, run_restored_etcd
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.component
 
 @pytest.fixture(autouse=True)
 def _use_several_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tasks.snapshots.database.contradictions.PART_BYTES", 100_000)
+    monkeypatch.setattr("tasks.data.snapshots.database.contradictions.PART_BYTES", 100_000)
 
 
 def save(client: EtcdClient, path: Path) -> Path:

@@ -9,22 +9,22 @@ from pathlib import Path
 
 import pytest
 
-from tasks.releases.etcd_tools import LocalEtcdBinaries
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.database.contents import (
+from tasks.data.snapshots.database.contents import (
     DatabaseContents,
     DatabaseEdits,
     append_checksum,
     edit_database,
     read_database_contents,
 )
-from tasks.snapshots.verify.temporary_member import (
+from tasks.data.snapshots.verify.temporary_member import (
     TEMP_MEMBER_RESTORE_FLAGS,
     local_scratch_directory,
     run_temporary_member,
     serve_snapshot_temporarily,
     verify_database_pages,
 )
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.support.etcd.members import Member, raw_client, write_random_changes
 from tests.support.snapshots.etcd_tools import etcd_tools, save_snapshot, wait_for_storage_version
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreCorrupt, StoreError, StoreMissing
-from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.skips import not_run
 from tests.support.snapshots import store_builder
 

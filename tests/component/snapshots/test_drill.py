@@ -11,17 +11,17 @@ import pyrage
 import pytest
 
 from flows.restore_drill import run_drill
-from tasks.backup.drill import Drill, DrillOutcome
-from tasks.config.release import ReleaseSpec
-from tasks.config.secrets import Secret
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.config.secrets import Secret
+from tasks.base.output.progress import subscribe_to_progress
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.integrity import record_verification
 from tasks.errors import DecryptionError, EtcdFlowsError
-from tasks.etcd.client import EtcdClient
-from tasks.output.progress import subscribe_to_progress
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import record_verification
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.operations.backup.drill import Drill, DrillOutcome
 from tests.support.etcd.members import Member, raw_client
 from tests.support.snapshots.backup_runner import list_entries, run_backup
 from tests.support.snapshots.store_builder import KEY

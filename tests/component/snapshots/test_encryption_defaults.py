@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.config.release import RELEASES_VARIABLE
+from tasks.base.config.release import RELEASES_VARIABLE
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.robustness.data_files import read_values
 from tests.support.snapshots.frozen_stores import (
     FROZEN_STORE_NAMES,

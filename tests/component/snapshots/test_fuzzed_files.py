@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.support.snapshots.fuzzing import fuzz_in_child
 from tests.support.snapshots.real_databases import write_real_database
 

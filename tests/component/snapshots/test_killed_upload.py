@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.s3.server import S3Server
 from tests.support.snapshots import paused_upload
 from tests.support.snapshots.paused_upload import DATA, MANIFEST, PART

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.repository import run_on_stores
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.probe import probe_store
+from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreError
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.repository import run_on_stores
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.stores.probe import probe_store
-from tasks.snapshots.stores.s3 import S3Store
 from tests.support.s3.proxy import FaultProxy
 from tests.support.s3.server import S3Server
 from tests.support.snapshots.store_builder import add_stored_snapshot, read_store_catalog

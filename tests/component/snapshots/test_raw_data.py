@@ -13,19 +13,19 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.data.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
+from tasks.data.snapshots.capture.importing import verify_database_file
+from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES
+from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, read_database_contents
+from tasks.data.snapshots.replay import records
+from tasks.data.snapshots.salvage.index import Doubt
+from tasks.data.snapshots.salvage.snapshot import salvage_database
+from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import SnapshotDamaged
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.restore.last_writes import LogPosition, list_logged_writes
-from tasks.snapshots.capture.data_dir_copy import list_local_data_dir, list_remote_data_dir
-from tasks.snapshots.capture.importing import verify_database_file
-from tasks.snapshots.database.bolt_file import META_PAGES_BYTES
-from tasks.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, SECTOR_BYTES, read_database_contents
-from tasks.snapshots.replay import records
-from tasks.snapshots.salvage.index import Doubt
-from tasks.snapshots.salvage.snapshot import salvage_database
-from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
-from tasks.ssh.shell import ScriptOutput
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.machines.ssh.shell import ScriptOutput
+from tasks.operations.restore.last_writes import LogPosition, list_logged_writes
 from tests.lab.system import wait_until
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.etcd.members import Member

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.change_watcher import ChangeWatcher
-from tasks.etcd.client import EtcdClient
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.database.contents import append_checksum
-from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
-from tasks.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
+from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.operations.backup.change_watcher import ChangeWatcher
 from tests.support.etcd.members import Member, raw_client, write_random_changes
 from tests.support.snapshots.etcd_tools import etcd_tools, save_snapshot
 

@@ -10,21 +10,21 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.pruning import review_stores
-from tasks.config.cluster import Cluster
-from tasks.config.snapshots import RetentionSettings, SigningSettings
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.snapshots import RetentionSettings, SigningSettings
+from tasks.base.run import Run
+from tasks.data.snapshots.catalog.listing import find_vanished_snapshot
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
+from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots.stores.base import LastSeenRecord
+from tasks.data.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.verify.integrity import read_stores
 from tasks.errors import InputError, StoreError
-from tasks.restore import checks
-from tasks.restore.model import SnapshotChoice
-from tasks.run import Run
-from tasks.snapshots.catalog.listing import find_vanished_snapshot
-from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
-from tasks.snapshots.format.manifest import Manifest, manifest_key
-from tasks.snapshots.stores.base import LastSeenRecord
-from tasks.snapshots.stores.s3 import S3Store
-from tasks.snapshots.verify.integrity import read_stores
-from tasks.ssh.compression import zstd
+from tasks.machines.ssh.compression import zstd
+from tasks.operations.backup.pruning import review_stores
+from tasks.operations.restore import checks
+from tasks.operations.restore.model import SnapshotChoice
 from tests.support.s3.proxy import FaultProxy
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.store_builder import (

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tasks.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.s3 import S3Store
 from tests.support.s3.server import S3Server
 from tests.support.snapshots import store_builder
 

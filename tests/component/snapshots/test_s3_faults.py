@@ -11,10 +11,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import tenacity
 
+from tasks.data.snapshots.stores import s3_bucket, s3_upload
+from tasks.data.snapshots.stores.probe import probe_store
+from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreUnavailable
-from tasks.snapshots.stores import s3_bucket, s3_upload
-from tasks.snapshots.stores.probe import probe_store
-from tasks.snapshots.stores.s3 import S3Store
 from tests.support.s3.proxy import FaultProxy, Request
 from tests.support.s3.server import S3Server
 from tests.support.snapshots import store_builder

@@ -14,7 +14,7 @@ UPLOAD = """
 import sys
 from hashlib import sha256
 from pathlib import Path
-from tasks.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.s3 import S3Store
 from tests.support.s3.server import User, unreachable_endpoint
 
 def peak():

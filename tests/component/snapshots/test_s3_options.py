@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from tasks.config.secrets import SecretRef
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.secrets import SecretRef
+from tasks.base.config.snapshots import StoreSettings
+from tasks.data.snapshots.stores.kinds import create_store_client
+from tasks.data.snapshots.stores.probe import probe_store
+from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreError
-from tasks.snapshots.stores.kinds import create_store_client
-from tasks.snapshots.stores.probe import probe_store
-from tasks.snapshots.stores.s3 import S3Store
 from tests.support.s3.proxy import FaultProxy
 from tests.support.s3.server import S3Server
 from tests.support.stores.fixtures import MakeStore, store_kinds

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 from botocore.client import BaseClient
 
-from tasks.snapshots.stores.probe import probe_store
-from tasks.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.probe import probe_store
+from tasks.data.snapshots.stores.s3 import S3Store
 from tests.support.s3.server import S3Server
 
 pytestmark = pytest.mark.component
@@ -89,7 +89,7 @@ def test_the_policy_has_what_all_requests_need_and_nothing_else(
     needed = {permission for request in requests for permission in list_permissions(*request)}
     statements = json.loads(policy_text)["Statement"]
     assert {(action, statement["Resource"]) for statement in statements for action in statement["Action"]} == needed
-    code = "".join(path.read_text() for path in (ROOT / "tasks/snapshots/stores").glob("s3*.py"))
+    code = "".join(path.read_text() for path in (ROOT / "tasks/data/snapshots/stores").glob("s3*.py"))
     operations = s3_server.client().meta.method_to_api_mapping
     assert {operations[name] for name in re.findall(r'"(\w+)"', code) if name in operations} <= {
         "HeadBucket",  # it is signed, but not sent

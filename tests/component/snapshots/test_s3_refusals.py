@@ -14,9 +14,9 @@ from threading import Thread
 
 import pytest
 
+from tasks.data.snapshots.stores import s3_bucket
+from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreError, StoreMissing, StoreUnavailable
-from tasks.snapshots.stores import s3_bucket
-from tasks.snapshots.stores.s3 import S3Store
 from tests.support.etcd import pki
 from tests.support.ports import free_port
 from tests.support.s3.proxy import FaultProxy

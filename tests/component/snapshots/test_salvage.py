@@ -15,10 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.errors import InputError, SnapshotDamaged
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
-from tasks.snapshots.capture.importing import identify_database_file
-from tasks.snapshots.database.bolt_file import (
+from tasks.data.snapshots.capture.importing import identify_database_file
+from tasks.data.snapshots.database.bolt_file import (
     BRANCH_ELEMENT,
     BRANCH_PAGE,
     BUCKET_HEADER,
@@ -30,11 +28,13 @@ from tasks.snapshots.database.bolt_file import (
     create_empty_bolt_file,
     encode_meta_page,
 )
-from tasks.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, append_checksum, read_database_contents
-from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
-from tasks.snapshots.salvage.pages import DamagedFile
-from tasks.snapshots.salvage.snapshot import salvage_database
-from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH, TEMP_MEMBER_RESTORE_FLAGS
+from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, append_checksum, read_database_contents
+from tasks.data.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
+from tasks.data.snapshots.salvage.pages import DamagedFile
+from tasks.data.snapshots.salvage.snapshot import salvage_database
+from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH, TEMP_MEMBER_RESTORE_FLAGS
+from tasks.errors import InputError, SnapshotDamaged
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.etcd.members import raw_client
 from tests.support.snapshots.etcd_tools import save_snapshot

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
-from tasks.snapshots.database.bolt_file import BoltFile, BoltItem
-from tasks.snapshots.replay import scratch_member
-from tasks.snapshots.replay.member_log import read_member_log
-from tasks.snapshots.replay.selection import select_all_entries
+from tasks.data.snapshots.database.bolt_file import BoltFile, BoltItem
+from tasks.data.snapshots.replay import scratch_member
+from tasks.data.snapshots.replay.member_log import read_member_log
+from tasks.data.snapshots.replay.selection import select_all_entries
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.etcd.members import raw_client
 from tests.support.snapshots.etcd_tools import etcd_tools
 from tests.support.snapshots.real_databases import list_log_files, run_etcd

@@ -21,11 +21,11 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.config.release import RELEASES_VARIABLE
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
-from tasks.snapshots.catalog.segments import parse_segment_listing
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.base.config.release import RELEASES_VARIABLE
+from tasks.data.snapshots.catalog.segments import parse_segment_listing
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.lab.system import wait_until
 from tests.support.cli.docs_runner import DocsRunner, FencedBlock, link_installed_program
 from tests.support.existing_clusters.secured_etcd import SecuredEtcd, run_secured_etcd

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.snapshots.capture.member import get_capture_method, open_snapshot_capture
 from tasks.errors import SnapshotError
-from tasks.etcd.connect import find_reachable_members
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.capture.member import get_capture_method, open_snapshot_capture
+from tasks.machines.etcd.connect import find_reachable_members
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.support.etcd.members import Member
 from tests.support.snapshots.etcd_tools import snapshot_revision
 

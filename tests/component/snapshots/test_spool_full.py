@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.snapshots.capture.pipeline import stream_snapshot_to_stores
+from tasks.data.snapshots.format.codec import MIB, SnapshotCodec
 from tasks.errors import SnapshotError
-from tasks.snapshots.capture.pipeline import stream_snapshot_to_stores
-from tasks.snapshots.format.codec import MIB, SnapshotCodec
 from tests.support.skips import not_run
 from tests.support.snapshots.streams import InMemoryUpload
 

@@ -13,10 +13,10 @@ from typing import get_args
 
 import pytest
 
-from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
-from tasks.snapshots.catalog.sidecars import Sidecar, SidecarKind
-from tasks.snapshots.format.manifest import Manifest, SnapshotKind
-from tasks.ssh.compression import zstd
+from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.data.snapshots.catalog.sidecars import Sidecar, SidecarKind
+from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
+from tasks.machines.ssh.compression import zstd
 from tests.lab import releases
 from tests.support.robustness.data_files import read_values
 from tests.support.snapshots.frozen_stores import FROZEN_STORE_NAMES, KEY_PREFIX, unpack_frozen_store

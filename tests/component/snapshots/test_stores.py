@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.snapshot_removal import plan_prune, prune_store, review_retention
-from tasks.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
-from tasks.config.snapshots import RetentionSettings
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.run import Run
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.probe import probe_store
+from tasks.data.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.s3_upload import MIN_PART_BYTES
 from tasks.errors import StoreConflict, StoreCorrupt, StoreError, StoreMissing
-from tasks.run import Run
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.stores.probe import probe_store
-from tasks.snapshots.stores.s3 import S3Store
-from tasks.snapshots.stores.s3_upload import MIN_PART_BYTES
+from tasks.operations.backup.snapshot_removal import plan_prune, prune_store, review_retention
+from tasks.operations.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tests.support.s3.server import unreachable_endpoint
 from tests.support.snapshots import store_builder
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog
@@ -117,7 +117,7 @@ def test_too_many_files_with_changes_leave_the_snapshots_usable(
     store: SnapshotStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("catalog.segment_listing", "stores.base"):
-        monkeypatch.setattr(f"tasks.snapshots.{module}.MAX_LISTED_OBJECTS", 5)
+        monkeypatch.setattr(f"tasks.data.snapshots.{module}.MAX_LISTED_OBJECTS", 5)
     manifest = add_stored_snapshot(store, NOW)
     for number in range(8):
         store.put(f"changes/{number}", b"x")

@@ -13,26 +13,26 @@ from pathlib import Path
 import pytest
 
 from deployments.cli.commands.demo import list_signing_key
-from tasks.backup.bundle_search import find_recovery_bundle
-from tasks.backup.object_removal import RemoveStoreObjects
-from tasks.backup.resume_point import ResumePoint, find_resume_point
-from tasks.backup.segment_packing import pack_and_verify_segments
-from tasks.backup.snapshot_removal import plan_prune, review_retention
-from tasks.checks.backups import assess_backups
-from tasks.checks.inspection import HealthInspection, inspect_health
-from tasks.cluster.authority import recover_ca
-from tasks.config.cluster import Cluster
-from tasks.config.current_cluster import use_cluster
-from tasks.config.snapshots import RetentionSettings
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.local.state_dir import cluster_state_dir
+from tasks.data.cluster.authority import recover_ca
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.data.snapshots.catalog.sidecars import make_failed_drill_sidecar, write_sidecar
+from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
+from tasks.data.snapshots.format.signing import load_or_create_signing_key
 from tasks.errors import EtcdFlowsError
-from tasks.local.state_dir import cluster_state_dir
-from tasks.pki.authority import load_ca
-from tasks.restore.fetch_source import fetch_source
-from tasks.restore.model import SnapshotChoice
-from tasks.snapshots.catalog.repository import SnapshotRepository, open_repository
-from tasks.snapshots.catalog.sidecars import make_failed_drill_sidecar, write_sidecar
-from tasks.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
-from tasks.snapshots.format.signing import load_or_create_signing_key
+from tasks.health.checks.backups import assess_backups
+from tasks.health.checks.inspection import HealthInspection, inspect_health
+from tasks.machines.pki.authority import load_ca
+from tasks.operations.backup.bundle_search import find_recovery_bundle
+from tasks.operations.backup.object_removal import RemoveStoreObjects
+from tasks.operations.backup.resume_point import ResumePoint, find_resume_point
+from tasks.operations.backup.segment_packing import pack_and_verify_segments
+from tasks.operations.backup.snapshot_removal import plan_prune, review_retention
+from tasks.operations.restore.fetch_source import fetch_source
+from tasks.operations.restore.model import SnapshotChoice
 from tests.lab.releases import VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import CLI, NAMES, LoopbackCluster, run_loopback_cluster

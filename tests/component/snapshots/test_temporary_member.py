@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from tasks.errors import SnapshotError
-from tasks.etcd.client import EtcdClient
-from tasks.releases.etcd_tools import LocalEtcdBinaries
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.snapshots.verify.temporary_member import (
+from tasks.data.snapshots.verify.temporary_member import (
     inspect_snapshot_file,
     local_scratch_directory,
     remove_abandoned_scratch_dirs,
     restore_temporary_data_dir,
     serve_snapshot_temporarily,
 )
-from tasks.snapshots.verify.unprivileged import UNPRIVILEGED_ID
+from tasks.data.snapshots.verify.unprivileged import UNPRIVILEGED_ID
+from tasks.errors import SnapshotError
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd.members import Member, raw_client
 from tests.support.processes import processes_using
@@ -115,7 +115,7 @@ def test_a_raw_copy_without_checksum_can_be_opened(make_members: Make, tmp_path:
 HELD = """
 import sys, time
 from pathlib import Path
-from tasks.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
+from tasks.data.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
 from tests.support.snapshots.etcd_tools import etcd_tools
 with local_scratch_directory(Path(sys.argv[2])) as scratch:
   with serve_snapshot_temporarily(Path(sys.argv[1]), etcd_tools(sys.argv[3]), scratch) as client:

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.snapshots.capture.importing import identify_database_file, verify_database_file
+from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
+from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.verify.temporary_member import inspect_snapshot_file, local_scratch_directory
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
-from tasks.snapshots.capture.importing import identify_database_file, verify_database_file
-from tasks.snapshots.database.bolt_file import create_empty_bolt_file
-from tasks.snapshots.database.contents import append_checksum
-from tasks.snapshots.verify.temporary_member import inspect_snapshot_file, local_scratch_directory
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.support.etcd.debian_etcd import VERSION, require_etcd_34
 from tests.support.etcd.members import require_binaries
 from tests.support.ports import free_ports

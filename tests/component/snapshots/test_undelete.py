@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from deployments.cli.commands.doctor_access import store_catalog_finding
-from tasks.backup.snapshot_removal import plan_prune, prune_store, review_retention
-from tasks.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
-from tasks.config.snapshots import RetentionSettings
-from tasks.copies.latest import find_snapshot
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.segments import encode_segment, merge_segments
+from tasks.data.snapshots.format.manifest import manifest_key, shorten_snapshot_id
+from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import InputError, Refused
-from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.segments import encode_segment, merge_segments
-from tasks.snapshots.format.manifest import manifest_key, shorten_snapshot_id
-from tasks.snapshots.stores.s3 import S3Store
+from tasks.operations.backup.snapshot_removal import plan_prune, prune_store, review_retention
+from tasks.operations.backup.undelete import apply_undelete_step, find_snapshots_to_undelete, plan_undelete
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.s3.server import S3Server
 from tests.support.snapshots.segments import MINUTE, make_changes

@@ -15,12 +15,12 @@ import yaml
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.local.state_dir import hold_local_command_lock
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.format.age_keys import EncryptionKeys
-from tasks.snapshots.format.signing import format_public_key
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.base.local.state_dir import hold_local_command_lock
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
+from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.cli.outputs import assert_matches_schema
 from tests.support.etcd.members import Member
 from tests.support.s3.server import S3Server
@@ -39,7 +39,7 @@ PEM = Ed25519PrivateKey.from_private_bytes(bytes(range(32))).private_bytes(
 RUNS = """
 import sys
 from deployments.cli.main import main
-from tasks.run import Run
+from tasks.base.run import Run
 Run.send = lambda run, event, *more: print("event", event, file=sys.stderr)
 for words in sys.argv[2:]:
     try:

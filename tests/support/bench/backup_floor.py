@@ -16,7 +16,7 @@ PART = 8 << 20
 
 def stream(endpoint: str, ca: str, cert: str, key: str) -> None:
     """Read a snapshot from a member, and print its size in bytes."""
-    from tasks.etcd.client import connect_etcd
+    from tasks.machines.etcd.client import connect_etcd
 
     with connect_etcd(endpoint, Path(ca), Path(cert), Path(key)) as client, client.stream_snapshot() as pieces:
         total = sum(len(piece) for piece in pieces)

@@ -10,13 +10,13 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from deployments.cli.commands.demo import list_signing_key
-from tasks.config.cluster import Cluster
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
-from tasks.snapshots.catalog.sidecars import make_compared_sidecar, make_verification_sidecar, write_sidecar
-from tasks.snapshots.format.manifest import manifest_key, manifest_to_json, snapshot_data_key
-from tasks.snapshots.format.signing import load_or_create_signing_key, load_trusted_public_keys, sign_json
-from tasks.snapshots.stores.base import SnapshotStore
+from tasks.base.config.cluster import Cluster
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.recovery_bundle import recovery_bundle_key
+from tasks.data.snapshots.catalog.sidecars import make_compared_sidecar, make_verification_sidecar, write_sidecar
+from tasks.data.snapshots.format.manifest import manifest_key, manifest_to_json, snapshot_data_key
+from tasks.data.snapshots.format.signing import load_or_create_signing_key, load_trusted_public_keys, sign_json
+from tasks.data.snapshots.stores.base import SnapshotStore
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import LoopbackCluster, bare_loopback_hosts
 from tests.support.s3.server import REGION, User

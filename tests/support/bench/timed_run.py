@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 

@@ -7,8 +7,8 @@ import threading
 
 import click
 
-from tasks.config.current_cluster import get_current_cluster
-from tasks.messages import Command, NamedCluster
+from tasks.base.config.current_cluster import get_current_cluster
+from tasks.base.messages import Command, NamedCluster
 
 _PLACEHOLDER = re.compile(r"[A-Z][A-Z-]+")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 
 
 @contextmanager

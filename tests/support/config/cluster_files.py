@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Cluster
-from tasks.config.load import ClusterFileError, ConfigProblem, LoadedCluster, parse_cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import ClusterFileError, ConfigProblem, LoadedCluster, parse_cluster
 
 EXAMPLES = Path(__file__).parents[3] / "deployments" / "clusters"
 FILE = Path("/srv/clusters/prod-a.yaml")

@@ -6,11 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
-from tasks.config.cluster import Cluster, Host, HostPaths, SshSettings
-from tasks.config.etcd import EtcdSettings, PkiSettings
-from tasks.config.monitoring import MetricsSettings, MonitoringSettings
-from tasks.config.release import ReleaseSpec
-from tasks.config.snapshots import SnapshotSettings
+from tasks.base.config.cluster import Cluster, Host, HostPaths, SshSettings
+from tasks.base.config.etcd import EtcdSettings, PkiSettings
+from tasks.base.config.monitoring import MetricsSettings, MonitoringSettings
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.config.snapshots import SnapshotSettings
 
 LOCAL = SshSettings(address="127.0.0.1", user="me", known_hosts=Path("kh"), connect_timeout=5.0)
 

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from deployments.cli.commands import demo
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
-from tasks.etcd.etcdctl import etcdctl_command_line
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.machines.etcd.etcdctl import etcdctl_command_line
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.cli.outputs import assert_matches_schema, schema_name
 

@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from tasks.config.cluster import Cluster, Host, MemberEndpoint
-from tasks.config.hosts import ClientCertificate
-from tasks.etcd.client import EtcdClient
-from tasks.etcd.connect import connect_endpoint
-from tasks.install.config import render_config_files
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
-from tasks.timelines.record import StateFile
+from tasks.base.config.cluster import Cluster, Host, MemberEndpoint
+from tasks.base.config.hosts import ClientCertificate
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.etcd.connect import connect_endpoint
+from tasks.machines.install.config import render_config_files
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.machines.timelines.record import StateFile
 from tests.lab import releases
 from tests.support.config import etcd_specs as specs
 from tests.support.etcd import pki

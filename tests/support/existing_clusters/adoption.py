@@ -12,7 +12,7 @@ from pathlib import Path
 
 import yaml
 
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy
 from tests.support.existing_clusters import etcdadm, other_units

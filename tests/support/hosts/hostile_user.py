@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Host
-from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, make_plan
-from tasks.ssh.shell import Shell
+from tasks.base.config.cluster import Host
+from tasks.machines.plans.model import HostAction, NoLock, Outcome, RunContext, make_plan
+from tasks.machines.ssh.shell import Shell
 from tests.support.config import etcd_specs
 
 USER, SECRET = "daemon", b"only root may read this"

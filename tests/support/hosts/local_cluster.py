@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.config.cluster import Cluster, Host
-from tasks.config.etcd import PkiSettings
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.etcd import PkiSettings
 from tests.support.config import etcd_specs as specs
 from tests.support.ssh.sshd import USER, local_host
 

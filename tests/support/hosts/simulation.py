@@ -13,17 +13,17 @@ from datetime import UTC, datetime
 from typing import Any
 
 from flows.bootstrap_cluster import plan_bootstrap
-from tasks.cluster.facts import member_fact_query
-from tasks.cluster.quorum import Quorum
-from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.cluster import Cluster, Host
-from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
-from tasks.hosts.env_file import parse_env_file
-from tasks.hosts.facts import DataDir, DataDirFact, FileFact, HostFacts, ServiceFact
-from tasks.hosts.kinds import get_host_kind
-from tasks.install.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig
-from tasks.install.binaries import InstallRelease, etcd_binary_paths, install_receipt_path
-from tasks.install.data_dirs import (
+from tasks.base.config.cluster import Cluster, Host
+from tasks.data.cluster.facts import member_fact_query
+from tasks.data.cluster.quorum import Quorum
+from tasks.data.cluster.state import ClusterState, build_cluster_state
+from tasks.machines.etcd.members import ClusterView, MemberListEntry, MemberStatus
+from tasks.machines.hosts.env_file import parse_env_file
+from tasks.machines.hosts.facts import DataDir, DataDirFact, FileFact, HostFacts, ServiceFact
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.install.actions import EnsureSystemUser, StartMember, WaitUntilReady, WriteConfig
+from tasks.machines.install.binaries import InstallRelease, etcd_binary_paths, install_receipt_path
+from tasks.machines.install.data_dirs import (
     CreateEmptyDataDir,
     RecordTimeline,
     RemoveOldDataDirs,
@@ -31,16 +31,16 @@ from tasks.install.data_dirs import (
     SwitchToEmptyDataDir,
     WriteStateFile,
 )
-from tasks.install.liveness import WaitUntilLive
-from tasks.install.removal import StopMember
-from tasks.pki.authority import CertificateAuthority
-from tasks.pki.renewal import PKI_WRITE_MARKER
-from tasks.pki.writing import WriteCertificates, pki_files_to_write
-from tasks.plans.model import Plan, Step
-from tasks.shared_steps.first_timeline import ClusterIdentity
-from tasks.shared_steps.member_list import MoveLeadership
-from tasks.timelines.host_timelines import get_state_file
-from tasks.timelines.record import Timeline
+from tasks.machines.install.liveness import WaitUntilLive
+from tasks.machines.install.removal import StopMember
+from tasks.machines.pki.authority import CertificateAuthority
+from tasks.machines.pki.renewal import PKI_WRITE_MARKER
+from tasks.machines.pki.writing import WriteCertificates, pki_files_to_write
+from tasks.machines.plans.model import Plan, Step
+from tasks.machines.timelines.host_timelines import get_state_file
+from tasks.machines.timelines.record import Timeline
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity
+from tasks.operations.shared_steps.member_list import MoveLeadership
 
 NOW = datetime.now(UTC)
 #: Number of the first timeline.

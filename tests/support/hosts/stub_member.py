@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
 
 
 def install_program(host: Host, name: str, script: str) -> None:

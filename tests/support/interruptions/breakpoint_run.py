@@ -21,8 +21,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.ssh import scripts
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.machines.ssh import scripts
 
 
 class Breakpoints:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.errors import CommandFailed, EtcdFlowsError
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
 
 
 @contextmanager

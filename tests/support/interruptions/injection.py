@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.output.units import plural
+from tasks.base.output.units import plural
 from tests.lab.hosts import LabHost
 from tests.lab.system import LabError, wait_until
 from tests.support.cli.cluster_cli import (

@@ -13,7 +13,7 @@ import signal
 import sys
 from collections.abc import Callable
 
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 
 
 def build_point_matcher(point: str) -> Callable[[ProgressEvent], bool]:

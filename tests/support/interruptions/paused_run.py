@@ -11,7 +11,7 @@ import sys
 import time
 from pathlib import Path
 
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tests.support.interruptions.killed_run import build_point_matcher
 
 

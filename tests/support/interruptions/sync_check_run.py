@@ -11,7 +11,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tests.lab.machine import LabContext, Machine
 
 #: Paths that may be lost, or come back.

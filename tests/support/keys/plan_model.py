@@ -9,12 +9,12 @@ from typing import Any
 
 from grpc import StatusCode
 
-from tasks.cluster.keyspace import Keyspace
-from tasks.etcd.failover import MemberClients
-from tasks.etcd.rpc import ConditionalWrite, KeyPage, KeyValue, error_from_grpc_status
-from tasks.keys.apply import write_size_bytes
-from tasks.keys.plan import KeyPlanHeader, KeyRestorePolicy
-from tasks.keys.selection import build_key_selection
+from tasks.data.cluster.keyspace import Keyspace
+from tasks.machines.etcd.failover import MemberClients
+from tasks.machines.etcd.rpc import ConditionalWrite, KeyPage, KeyValue, error_from_grpc_status
+from tasks.operations.undo.apply import write_size_bytes
+from tasks.operations.undo.plan import KeyPlanHeader, KeyRestorePolicy
+from tasks.operations.undo.selection import build_key_selection
 
 
 @dataclass

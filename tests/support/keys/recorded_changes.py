@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from tasks.cluster.keyspace import Keyspace
-from tasks.keys.change_log import ChangeLog
-from tasks.keys.changes import ChangeClassifier, estimate_times
-from tasks.keys.history import KeyEventKind, KeyHistory, KeyVersion
-from tasks.keys.selection import KeySelection
-from tasks.keys.suggestions import SuggestedUndo, suggest_undos
+from tasks.data.cluster.keyspace import Keyspace
+from tasks.operations.undo.change_log import ChangeLog
+from tasks.operations.undo.changes import ChangeClassifier, estimate_times
+from tasks.operations.undo.history import KeyEventKind, KeyHistory, KeyVersion
+from tasks.operations.undo.selection import KeySelection
+from tasks.operations.undo.suggestions import SuggestedUndo, suggest_undos
 from tests.support.keys.key_spaces import make_keyspace
 
 KUBECTL, CONTROLLERS = "kubectl-client-side-apply", "kube-controller-manager"

@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from tasks.hosts.control_plane_files import KUBELET_CONFIG_PATH, ControlPlaneFiles, manifest_path
+from tasks.machines.hosts.control_plane_files import KUBELET_CONFIG_PATH, ControlPlaneFiles, manifest_path
 
 CA = b"the certificate of the CA"
 

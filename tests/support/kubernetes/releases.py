@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.releases.etcd_versions import NEWEST_ETCD_VERSIONS
+from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab import kubernetes
 from tests.lab.releases import ReleaseUnavailable
 from tests.lab.system import run_outside_lab

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from flows.adopt_cluster import plan_adoption
-from tasks.adoption.progress import AdoptionState, find_previous_units, prepare_adoption
-from tasks.config.cluster import Host
-from tasks.hosts.env_file import parse_env_file
-from tasks.hosts.facts import DataDir, DataDirFact, DataDirProcess, ServiceFact
-from tasks.pki.authority import parse_ca
-from tasks.plans.model import Plan
-from tasks.shared_steps.first_timeline import ClusterIdentity
+from tasks.base.config.cluster import Host
+from tasks.machines.hosts.env_file import parse_env_file
+from tasks.machines.hosts.facts import DataDir, DataDirFact, DataDirProcess, ServiceFact
+from tasks.machines.pki.authority import parse_ca
+from tasks.machines.plans.model import Plan
+from tasks.operations.adoption.progress import AdoptionState, find_previous_units, prepare_adoption
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity
 from tests.support.config import etcd_specs as specs
 from tests.support.existing_clusters import etcdadm
 from tests.support.hosts.simulation import FIRST_TIMELINE, SimulatedHosts

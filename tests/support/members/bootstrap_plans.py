@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tasks.pki.authority import CertificateAuthority, create_ca
-from tasks.plans.model import Plan
+from tasks.machines.pki.authority import CertificateAuthority, create_ca
+from tasks.machines.plans.model import Plan
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import NOW, SimulatedHosts
 

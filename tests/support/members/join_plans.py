@@ -11,12 +11,12 @@ from unittest.mock import Mock
 import pytest
 
 from flows.join_member import plan_join
-from tasks.cluster.state import ClusterState
+from tasks.data.cluster.state import ClusterState
 from tasks.errors import EtcdFlowsError
-from tasks.membership.join import MemberJoin, prepare_join
-from tasks.pki.authority import CertificateAuthority, create_ca
-from tasks.plans.model import PhaseFailure, Plan, Stage
-from tasks.shared_steps.first_timeline import ClusterIdentity
+from tasks.machines.pki.authority import CertificateAuthority, create_ca
+from tasks.machines.plans.model import PhaseFailure, Plan, Stage
+from tasks.operations.membership.join import MemberJoin, prepare_join
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity
 from tests.support.members.member_facts import CLUSTER
 
 

@@ -7,15 +7,15 @@ from dataclasses import replace
 from functools import cache
 from typing import Any, Literal, get_args
 
-from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.cluster import Cluster, Host
+from tasks.base.config.cluster import Cluster, Host
+from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable
-from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
-from tasks.hosts.env_file import parse_env_file, render_env_file
-from tasks.hosts.facts import DataDir, FileFact, HostFacts, ServiceFact
-from tasks.install.data_dirs import build_state_file
-from tasks.releases.etcd_versions import parse_version
-from tasks.timelines.record import Timeline, TimelineSource, new_timeline, timeline_data_dir
+from tasks.machines.etcd.members import ClusterView, MemberListEntry, MemberStatus
+from tasks.machines.hosts.env_file import parse_env_file, render_env_file
+from tasks.machines.hosts.facts import DataDir, FileFact, HostFacts, ServiceFact
+from tasks.machines.install.data_dirs import build_state_file
+from tasks.machines.releases.etcd_versions import parse_version
+from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline, timeline_data_dir
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import bare_host_facts
 

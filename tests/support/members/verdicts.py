@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tasks.advice.evidence import Evidence, NewestBackup
-from tasks.advice.newest_backup import read_backups
-from tasks.checks.backups import BackupCheck, StoreCheck, assess_stores
-from tasks.checks.inspection import HealthInspection
-from tasks.checks.member_health import member_health_findings
-from tasks.checks.promises import judge_stores
-from tasks.checks.verdict import Verdict
-from tasks.config.load import load_cluster
-from tasks.findings import Finding
-from tasks.output.promises import Promise
+from tasks.base.config.load import load_cluster
+from tasks.base.findings import Finding
+from tasks.base.output.promises import Promise
+from tasks.health.advice.evidence import Evidence, NewestBackup
+from tasks.health.advice.newest_backup import read_backups
+from tasks.health.checks.backups import BackupCheck, StoreCheck, assess_stores
+from tasks.health.checks.inspection import HealthInspection
+from tasks.health.checks.member_health import member_health_findings
+from tasks.health.checks.promises import judge_stores
+from tasks.health.checks.verdict import Verdict
 
 
 def make_verdict(evidence: Evidence, *other_findings: Finding) -> Verdict:

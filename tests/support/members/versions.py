@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tasks.cluster.state import ClusterState
+from tasks.data.cluster.state import ClusterState
 from tests.support.members.member_facts import Condition, make_cluster_state
 
 

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.monitoring import GrafanaSettings
-from tasks.config.release import ReleaseSpec
+from tasks.base.config.monitoring import GrafanaSettings
+from tasks.base.config.release import ReleaseSpec
 from tasks.errors import ReleaseError
-from tasks.monitoring.programs import GRAFANA
-from tasks.releases.fetch import fetch_product_release
-from tasks.releases.sources import ReleaseFileMissing, download_release_tarball, list_release_sources
+from tasks.machines.releases.fetch import fetch_product_release
+from tasks.machines.releases.sources import ReleaseFileMissing, download_release_tarball, list_release_sources
+from tasks.operations.monitoring.programs import GRAFANA
 from tests.lab.releases import arch, cache_dir
 from tests.lab.system import hold_file_lock, run_outside_lab
 from tests.support.skips import NOT_RUN

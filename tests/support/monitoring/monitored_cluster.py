@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.config.load import load_cluster
-from tasks.pki.authority import load_ca
-from tasks.pki.certificates import CertificateSpec
+from tasks.base.config.load import load_cluster
+from tasks.machines.pki.authority import load_ca
+from tasks.machines.pki.certificates import CertificateSpec
 from tests.lab.debian import PackagesUnavailable
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tasks.config.cluster import Cluster
-from tasks.monitoring.files import MonitoringInputs
+from tasks.base.config.cluster import Cluster
+from tasks.operations.monitoring.files import MonitoringInputs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.monitoring.simulated_host import SimulatedMonitoringHost
 

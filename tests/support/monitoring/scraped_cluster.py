@@ -10,7 +10,7 @@ from pathlib import Path
 import yaml
 
 from deployments.cli.commands.monitoring import write_changed_files
-from tasks.monitoring.prometheus import render_prometheus_files
+from tasks.operations.monitoring.prometheus import render_prometheus_files
 from tests.lab.releases import VERSIONS
 from tests.support.etcd.loopback import LoopbackCluster, run_loopback_cluster
 from tests.support.monitoring.servers import Prometheus, run_node_exporter, run_prometheus

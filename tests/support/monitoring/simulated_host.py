@@ -8,26 +8,26 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from flows.enable_monitoring import plan_monitoring
-from tasks.config.cluster import Cluster
-from tasks.hosts.facts import DataDirFact, FileFact, HostFacts, ServiceFact
-from tasks.install.actions import EnsureSystemUser
-from tasks.monitoring import actions
-from tasks.monitoring.facts import MonitoringFacts, MonitoringUnitFact
-from tasks.monitoring.files import MonitoringInputs, monitoring_fact_paths
-from tasks.monitoring.grafana import GRAFANA_PASSWORD_FILE
-from tasks.monitoring.grafana_password import EnsureGeneratedPassword
-from tasks.monitoring.grafana_verification import VerifyGrafana
-from tasks.monitoring.plan import diff_monitoring_host
-from tasks.monitoring.programs import (
+from tasks.base.config.cluster import Cluster
+from tasks.machines.hosts.facts import DataDirFact, FileFact, HostFacts, ServiceFact
+from tasks.machines.install.actions import EnsureSystemUser
+from tasks.machines.plans.model import Plan, Step
+from tasks.operations.monitoring import actions
+from tasks.operations.monitoring.facts import MonitoringFacts, MonitoringUnitFact
+from tasks.operations.monitoring.files import MonitoringInputs, monitoring_fact_paths
+from tasks.operations.monitoring.grafana import GRAFANA_PASSWORD_FILE
+from tasks.operations.monitoring.grafana_password import EnsureGeneratedPassword
+from tasks.operations.monitoring.grafana_verification import VerifyGrafana
+from tasks.operations.monitoring.plan import diff_monitoring_host
+from tasks.operations.monitoring.programs import (
     ALERTMANAGER,
     GRAFANA,
     MONITORING_PROGRAMS,
     get_monitoring_program,
     pending_reload_path,
 )
-from tasks.monitoring.removal import plan_stop_monitoring_phases
-from tasks.monitoring.verification import VerifyAlertReceivers, VerifyScrapeTargets
-from tasks.plans.model import Plan, Step
+from tasks.operations.monitoring.removal import plan_stop_monitoring_phases
+from tasks.operations.monitoring.verification import VerifyAlertReceivers, VerifyScrapeTargets
 
 
 def bare_machine_facts(name: str) -> HostFacts:

@@ -9,14 +9,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from tasks.config.cluster import Cluster, Host, HostPaths, SshSettings
-from tasks.config.etcd import EtcdSettings, PkiSettings
-from tasks.config.release import ReleaseSpec
-from tasks.hosts.facts import DataDirFact, FileFact, HostFacts, ServiceFact
-from tasks.pki.authority import CertificateAuthority
-from tasks.pki.renewal import pki_fact_paths, pki_write_marker_path
-from tasks.pki.writing import WriteCertificates
-from tasks.ssh.shell import FileWrite
+from tasks.base.config.cluster import Cluster, Host, HostPaths, SshSettings
+from tasks.base.config.etcd import EtcdSettings, PkiSettings
+from tasks.base.config.release import ReleaseSpec
+from tasks.machines.hosts.facts import DataDirFact, FileFact, HostFacts, ServiceFact
+from tasks.machines.pki.authority import CertificateAuthority
+from tasks.machines.pki.renewal import pki_fact_paths, pki_write_marker_path
+from tasks.machines.pki.writing import WriteCertificates
+from tasks.machines.ssh.shell import FileWrite
 
 NOW = datetime(2026, 8, 1, 12, 0, tzinfo=UTC)
 
@@ -89,7 +89,7 @@ class InMemoryDisk:
         operations: int = 10**6,
     ) -> None:
         """Apply the same writes as the real action, but stop after ``operations`` of them."""
-        from tasks.pki.writing import pki_files_to_write
+        from tasks.machines.pki.writing import pki_files_to_write
 
         assert json.loads(action.fingerprint())["host"] == self.host.name
         issued_leaves = [(leaf, authority.issue(leaf, now)) for leaf in action.leaves]

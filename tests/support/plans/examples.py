@@ -25,23 +25,23 @@ from flows.restore_keys import plan_key_restore
 from flows.rotate_ca import plan_trust_stage
 from flows.snapshot_backup import plan_backup
 from flows.upgrade_cluster import plan_upgrade
-from tasks.backup.phases import Backup
-from tasks.backup.snapshot_removal import plan_prune, review_retention
-from tasks.cluster.keyspace import Keyspace
-from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
-from tasks.keys.phases import KeyRestore, compare_keys
-from tasks.keys.plan import KeyRestorePolicy
-from tasks.keys.selection import build_key_selection
-from tasks.keys.source import ComparedKeyspaces
-from tasks.maintenance.old_data_dirs import DataDirPruning, OldDataDir
-from tasks.membership.removal import prepare_removal
-from tasks.monitoring.member_metrics import plan_member_metrics
-from tasks.pki.authority import create_ca
-from tasks.pki.rotation_files import prepare_rotation_stage, read_ca_rotation
-from tasks.plans.model import Plan, concatenate_plans
-from tasks.shared_steps.first_timeline import ClusterIdentity
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
+from tasks.data.cluster.keyspace import Keyspace
+from tasks.data.cluster.state import ClusterState, build_cluster_state
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.pki.authority import create_ca
+from tasks.machines.pki.rotation_files import prepare_rotation_stage, read_ca_rotation
+from tasks.machines.plans.model import Plan, concatenate_plans
+from tasks.operations.backup.phases import Backup
+from tasks.operations.backup.snapshot_removal import plan_prune, review_retention
+from tasks.operations.maintenance.old_data_dirs import DataDirPruning, OldDataDir
+from tasks.operations.membership.removal import prepare_removal
+from tasks.operations.monitoring.member_metrics import plan_member_metrics
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity
+from tasks.operations.undo.phases import KeyRestore, compare_keys
+from tasks.operations.undo.plan import KeyRestorePolicy
+from tasks.operations.undo.selection import build_key_selection
+from tasks.operations.undo.source import ComparedKeyspaces
 from tests.support.hosts.simulation import NOW, SimulatedHosts
 from tests.support.keys import plan_model
 from tests.support.members.adoption_plans import make_etcdadm_hosts, plan_adoption_of

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tasks.cluster.locking import Locked, host_lock
-from tasks.config.cluster import Host
-from tasks.plans.model import PlainAction, RunContext, Step
-from tasks.plans.phases import HostPhase
-from tasks.ssh.shell import Shell
+from tasks.base.config.cluster import Host
+from tasks.data.cluster.locking import Locked, host_lock
+from tasks.machines.plans.model import PlainAction, RunContext, Step
+from tasks.machines.plans.phases import HostPhase
+from tasks.machines.ssh.shell import Shell
 from tests.support.config import etcd_specs
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tasks.plans.model import Phase, Plan
+from tasks.machines.plans.model import Phase, Plan
 
 
 def outline_phase(phase: Phase) -> str:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from tasks.output.events import EVENT_NAME_PREFIX
-from tasks.run import Run
+from tasks.base.output.events import EVENT_NAME_PREFIX
+from tasks.base.run import Run
 
 
 class RecordingRun(Run):

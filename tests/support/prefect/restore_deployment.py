@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from flows.declarations.deployments import deployment_name
-from tasks.hosts.lock import read_lock_owners
-from tasks.timelines.record import parse_state_file
+from tasks.machines.hosts.lock import read_lock_owners
+from tasks.machines.timelines.record import parse_state_file
 from tests.lab.system import wait_until
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.etcd.loopback import CLI, NAMES, ROOT, LoopbackCluster
@@ -38,7 +38,7 @@ if "prefect" in " ".join(sys.orig_argv):
     if "prefect.engine" in sys.orig_argv:
         import tests.support.site.sitecustomize
         stop_at("start")
-    from tasks.output import progress
+    from tasks.base.output import progress
     progress._listeners.append(lambda event: stop_at(f"{event.kind}/{event.host}/{event.step}"))
 """
 

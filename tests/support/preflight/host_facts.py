@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from tasks.config.cluster import Cluster, Host
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.findings import Finding
 from tasks.errors import EtcdFlowsError
-from tasks.findings import Finding
-from tasks.hosts.facts import DataDirFact, HostFacts, ServiceFact
-from tasks.preflight.checks import preflight_findings
-from tasks.preflight.connectivity import ConnectionResult, MemberPort, list_member_ports
-from tasks.preflight.probe import HostProbe, NameLookup, PathProbe, dirs_to_be_written
+from tasks.machines.hosts.facts import DataDirFact, HostFacts, ServiceFact
+from tasks.machines.preflight.checks import preflight_findings
+from tasks.machines.preflight.connectivity import ConnectionResult, MemberPort, list_member_ports
+from tasks.machines.preflight.probe import HostProbe, NameLookup, PathProbe, dirs_to_be_written
 
 GIB = 1 << 30
 DISK = PathProbe("/", True, True, "/", frozenset({"rw", "relatime"}), 100 * GIB)

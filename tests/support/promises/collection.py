@@ -12,7 +12,7 @@ from pathlib import Path
 import yaml
 
 from tasks.errors import EtcdFlowsError
-from tasks.etcd.client import EtcdClient, connect_etcd
+from tasks.machines.etcd.client import EtcdClient, connect_etcd
 from tests.lab.hosts import LabHost
 from tests.lab.system import LabError, wait_until
 from tests.support.cli.cluster_cli import ClusterCli, lose_data

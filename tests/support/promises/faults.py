@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tasks.etcd.client import connect_etcd
-from tasks.etcd.rpc import import_etcd3
+from tasks.machines.etcd.client import connect_etcd
+from tasks.machines.etcd.rpc import import_etcd3
 from tests.lab.hosts import LabHost
 from tests.support.cli.cluster_cli import PRODUCT_PATHS, ROOT, STATE_FILE
 from tests.support.etcd.members import raw_client

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tasks.config.cluster import RestoreHook
-from tasks.config.secrets import SecretRef
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.restore.hooks import run_hook
-from tasks.ssh.shell import Shell, close_all_connections
+from tasks.base.config.cluster import RestoreHook
+from tasks.base.config.secrets import SecretRef
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.machines.ssh.shell import Shell, close_all_connections
+from tasks.operations.restore.hooks import run_hook
 from tests.support.config import etcd_specs as specs
 
 

@@ -6,15 +6,15 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tasks.cluster.state import ClusterState
-from tasks.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
-from tasks.config.snapshots import StoreSettings
-from tasks.hosts.facts import DataDirProcess, FileFact, HostFacts
-from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
-from tasks.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
-from tasks.timelines import rules
-from tasks.timelines.previous_copies import ComparedCopy, DataComparison
-from tasks.timelines.record import TimelineSource, new_timeline
+from tasks.base.config.cluster import Cluster, Host, RestoreHook, RestoreHooks
+from tasks.base.config.snapshots import StoreSettings
+from tasks.data.cluster.state import ClusterState
+from tasks.machines.hosts.facts import DataDirProcess, FileFact, HostFacts
+from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
+from tasks.machines.timelines import rules
+from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison
+from tasks.machines.timelines.record import TimelineSource, new_timeline
+from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest, SnapshotChoice
 from tests.support.config import etcd_specs
 from tests.support.members.member_facts import CURRENT_TIMELINE, Condition, make_cluster_state
 from tests.support.restore.sources import make_source

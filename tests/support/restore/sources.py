@@ -7,16 +7,16 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from tasks.config.cluster import Cluster
-from tasks.etcd.members import HashKV
-from tasks.restore.fetch_source import fetch_source
-from tasks.restore.model import RestoredData, SnapshotChoice
-from tasks.restore.source import RestoreSource
-from tasks.snapshots.database.bolt_file import BoltEditor
-from tasks.snapshots.database.contents import DatabaseContents, append_checksum
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.timelines.record import TimelineSource as Origin
-from tasks.timelines.record import new_timeline
+from tasks.base.config.cluster import Cluster
+from tasks.data.snapshots.database.bolt_file import BoltEditor
+from tasks.data.snapshots.database.contents import DatabaseContents, append_checksum
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.members import HashKV
+from tasks.machines.timelines.record import TimelineSource as Origin
+from tasks.machines.timelines.record import new_timeline
+from tasks.operations.restore.fetch_source import fetch_source
+from tasks.operations.restore.model import RestoredData, SnapshotChoice
+from tasks.operations.restore.source import RestoreSource
 from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import make_changes

@@ -16,7 +16,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
-from tasks.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tests.lab import releases
 from tests.lab.lab import Lab, remove_abandoned_labs
 from tests.support.cli.cluster_cli import ROOT, ClusterCli

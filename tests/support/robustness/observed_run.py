@@ -13,9 +13,9 @@ from contextlib import redirect_stdout
 from unittest.mock import patch
 
 from deployments.cli.output import print_report
-from tasks.etcd import members
-from tasks.output.blocks import Notes
-from tasks.output.report import Report
+from tasks.base.output.blocks import Notes
+from tasks.base.output.report import Report
+from tasks.machines.etcd import members
 
 
 def main() -> None:

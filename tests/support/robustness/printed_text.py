@@ -8,8 +8,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from tasks.output.units import plural
-from tasks.timelines.record import MIN_REVISION_BUMP
+from tasks.base.output.units import plural
+from tasks.machines.timelines.record import MIN_REVISION_BUMP
 from tests.support.robustness.health import is_not_compared
 from tests.support.robustness.rules import Rule, Violation
 from tests.support.robustness.statements import Document

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from tasks.config.release import NEWEST_ETCD_VERSIONS
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
 from tests.support.promises.collection import BrokenPromise, Collector
 from tests.support.robustness.client import RecordingClient
 from tests.support.robustness.faults import damage_all_snapshots

@@ -20,7 +20,7 @@ from typing import Any
 
 import yaml
 
-from tasks.config.release import DEFAULT_ETCD_VERSION
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
 from tests.lab.hosts import DiskImage, LabHost
 from tests.lab.system import LabError, wait_until
 from tests.support.cli.cluster_cli import CLI, PAUSED_CLI, TIMEOUT, CliResult, ClusterCli

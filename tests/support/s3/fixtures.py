@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tasks.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.s3 import S3Store
 from tests.lab.system import run_outside_lab
 from tests.support.s3.packages import S3Unavailable, ensure_ceph
 from tests.support.s3.proxy import FaultProxy, fault_proxy

@@ -20,10 +20,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from tasks.config.secrets import SecretRef
-from tasks.config.snapshots import S3Settings
-from tasks.snapshots.stores.s3 import S3Store
-from tasks.snapshots.stores.s3_bucket import make_s3_client, read_s3_credentials
+from tasks.base.config.secrets import SecretRef
+from tasks.base.config.snapshots import S3Settings
+from tasks.data.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.s3_bucket import make_s3_client, read_s3_credentials
 from tests.support.etcd import pki
 from tests.support.ports import free_ports
 from tests.support.s3.packages import S3Unavailable, ensure_ceph, library_dir

@@ -7,16 +7,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from tasks.etcd.connect import find_reachable_members
-from tasks.pki.client import ClientCertPaths
-from tasks.snapshots.capture.member import open_snapshot_capture
-from tasks.snapshots.capture.pipeline import UploadProgress
-from tasks.snapshots.capture.upload import BackupRequest, CompletedBackup, UploadTarget, take_and_store_snapshot
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.format.age_keys import EncryptionKeys
-from tasks.snapshots.format.signing import format_public_key
-from tasks.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.capture.member import open_snapshot_capture
+from tasks.data.snapshots.capture.pipeline import UploadProgress
+from tasks.data.snapshots.capture.upload import BackupRequest, CompletedBackup, UploadTarget, take_and_store_snapshot
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
+from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.machines.etcd.connect import find_reachable_members
+from tasks.machines.pki.client import ClientCertPaths
 from tests.support.etcd.members import Member
 from tests.support.snapshots.store_builder import KEY
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tasks.config.cluster import Cluster
-from tasks.config.release import ReleaseSpec
-from tasks.hosts.control_plane_files import ControlPlaneFiles
-from tasks.pki.authority import create_ca
-from tasks.snapshots.catalog.recovery_bundle import make_recovery_bundle
-from tasks.snapshots.format.age_keys import EncryptionKeys
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.release import ReleaseSpec
+from tasks.data.snapshots.catalog.recovery_bundle import make_recovery_bundle
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
+from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
+from tasks.machines.pki.authority import create_ca
 from tests.support.snapshots.encryption import RECIPIENTS
 from tests.support.snapshots.samples import ID, sample_cluster
 from tests.support.snapshots.store_builder import TRUSTED

@@ -11,16 +11,16 @@ from typing import Any
 import yaml
 from click.testing import Result
 
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
-from tasks.findings import Finding
-from tasks.pki.certificates import private_key_to_pem
-from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
-from tasks.snapshots.catalog.repository import open_repository
-from tasks.snapshots.format.age_keys import EncryptionKeys
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.findings import stored_backup_findings
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.base.findings import Finding
+from tasks.data.snapshots.catalog.recovery_bundle import recovery_bundle_key
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.findings import stored_backup_findings
+from tasks.machines.pki.certificates import private_key_to_pem
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.snapshots.encryption import IDENTITY, RECIPIENT, encrypt_bytes
 from tests.support.snapshots.store_builder import KEY, TRUSTED, add_stored_snapshot

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator
 
 import pyrage
 
-from tasks.config.secrets import Secret
-from tasks.snapshots.format.age import age_decrypt, age_encrypt
-from tasks.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
-from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
+from tasks.base.config.secrets import Secret
+from tasks.data.snapshots.format.age import age_decrypt, age_encrypt
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
+from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 
 IDENTITY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX"
 

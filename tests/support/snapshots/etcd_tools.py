@@ -6,10 +6,10 @@ import json
 import subprocess
 from pathlib import Path
 
-from tasks.etcd.client import EtcdClient
-from tasks.releases.etcd_tools import LocalEtcdBinaries
-from tasks.releases.etcd_versions import minor_version_of, parse_version
-from tasks.snapshots.database.bolt_file import create_empty_bolt_file
+from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
+from tasks.machines.releases.etcd_versions import minor_version_of, parse_version
 from tests.lab.system import wait_until
 from tests.support.etcd.members import require_binaries
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import yaml
 
-from tasks.config.release import NEWEST_ETCD_VERSIONS
-from tasks.releases.etcd_versions import minor_version_of
+from tasks.base.config.release import NEWEST_ETCD_VERSIONS
+from tasks.machines.releases.etcd_versions import minor_version_of
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.etcd.loopback import CLI, LoopbackCluster, bare_loopback_hosts
 from tests.support.ports import free_ports

@@ -19,26 +19,26 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from tasks.errors import EtcdFlowsError
-from tasks.kubernetes.encryption import sample_stored_values
-from tasks.restore.last_writes import LogPosition, find_obstacle, list_logged_writes
-from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile, encode_meta_page
-from tasks.snapshots.database.contents import (
+from tasks.data.kubernetes.encryption import sample_stored_values
+from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, encode_meta_page
+from tasks.data.snapshots.database.contents import (
     DatabaseEdits,
     disable_auth_and_nospace,
     edit_database,
     read_database_contents,
 )
-from tasks.snapshots.database.protobuf import encode_varint, iter_all_protobuf_fields
-from tasks.snapshots.download.rebuild import truncate_to_revision, write_compacted_copy
-from tasks.snapshots.replay import records
-from tasks.snapshots.replay.log_tail import LogTail
-from tasks.snapshots.replay.member_log import read_member_log
-from tasks.snapshots.replay.selection import RAFT_BUCKETS, select_all_entries, select_entries
-from tasks.snapshots.salvage.pages import DamagedFile
-from tasks.snapshots.salvage.reading import read_database, read_state
-from tasks.snapshots.salvage.verdict import SalvageEvidence, judge_result
-from tasks.snapshots.salvage.writing import write_snapshot
+from tasks.data.snapshots.database.protobuf import encode_varint, iter_all_protobuf_fields
+from tasks.data.snapshots.download.rebuild import truncate_to_revision, write_compacted_copy
+from tasks.data.snapshots.replay import records
+from tasks.data.snapshots.replay.log_tail import LogTail
+from tasks.data.snapshots.replay.member_log import read_member_log
+from tasks.data.snapshots.replay.selection import RAFT_BUCKETS, select_all_entries, select_entries
+from tasks.data.snapshots.salvage.pages import DamagedFile
+from tasks.data.snapshots.salvage.reading import read_database, read_state
+from tasks.data.snapshots.salvage.verdict import SalvageEvidence, judge_result
+from tasks.data.snapshots.salvage.writing import write_snapshot
+from tasks.errors import EtcdFlowsError
+from tasks.operations.restore.last_writes import LogPosition, find_obstacle, list_logged_writes
 
 DATABASE_PATH, LOG_PATH = "member/snap/db", f"member/wal/{0:016x}-{0:016x}.wal"
 #: For each reader, and a file of up to 2 MiB.

@@ -11,11 +11,11 @@ from typing import Any
 
 import boto3.session  # noqa: F401 - loaded once, by the process that the writers are forked from
 
-from tasks.snapshots.stores import directory, s3_bucket
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.stores.s3 import S3Store
-from tasks.snapshots.stores.s3_upload import MIN_PART_BYTES
+from tasks.data.snapshots.stores import directory, s3_bucket
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.s3_upload import MIN_PART_BYTES
 from tests.support.s3.server import User, unreachable_endpoint
 
 DATA = "data/1/snapshot.db"

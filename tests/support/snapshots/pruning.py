@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tasks.backup.snapshot_removal import prune_store
-from tasks.plans.model import Step
-from tasks.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.machines.plans.model import Step
+from tasks.operations.backup.snapshot_removal import prune_store
 
 
 def apply_prune_step(store: SnapshotStore, step: Step) -> bool:

@@ -10,16 +10,16 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tasks.errors import HostError
-from tasks.etcd.client import EtcdClient, connect_etcd_socket
-from tasks.etcd.members import HashKV
-from tasks.etcd.rpc import KeyValue
-from tasks.snapshots.verify.temporary_member import (
+from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DB_PATH,
     TEMP_MEMBER_CLIENT_SOCKET,
     TEMP_MEMBER_RESTORE_FLAGS,
     temporary_member_flags,
 )
+from tasks.errors import HostError
+from tasks.machines.etcd.client import EtcdClient, connect_etcd_socket
+from tasks.machines.etcd.members import HashKV
+from tasks.machines.etcd.rpc import KeyValue
 from tests.lab.system import wait_until
 from tests.support.etcd import debian_etcd
 from tests.support.etcd.members import raw_client, require_binaries

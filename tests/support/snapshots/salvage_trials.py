@@ -19,17 +19,17 @@ from typing import Literal, get_args
 
 import pytest
 
-from tasks.config.release import RELEASES_VARIABLE, ReleaseSpec
-from tasks.etcd.rpc import KeyValue
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
-from tasks.snapshots.database.bolt_file import BUCKET_HEADER, BoltFile
-from tasks.snapshots.database.contents import read_compacted_revision
-from tasks.snapshots.database.protobuf import iter_all_protobuf_fields, read_varint
-from tasks.snapshots.salvage.index import Doubt
-from tasks.snapshots.salvage.items import get_revision
-from tasks.snapshots.salvage.snapshot import salvage_database
-from tasks.snapshots.salvage.verdict import Risk, Salvage
-from tasks.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tasks.base.config.release import RELEASES_VARIABLE, ReleaseSpec
+from tasks.data.snapshots.database.bolt_file import BUCKET_HEADER, BoltFile
+from tasks.data.snapshots.database.contents import read_compacted_revision
+from tasks.data.snapshots.database.protobuf import iter_all_protobuf_fields, read_varint
+from tasks.data.snapshots.salvage.index import Doubt
+from tasks.data.snapshots.salvage.items import get_revision
+from tasks.data.snapshots.salvage.snapshot import salvage_database
+from tasks.data.snapshots.salvage.verdict import Risk, Salvage
+from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
+from tasks.machines.etcd.rpc import KeyValue
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tests.lab import releases
 from tests.support.etcd import debian_etcd
 from tests.support.snapshots.real_databases import OLDER_FILES, RealDatabase, list_log_files, write_real_database

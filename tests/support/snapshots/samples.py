@@ -7,16 +7,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from tasks.config.cluster import Cluster, MemberEndpoint
-from tasks.config.etcd import EtcdSettings, PkiSettings
-from tasks.config.release import ReleaseSpec
-from tasks.config.snapshots import SnapshotSettings
-from tasks.etcd.connect import ReachableMembers
-from tasks.etcd.members import HashKV, MemberStatus
-from tasks.etcd.ranking import rank_members_to_read
-from tasks.snapshots.capture.member import SnapshotSourceFacts
-from tasks.snapshots.format.manifest import Manifest, ManifestMember, snapshot_data_key
-from tasks.snapshots.verify.temporary_member import SnapshotInspection
+from tasks.base.config.cluster import Cluster, MemberEndpoint
+from tasks.base.config.etcd import EtcdSettings, PkiSettings
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.config.snapshots import SnapshotSettings
+from tasks.data.snapshots.capture.member import SnapshotSourceFacts
+from tasks.data.snapshots.format.manifest import Manifest, ManifestMember, snapshot_data_key
+from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
+from tasks.machines.etcd.connect import ReachableMembers
+from tasks.machines.etcd.members import HashKV, MemberStatus
+from tasks.machines.etcd.ranking import rank_members_to_read
 
 ID = "20261124T143000Z-6f3a9c1e"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from tasks.etcd.members import UNUSED_AUTH, AuthStatus
-from tasks.etcd.watch import KeyChange
+from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
+from tasks.machines.etcd.watch import KeyChange
 
 
 class ScriptedMember:

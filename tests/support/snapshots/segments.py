@@ -6,10 +6,10 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from tasks.etcd.members import HashKV
-from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
-from tasks.snapshots.database.protobuf import encode_varint
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.data.snapshots.database.protobuf import encode_varint
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.members import HashKV
 from tests.support.snapshots.store_builder import KEY, add_stored_snapshot
 
 LINEAGE = "cdf818194e3a8c32"

@@ -11,17 +11,17 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.sidecars import (
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.sidecars import (
     VerificationLevel,
     make_pin_sidecar,
     make_verification_sidecar,
     write_sidecar,
 )
-from tasks.snapshots.format.manifest import Manifest, manifest_key, manifest_to_json, snapshot_data_key
-from tasks.snapshots.format.signing import SigningKey, format_public_key, sign_json
-from tasks.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.format.manifest import Manifest, manifest_key, manifest_to_json, snapshot_data_key
+from tasks.data.snapshots.format.signing import SigningKey, format_public_key, sign_json
+from tasks.data.snapshots.stores.base import SnapshotStore
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 KEY = SigningKey(Ed25519PrivateKey.from_private_bytes(bytes(range(32))))

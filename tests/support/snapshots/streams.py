@@ -9,8 +9,8 @@ import random
 from collections.abc import Callable, Iterator
 from functools import cache
 
-from tasks.snapshots.format.codec import MIB, SnapshotCodec
-from tasks.snapshots.stores.base import ObjectUpload
+from tasks.data.snapshots.format.codec import MIB, SnapshotCodec
+from tasks.data.snapshots.stores.base import ObjectUpload
 from tests.support.snapshots.encryption import RECIPIENTS
 
 

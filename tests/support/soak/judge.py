@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from deployments.server.automations import EVENT_NOTIFICATIONS
-from tasks.releases.etcd_versions import DEFAULT_ETCD_VERSION
+from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION
 from tests.support.cli.fork_server import FORK_SERVER
 from tests.support.etcd.loopback import CLI, ROOT
 from tests.support.snapshots.real_databases import read_keys, run_restored_etcd

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import pyrage
 import yaml
 
-from tasks.config.load import load_cluster
+from tasks.base.config.load import load_cluster
 from tests.support.etcd.loopback import CLI
 from tests.support.ports import free_ports
 from tests.support.prefect.webhooks import SAVE_BLOCK, Webhook

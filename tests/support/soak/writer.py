@@ -11,7 +11,7 @@ from http.client import HTTPSConnection
 from threading import Event, Lock, Thread
 from typing import Any
 
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
 from tests.support.etcd.background_writer import encode_fields, send_request
 
 #: As the API server's default: each compaction removes what is older than the previous one.

@@ -9,7 +9,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
 from tests.lab.system import wait_until
 from tests.support.ssh.sshd import Sshd, generate_key
 

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from tasks.config.cluster import Host, HostPaths, JumpHost, SshSettings
+from tasks.base.config.cluster import Host, HostPaths, JumpHost, SshSettings
 from tests.support.ports import free_port
 
 USER = pwd.getpwuid(os.getuid()).pw_name

@@ -15,8 +15,8 @@ from typing import Any
 
 from azure.storage.blob import ContainerClient
 
-from tasks.config.snapshots import AzureSettings
-from tasks.snapshots.stores.azure import AzureStore
+from tasks.base.config.snapshots import AzureSettings
+from tasks.data.snapshots.stores.azure import AzureStore
 from tests.lab.releases import cache_dir
 from tests.lab.system import LabError, hold_file_lock, run
 from tests.support.etcd import pki

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.lab.conda import CondaUnavailable
 from tests.lab.system import run_outside_lab
 from tests.support.skips import NOT_RUN

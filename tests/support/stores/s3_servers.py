@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tasks.config.snapshots import S3Settings
-from tasks.snapshots.stores.s3 import S3Store
-from tasks.snapshots.stores.s3_bucket import make_s3_client, read_s3_credentials
+from tasks.base.config.snapshots import S3Settings
+from tasks.data.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.s3_bucket import make_s3_client, read_s3_credentials
 from tests.lab.conda import install_programs
 from tests.lab.system import run
 from tests.support.ports import free_ports

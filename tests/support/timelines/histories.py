@@ -10,20 +10,20 @@ from datetime import datetime, timedelta
 from itertools import count
 from typing import Any, NamedTuple
 
-from tasks.config.snapshots import RetentionSettings
-from tasks.copies.data_copy import DataCopy
-from tasks.copies.host_copies import RunningMembers
-from tasks.copies.inventory import Inventory
-from tasks.copies.missing_data import MissingData, compare_backup_with_earlier_ones, compare_serving_cluster
-from tasks.copies.retention import assess_snapshots
-from tasks.copies.retention_rules import decide_retention
-from tasks.copies.stored_copies import list_stored_copies
-from tasks.copies.survey import CopySurvey
-from tasks.etcd.members import HashKV, MemberStatus
-from tasks.run import Run
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.sidecars import VerificationStatus
-from tasks.timelines.record import Timeline, TimelineSource, new_timeline
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.base.run import Run
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.host_copies import RunningMembers
+from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.missing_data import MissingData, compare_backup_with_earlier_ones, compare_serving_cluster
+from tasks.data.copies.retention import assess_snapshots
+from tasks.data.copies.retention_rules import decide_retention
+from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.copies.survey import CopySurvey
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.sidecars import VerificationStatus
+from tasks.machines.etcd.members import HashKV, MemberStatus
+from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline
 from tests.support.config import etcd_specs
 from tests.support.snapshots.store_builder import NOW, make_manifest
 

@@ -2,8 +2,8 @@
 
     python -m tests.support.timelines.model [--hosts 3] [--faults off,cut,late] [--budget 1,2,1,1,0] [--seconds 55]
 
-:mod:`tasks.timelines.rules` decides every step; this module simulates hosts, clients, the operator and faults. It
-checks, for every order of events within the budget (see :attr:`State.budget`):
+:mod:`tasks.machines.timelines.rules` decides every step; this module simulates hosts, clients, the operator and faults.
+It checks, for every order of events within the budget (see :attr:`State.budget`):
 
 (a) never do two timelines accept writes, and no command lets an older one serve again after a newer one has;
 (b) a timeline that serves has all acknowledged writes, except those that the operator has agreed to lose; no command
@@ -23,8 +23,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from tasks.timelines import rules
-from tasks.timelines.rules import HostTimelineState, RestoreAttempt, TimelineStep
+from tasks.machines.timelines import rules
+from tasks.machines.timelines.rules import HostTimelineState, RestoreAttempt, TimelineStep
 
 
 class State(NamedTuple):

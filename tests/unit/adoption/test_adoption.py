@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 
 from flows.destroy_cluster import plan_destroy
-from tasks.adoption.previous_setup import SavePreviousSetup
-from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
 from tasks.errors import CommandFailed, EtcdFlowsError
-from tasks.hosts.adoption_record import PREVIOUS_SETUP_FORMAT, previous_setup_path
-from tasks.hosts.facts import DataDirProcess, ServiceFact
-from tasks.hosts.kinds.own_setup import MANAGED_FILE_HEADER
-from tasks.install.unmanaged import unmanageable_data_errors
-from tasks.timelines.record import StateFile
+from tasks.health.advice.diagnoses import diagnose
+from tasks.health.advice.evidence import Evidence
+from tasks.machines.hosts.adoption_record import PREVIOUS_SETUP_FORMAT, previous_setup_path
+from tasks.machines.hosts.facts import DataDirProcess, ServiceFact
+from tasks.machines.hosts.kinds.own_setup import MANAGED_FILE_HEADER
+from tasks.machines.install.unmanaged import unmanageable_data_errors
+from tasks.machines.timelines.record import StateFile
+from tasks.operations.adoption.previous_setup import SavePreviousSetup
 from tests.support.config.cluster_files import parse_cluster_text
 from tests.support.existing_clusters import etcdadm
 from tests.support.hosts.simulation import FIRST_TIMELINE, SimulatedHosts, bare_host_facts

@@ -10,22 +10,22 @@ from typing import Any, cast, get_args
 
 import pytest
 
-from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence, NewestBackup
-from tasks.advice.model import Advice
-from tasks.advice.restore import list_other_sources
-from tasks.bootstrap.phases import plan_start_stopped_members
-from tasks.cluster.member_ids import find_unstarted_founders
-from tasks.cluster.quorum import Quorum
-from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.data.cluster.member_ids import find_unstarted_founders
+from tasks.data.cluster.quorum import Quorum
+from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import InputError, StoreError
-from tasks.etcd.members import MemberListEntry
-from tasks.hosts.facts import EtcdIds, HostFacts
-from tasks.install.binaries import with_installed_version
-from tasks.install.unmanaged import required_data_owner
-from tasks.restore import checks
-from tasks.restore.model import RestoreRequest, SnapshotChoice
-from tasks.timelines import rules
+from tasks.health.advice.diagnoses import diagnose
+from tasks.health.advice.evidence import Evidence, NewestBackup
+from tasks.health.advice.model import Advice
+from tasks.health.advice.restore import list_other_sources
+from tasks.machines.etcd.members import MemberListEntry
+from tasks.machines.hosts.facts import EtcdIds, HostFacts
+from tasks.machines.install.binaries import with_installed_version
+from tasks.machines.install.unmanaged import required_data_owner
+from tasks.machines.timelines import rules
+from tasks.operations.bootstrap.phases import plan_start_stopped_members
+from tasks.operations.restore import checks
+from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
 from tests.support.members.join_plans import plan_join_of
 from tests.support.members.member_facts import (
     BASIC_CONDITIONS,

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from tasks.advice.evidence import Evidence
-from tasks.advice.kubeadm import advise_on_api_servers
-from tasks.kubernetes.api_server import ApiServerStatus
+from tasks.data.kubernetes.api_server import ApiServerStatus
+from tasks.health.advice.evidence import Evidence
+from tasks.health.advice.kubeadm import advise_on_api_servers
 from tests.support.members.member_facts import CLUSTER, make_cluster_state
 
 

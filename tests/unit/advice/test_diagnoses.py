@@ -14,33 +14,33 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from paramiko import AuthenticationException
 
-from tasks.advice.diagnoses import DIAGNOSES, diagnose
-from tasks.advice.evidence import DataDifference, DataSide, Evidence, Membership, NewestBackup
-from tasks.advice.live import require_healthy_cluster
-from tasks.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
-from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.copies.data_copy import DataCopy
-from tasks.copies.missing_data import MissingData
+from tasks.base.findings import Finding
+from tasks.base.next_steps import NextStep
+from tasks.data.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
+from tasks.data.cluster.state import ClusterState, build_cluster_state
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.missing_data import MissingData
+from tasks.data.kubernetes.api_server import ApiServerStatus
+from tasks.data.kubernetes.certificates import NodeCertificates
+from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.errors import AccessDenied, EtcdFlowsError, HostUnreachable, StoreElsewhere, StoreError
-from tasks.etcd.errors import EtcdctlUnusable, LoginFailed
-from tasks.etcd.health import MemberMetrics
-from tasks.etcd.members import HashKV, MemberListEntry
-from tasks.etcd.quota import format_still_full_remedy
-from tasks.findings import Finding
-from tasks.hosts.facts import EtcdIds
-from tasks.hosts.static_pods import KUBEADM_MANIFEST_PATH, StaticPod
-from tasks.install.host_steps import DataDirChanged, moved_data_dir_errors
-from tasks.install.static_pod_checks import static_pod_errors
-from tasks.install.unmanaged import DatabaseLocked, StartedByHand
-from tasks.kubernetes.api_server import ApiServerStatus
-from tasks.kubernetes.certificates import NodeCertificates
-from tasks.next_steps import NextStep
-from tasks.pki.certificates import create_ca_certificate
-from tasks.pki.renewal import host_cert_path
-from tasks.preflight.probe import ListeningSocket
-from tasks.snapshots.format.manifest import ManifestMember
-from tasks.ssh.errors import SshTarget, classify_ssh_error
-from tasks.ssh.host_keys import HostKeyTrust, SshPublicKey, UntrustedHostKey
+from tasks.health.advice.diagnoses import DIAGNOSES, diagnose
+from tasks.health.advice.evidence import DataDifference, DataSide, Evidence, Membership, NewestBackup
+from tasks.health.advice.live import require_healthy_cluster
+from tasks.machines.etcd.errors import EtcdctlUnusable, LoginFailed
+from tasks.machines.etcd.health import MemberMetrics
+from tasks.machines.etcd.members import HashKV, MemberListEntry
+from tasks.machines.etcd.quota import format_still_full_remedy
+from tasks.machines.hosts.facts import EtcdIds
+from tasks.machines.hosts.static_pods import KUBEADM_MANIFEST_PATH, StaticPod
+from tasks.machines.install.host_steps import DataDirChanged, moved_data_dir_errors
+from tasks.machines.install.static_pod_checks import static_pod_errors
+from tasks.machines.install.unmanaged import DatabaseLocked, StartedByHand
+from tasks.machines.pki.certificates import create_ca_certificate
+from tasks.machines.pki.renewal import host_cert_path
+from tasks.machines.preflight.probe import ListeningSocket
+from tasks.machines.ssh.errors import SshTarget, classify_ssh_error
+from tasks.machines.ssh.host_keys import HostKeyTrust, SshPublicKey, UntrustedHostKey
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_state_with_versions
 from tests.support.restore.restores import make_cluster
 
@@ -121,7 +121,7 @@ def ask_client_ports(leader_id: str) -> Evidence:
 
 def observe_without_certificates(monkeypatch: pytest.MonkeyPatch) -> Evidence:
     yesterday = datetime.now(UTC) - timedelta(days=1)
-    monkeypatch.setattr("tasks.advice.network.host_cert_expiries", lambda *_: {"peer": yesterday})
+    monkeypatch.setattr("tasks.health.advice.network.host_cert_expiries", lambda *_: {"peer": yesterday})
     return observe("stalled, stalled, stalled")
 
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence
-from tasks.advice.newest_backup import find_newest_backup
-from tasks.checks.backups import newest_backup_finding
-from tasks.snapshots.format.signing import ensure_signing_key
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.health.advice.diagnoses import diagnose
+from tasks.health.advice.evidence import Evidence
+from tasks.health.advice.newest_backup import find_newest_backup
+from tasks.health.checks.backups import newest_backup_finding
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.members.member_facts import make_cluster_state
 from tests.support.snapshots.store_builder import add_stored_snapshot

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from tasks.backup import auth_snapshots
-from tasks.backup.auth_snapshots import AuthSnapshots, find_stored_auth
+from tasks.data.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import LockHeld
-from tasks.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus
-from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus
+from tasks.operations.backup import auth_snapshots
+from tasks.operations.backup.auth_snapshots import AuthSnapshots, find_stored_auth
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import NOW, read_store_catalog
 

@@ -15,22 +15,22 @@ from typing import Any
 import pytest
 
 from flows.reports.continuous_backup import ContinuousBackupReport
-from tasks.backup import change_watcher
-from tasks.backup import continuous as recording
-from tasks.backup.continuous import MAX_CATCH_UP_REVISIONS, ChangeRecorder, ChangeSource, renew_base_snapshot
-from tasks.backup.resume_point import find_resume_point
-from tasks.cluster.locking import host_lock
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.base.config.snapshots import StoreSettings
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.cluster.locking import host_lock
+from tasks.data.snapshots.catalog import segment_backlog
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.snapshots.catalog import segment_backlog
-from tasks.snapshots.catalog.model import Catalog
-from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.format.signing import load_trusted_public_keys
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup import change_watcher
+from tasks.operations.backup import continuous as recording
+from tasks.operations.backup.continuous import MAX_CATCH_UP_REVISIONS, ChangeRecorder, ChangeSource, renew_base_snapshot
+from tasks.operations.backup.resume_point import find_resume_point
 from tests.support.prefect.recording_run import RecordingRun
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.scripted_member import ScriptedMember

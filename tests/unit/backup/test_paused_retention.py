@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.pruning import review_stores
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.pruning import review_stores
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.store_builder import TRUSTED, add_stored_snapshot
 

@@ -7,14 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.local.state_dir import make_private_dir
+from tasks.data.snapshots.catalog.segment_backlog import (
+    SegmentWriter,
+    prepare_segment_backlog_dir,
+    upload_permitted_backlog,
+)
+from tasks.data.snapshots.catalog.segments import encode_segment, read_segment
+from tasks.data.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import UploadWithheld
-from tasks.local.state_dir import make_private_dir
-from tasks.snapshots.catalog.segment_backlog import SegmentWriter, prepare_segment_backlog_dir, upload_permitted_backlog
-from tasks.snapshots.catalog.segments import encode_segment, read_segment
-from tasks.snapshots.format.signing import SigningKey, ensure_signing_key, format_public_key
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.encryption import KEYS, RECIPIENT
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.segments import make_changes

@@ -13,23 +13,23 @@ import pytest
 
 from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.snapshot_backup import plan_backup
-from tasks.backup.phases import Backup
-from tasks.backup.run import BackupPublisher, backup_lock
-from tasks.config.cluster import MemberEndpoint
-from tasks.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
+from tasks.base.config.cluster import MemberEndpoint
+from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
+from tasks.base.run import TaskCall
+from tasks.data.snapshots.capture.member import SnapshotCapture
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
+from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.phase import apply_store_plan
+from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.errors import LockHeld, SnapshotDamaged, SnapshotError, StoreError
-from tasks.etcd.connect import MemberAddress
-from tasks.hosts.lock import ClusterLock, new_lock_owner
-from tasks.run import TaskCall
-from tasks.snapshots.capture.member import SnapshotCapture
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
-from tasks.snapshots.stores.base import ObjectInfo, ObjectUpload
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.stores.phase import apply_store_plan
-from tasks.snapshots.verify.temporary_member import SnapshotInspection
+from tasks.machines.etcd.connect import MemberAddress
+from tasks.machines.hosts.lock import ClusterLock, new_lock_owner
+from tasks.operations.backup.phases import Backup
+from tasks.operations.backup.run import BackupPublisher, backup_lock
 from tests.lab.system import wait_until
 from tests.support.config import etcd_specs
 from tests.support.plans.examples import plan_example_backup

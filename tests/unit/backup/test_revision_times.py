@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.revision_times import RevisionSample, date_revisions
-from tasks.snapshots.catalog.segment_chains import SEGMENT_TIME_SLACK_SECONDS, RecoveryTarget
-from tasks.snapshots.catalog.segments import SegmentContents, encode_segment, read_segment
-from tasks.snapshots.download.rebuild import _date_state
-from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
-from tasks.snapshots.format.signing import sign_object
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.segment_chains import SEGMENT_TIME_SLACK_SECONDS, RecoveryTarget
+from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment, read_segment
+from tasks.data.snapshots.download.rebuild import _date_state
+from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
+from tasks.data.snapshots.format.signing import sign_object
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.revision_times import RevisionSample, date_revisions
 from tests.support.snapshots.segments import make_changes
 from tests.support.snapshots.store_builder import KEY, NOW, read_store_catalog
 

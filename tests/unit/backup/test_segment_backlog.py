@@ -14,18 +14,18 @@ from typing import Any
 
 import pytest
 
-from tasks.backup.resume_point import find_resume_point
-from tasks.errors import StoreError, StoreUnavailable
-from tasks.local.state_dir import cluster_state_dir
-from tasks.snapshots.catalog import segment_backlog
-from tasks.snapshots.catalog.segment_backlog import (
+from tasks.base.local.state_dir import cluster_state_dir
+from tasks.data.snapshots.catalog import segment_backlog
+from tasks.data.snapshots.catalog.segment_backlog import (
     SegmentWriter,
     list_backlog_segments,
     prepare_segment_backlog_dir,
     upload_segment_backlog,
 )
-from tasks.snapshots.catalog.segments import fingerprint_record, short_signer_id
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.segments import fingerprint_record, short_signer_id
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.errors import StoreError, StoreUnavailable
+from tasks.operations.backup.resume_point import find_resume_point
 from tests.lab.system import wait_until
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, read_store_catalog
@@ -186,7 +186,7 @@ def test_a_run_that_is_killed_leaves_no_gap(tmp_path: Path, names: tuple[str, ..
 @pytest.mark.parametrize(
     ("changed", "value", "reason"),
     [
-        ("tasks.snapshots.catalog.segment_backlog.MAX_BACKLOG_BYTES", 0, "0 B is already waiting"),
+        ("tasks.data.snapshots.catalog.segment_backlog.MAX_BACKLOG_BYTES", 0, "0 B is already waiting"),
         ("shutil.disk_usage", lambda _: SimpleNamespace(total=50 << 30, free=9 << 20), "only 9.0 MiB is free"),
     ],
 )

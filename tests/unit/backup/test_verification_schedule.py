@@ -12,21 +12,21 @@ from unittest.mock import patch
 
 import pytest
 
-from tasks.backup.verification import verify_copies
+from tasks.base.findings import Finding
+from tasks.base.messages import Command, Message
+from tasks.data.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog.recovery_bundle import recovery_bundle_key
+from tasks.data.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
+from tasks.data.snapshots.catalog.repository import read_repository
+from tasks.data.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy
+from tasks.data.snapshots.verify.rotation import assign_segments, list_overdue_copies, select_due_copies
+from tasks.data.snapshots.verify.scrub import compare_snapshot_copy, record_intact_snapshot
 from tasks.errors import StoreError, StoreUnavailable
-from tasks.findings import Finding
-from tasks.messages import Command, Message
-from tasks.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
-from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
-from tasks.snapshots.catalog.repository import read_repository
-from tasks.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
-from tasks.snapshots.stores.base import SnapshotStore
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy
-from tasks.snapshots.verify.rotation import assign_segments, list_overdue_copies, select_due_copies
-from tasks.snapshots.verify.scrub import compare_snapshot_copy, record_intact_snapshot
+from tasks.operations.backup.verification import verify_copies
 from tests.support.cli.outputs import invoke
 from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine

@@ -13,30 +13,30 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.checks.hooks import drained_member_findings
-from tasks.cluster import inspect
-from tasks.cluster.facts import member_fact_query
-from tasks.cluster.faults import find_drift
-from tasks.cluster.quorum import Quorum
-from tasks.config.cluster import Cluster
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.snapshots import StoreSettings
+from tasks.data.cluster import inspect
+from tasks.data.cluster.facts import member_fact_query
+from tasks.data.cluster.faults import find_drift
+from tasks.data.cluster.quorum import Quorum
 from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
-from tasks.etcd.etcdctl import etcdctl_command_line
-from tasks.etcd.members import MemberListEntry
-from tasks.hosts.facts import FileFact, ServiceFact
-from tasks.hosts.lock import new_lock_owner
-from tasks.install.actions import StartMember, WaitUntilReady
-from tasks.install.host_steps import drained_marker_path
-from tasks.install.liveness import WaitUntilLive
-from tasks.maintenance.nospace import SnapshotBeforeCompaction
-from tasks.membership.learner import AddLearner
-from tasks.pki.authority import load_ca
-from tasks.pki.plan import plan_certificates
-from tasks.pki.writing import WriteCertificates
-from tasks.plans.model import HostAction, Step
-from tasks.shared_steps.member_list import DisarmAlarm, MoveLeadership, UpdatePeerUrl
-from tasks.shared_steps.rolling import plan_pending_restart_hooks, plan_rolling_restart
-from tasks.ssh.shell import Shell
+from tasks.health.checks.hooks import drained_member_findings
+from tasks.machines.etcd.etcdctl import etcdctl_command_line
+from tasks.machines.etcd.members import MemberListEntry
+from tasks.machines.hosts.facts import FileFact, ServiceFact
+from tasks.machines.hosts.lock import new_lock_owner
+from tasks.machines.install.actions import StartMember, WaitUntilReady
+from tasks.machines.install.host_steps import drained_marker_path
+from tasks.machines.install.liveness import WaitUntilLive
+from tasks.machines.pki.authority import load_ca
+from tasks.machines.pki.plan import plan_certificates
+from tasks.machines.pki.writing import WriteCertificates
+from tasks.machines.plans.model import HostAction, Step
+from tasks.machines.ssh.shell import Shell
+from tasks.operations.maintenance.nospace import SnapshotBeforeCompaction
+from tasks.operations.membership.learner import AddLearner
+from tasks.operations.shared_steps.member_list import DisarmAlarm, MoveLeadership, UpdatePeerUrl
+from tasks.operations.shared_steps.rolling import plan_pending_restart_hooks, plan_rolling_restart
 from tests.support.hosts.simulation import NOW, SimulatedHosts, bare_host_facts
 from tests.support.hosts.stub_member import install_program, member_started_with_port
 from tests.support.members.bootstrap_plans import apply_bootstrap, new_hosts, plan_heartbeat_change

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tasks.install.host_steps import plan_config_repair
-from tasks.proxy import UNSET_PROXY_SETTING
+from tasks.base.proxy import UNSET_PROXY_SETTING
+from tasks.machines.install.host_steps import plan_config_repair
 from tests.support.hosts.simulation import SimulatedHosts
 from tests.support.members.bootstrap_plans import apply_bootstrap, new_hosts
 

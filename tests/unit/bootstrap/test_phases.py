@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from tasks.pki.authority import create_ca
+from tasks.machines.pki.authority import create_ca
 from tests.support.config import etcd_specs
 from tests.support.hosts.simulation import NOW, SimulatedHosts
 from tests.support.members.bootstrap_plans import plan_heartbeat_change

@@ -15,14 +15,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flows.bootstrap_cluster import plan_bootstrap
-from tasks.bootstrap.phases import plan_start_stopped_members
-from tasks.checks.drift import drift_findings
 from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
-from tasks.hosts.facts import DataDirFact
-from tasks.install.binaries import resolve_etcd_version
-from tasks.install.removal import RemoveMemberFiles
-from tasks.ssh.scripts import SCRIPT_FUNCTIONS
-from tasks.timelines.host_timelines import get_timeline_in_use
+from tasks.health.checks.drift import drift_findings
+from tasks.machines.hosts.facts import DataDirFact
+from tasks.machines.install.binaries import resolve_etcd_version
+from tasks.machines.install.removal import RemoveMemberFiles
+from tasks.machines.ssh.scripts import SCRIPT_FUNCTIONS
+from tasks.machines.timelines.host_timelines import get_timeline_in_use
+from tasks.operations.bootstrap.phases import plan_start_stopped_members
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import SimulatedHosts
 from tests.support.members.bootstrap_plans import apply_bootstrap, new_hosts, plan_heartbeat_change

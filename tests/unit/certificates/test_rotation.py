@@ -12,25 +12,25 @@ import pytest
 from flows.renew_certificates import plan_renewal
 from flows.reports.common import PlanModel, PlannedReport
 from flows.rotate_ca import plan_issue_stage, plan_retire_stage, plan_trust_stage
-from tasks.advice.renewal import read_next_rotation_stage
-from tasks.certificates.rotation import ca_stage_order_errors, select_hosts_for_ca_stage
-from tasks.checks.certificates import first_expiry_finding
-from tasks.cluster.quorum import Quorum
-from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.base.output.plain import format_state_message
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.cluster.quorum import Quorum
+from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import EtcdFlowsError, PkiError, Refused
-from tasks.etcd.members import MemberListEntry
-from tasks.install.actions import WaitUntilReady
-from tasks.install.unmanaged import user_change_errors
-from tasks.output.plain import format_state_message
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.pki import rotation_files
-from tasks.pki.authority import create_ca, load_ca
-from tasks.pki.certificates import certificate_to_pem
-from tasks.pki.plan import plan_certificates
-from tasks.pki.renewal import host_cert_path, host_key_path
-from tasks.pki.served_certificates import VerifyServedCertificates
-from tasks.pki.writing import WriteCertificates
-from tasks.plans.model import Plan
+from tasks.health.advice.renewal import read_next_rotation_stage
+from tasks.health.checks.certificates import first_expiry_finding
+from tasks.machines.etcd.members import MemberListEntry
+from tasks.machines.install.actions import WaitUntilReady
+from tasks.machines.install.unmanaged import user_change_errors
+from tasks.machines.pki import rotation_files
+from tasks.machines.pki.authority import create_ca, load_ca
+from tasks.machines.pki.certificates import certificate_to_pem
+from tasks.machines.pki.plan import plan_certificates
+from tasks.machines.pki.renewal import host_cert_path, host_key_path
+from tasks.machines.pki.served_certificates import VerifyServedCertificates
+from tasks.machines.pki.writing import WriteCertificates
+from tasks.machines.plans.model import Plan
+from tasks.operations.certificates.rotation import ca_stage_order_errors, select_hosts_for_ca_stage
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import NOW, SimulatedHosts, bare_host_facts
 from tests.support.members.bootstrap_plans import apply_bootstrap

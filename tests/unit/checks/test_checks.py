@@ -12,23 +12,23 @@ from unittest.mock import Mock
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence, NewestBackup
-from tasks.checks.backups import newest_backup_finding
-from tasks.checks.certificates import certificate_findings, first_expiry_finding
-from tasks.checks.data import assess_data
-from tasks.checks.inspection import HealthInspection
-from tasks.checks.member_health import member_health_findings
-from tasks.cluster.member_status import get_member_reports, get_member_statuses
-from tasks.cluster.state import build_cluster_state
-from tasks.config.hosts import ClientCertificate
+from tasks.base.config.hosts import ClientCertificate
+from tasks.base.output.units import format_time
+from tasks.data.cluster.member_status import get_member_reports, get_member_statuses
+from tasks.data.cluster.state import build_cluster_state
 from tasks.errors import AccessDenied, Refused, StoreError
-from tasks.etcd.errors import QuorumMissing, auth_remedy
-from tasks.etcd.etcdctl import EtcdctlConnection
-from tasks.etcd.members import ClusterView, MemberStatus
-from tasks.output.units import format_time
-from tasks.pki.certificates import certificate_to_pem, create_ca_certificate
-from tasks.ssh.shell import ScriptOutput
+from tasks.health.advice.diagnoses import diagnose
+from tasks.health.advice.evidence import Evidence, NewestBackup
+from tasks.health.checks.backups import newest_backup_finding
+from tasks.health.checks.certificates import certificate_findings, first_expiry_finding
+from tasks.health.checks.data import assess_data
+from tasks.health.checks.inspection import HealthInspection
+from tasks.health.checks.member_health import member_health_findings
+from tasks.machines.etcd.errors import QuorumMissing, auth_remedy
+from tasks.machines.etcd.etcdctl import EtcdctlConnection
+from tasks.machines.etcd.members import ClusterView, MemberStatus
+from tasks.machines.pki.certificates import certificate_to_pem, create_ca_certificate
+from tasks.machines.ssh.shell import ScriptOutput
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.local_cluster import make_local_cluster
 from tests.support.hosts.stub_member import install_program

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from flows.declarations import FLOWS
-from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence
-from tasks.checks.member_health import member_health_findings, select_health_errors
-from tasks.config.cluster import Cluster, MemberEndpoint
+from tasks.base.config.cluster import Cluster, MemberEndpoint
+from tasks.base.findings import Finding
 from tasks.errors import HostUnreachable
-from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
-from tasks.findings import Finding
+from tasks.health.advice.diagnoses import diagnose
+from tasks.health.advice.evidence import Evidence
+from tasks.health.checks.member_health import member_health_findings, select_health_errors
+from tasks.machines.etcd.members import ClusterView, MemberListEntry, MemberStatus
 from tests.support.config import etcd_specs as specs
 from tests.support.members.verdicts import make_verdict
 

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from tasks.checks.backups import store_lag_findings
-from tasks.config.restore import DrillSettings
-from tasks.snapshots.catalog.sidecars import VerificationLevel, make_failed_drill_sidecar, write_sidecar
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.findings import stored_backup_findings
+from tasks.base.config.restore import DrillSettings
+from tasks.data.snapshots.catalog.sidecars import VerificationLevel, make_failed_drill_sidecar, write_sidecar
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.findings import stored_backup_findings
+from tasks.health.checks.backups import store_lag_findings
 from tests.support.members.member_facts import CURRENT_TIMELINE
 from tests.support.snapshots.encryption import IDENTITY, OTHER_IDENTITY, RECIPIENT
 from tests.support.snapshots.samples import sample_cluster

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence, Membership
-from tasks.checks.inspection import HealthInspection
-from tasks.checks.voters import assess_voters, voters_finding
-from tasks.config.cluster import Cluster, MemberEndpoint
+from tasks.base.config.cluster import Cluster, MemberEndpoint
 from tasks.errors import CommandFailed, HostUnreachable
-from tasks.etcd.raft_status import parse_raft_member_ids
+from tasks.health.advice.diagnoses import diagnose
+from tasks.health.advice.evidence import Evidence, Membership
+from tasks.health.checks.inspection import HealthInspection
+from tasks.health.checks.voters import assess_voters, voters_finding
+from tasks.machines.etcd.raft_status import parse_raft_member_ids
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.ports import free_port
 

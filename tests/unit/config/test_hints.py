@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 import yaml
 
-from tasks.config.etcd import MANAGED_SETTINGS
-from tasks.config.load import ClusterFileError, ConfigProblem
-from tasks.config.problems import KeyPath
-from tasks.config.validation_errors import config_sections_by_path
+from tasks.base.config.etcd import MANAGED_SETTINGS
+from tasks.base.config.load import ClusterFileError, ConfigProblem
+from tasks.base.config.problems import KeyPath
+from tasks.base.config.validation_errors import config_sections_by_path
 from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse_cluster_text
 
 Document = dict[str, Any]

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.load import ClusterFileError, find_cluster_file, load_cluster
-from tasks.config.release import DEFAULT_ETCD_VERSION
-from tasks.config.secrets import SecretRef
-from tasks.config.values import format_size_setting
+from tasks.base.config.load import ClusterFileError, find_cluster_file, load_cluster
+from tasks.base.config.release import DEFAULT_ETCD_VERSION
+from tasks.base.config.secrets import SecretRef
+from tasks.base.config.values import format_size_setting
 from tasks.errors import InputError
 from tests.support.config.cluster_files import (
     EXAMPLES,
@@ -271,7 +271,7 @@ def test_a_byte_order_mark_and_windows_line_ends_do_no_harm() -> None:
 
 def test_loading_imports_nothing_heavy() -> None:
     code = (
-        "import sys, tasks.config.load; "
+        "import sys, tasks.base.config.load; "
         "print([m for m in ('prefect', 'fabric', 'paramiko', 'cryptography', 'etcd3') if m in sys.modules])"
     )
     output = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.config.cluster import MonitoringHost
-from tasks.config.monitoring import EmailSettings, SlackSettings, WebhookSettings
-from tasks.config.secrets import SecretRef
+from tasks.base.config.cluster import MonitoringHost
+from tasks.base.config.monitoring import EmailSettings, SlackSettings, WebhookSettings
+from tasks.base.config.secrets import SecretRef
 from tests.support.config.cluster_files import MINIMAL, cluster_file_problems, load_cluster_text, parse_cluster_text
 
 

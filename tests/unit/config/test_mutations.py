@@ -11,8 +11,8 @@ import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tasks.config.cluster import Cluster
-from tasks.config.load import ClusterFileError
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import ClusterFileError
 from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse_cluster_text
 
 SECRET = "Pa55/w0rd!x"

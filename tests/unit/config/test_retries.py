@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pytest
 
-from tasks.config.current_cluster import use_cluster
-from tasks.config.retries import RetrySettings
-from tasks.contact import Contact
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.config.retries import RetrySettings
+from tasks.base.contact import Contact
 from tasks.errors import HostUnreachable, MultipleErrors
-from tasks.ssh.errors import is_transient_host_error
+from tasks.machines.ssh.errors import is_transient_host_error
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 
 DEFAULTS = RetrySettings()

@@ -10,12 +10,12 @@ import pytest
 import yaml
 
 from deployments.cli.commands.schema import build_cluster_file_schema
-from tasks.config.cluster_file import ClusterFile
-from tasks.config.encryption import AGE_RECIPIENT_PLACEHOLDER
-from tasks.config.etcd import EtcdSettings
-from tasks.config.hosts import ClientCertificate, ClientLogin
-from tasks.config.snapshots import SIGNING_KEY_PLACEHOLDER
-from tasks.config.validation_errors import config_sections_by_path
+from tasks.base.config.cluster_file import ClusterFile
+from tasks.base.config.encryption import AGE_RECIPIENT_PLACEHOLDER
+from tasks.base.config.etcd import EtcdSettings
+from tasks.base.config.hosts import ClientCertificate, ClientLogin
+from tasks.base.config.snapshots import SIGNING_KEY_PLACEHOLDER
+from tasks.base.config.validation_errors import config_sections_by_path
 from tests.support.config.cluster_files import EXAMPLES, MINIMAL, parse_cluster_text
 from tools.reference import reference_rows
 

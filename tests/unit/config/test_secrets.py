@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.secrets import Secret, SecretRef, resolve_secret, set_secret_block_reader
+from tasks.base.config.secrets import Secret, SecretRef, resolve_secret, set_secret_block_reader
+from tasks.base.output.units import replace_unprintable
 from tasks.errors import InputError
-from tasks.output.units import replace_unprintable
 
 VALUE = "S3cr3t-hunter2"
 

@@ -13,11 +13,11 @@ import yaml
 from cronsim import CronSim
 from prefect.client.schemas.schedules import CronSchedule
 
-from tasks.config.problems import MAX_REPORTED_ERRORS, InvalidConfigValue
-from tasks.config.schedule import expand_hashed_cron, validate_cron
-from tasks.config.units import parse_duration, parse_size
-from tasks.config.values import validate_server_url
-from tasks.config.yaml_reader import YamlLoader
+from tasks.base.config.problems import MAX_REPORTED_ERRORS, InvalidConfigValue
+from tasks.base.config.schedule import expand_hashed_cron, validate_cron
+from tasks.base.config.units import parse_duration, parse_size
+from tasks.base.config.values import validate_server_url
+from tasks.base.config.yaml_reader import YamlLoader
 from tests.support.config.cluster_files import (
     MINIMAL,
     cluster_file_problems,

@@ -13,10 +13,10 @@ from flows.declarations.backups import DisasterRestore, RestoreDrill, RestoreKey
 from flows.declarations.clusters import BootstrapCluster
 from flows.declarations.options import FlowOptions
 from flows.runtime.option_times import check_option_times
-from tasks.config.times import parse_future_time, parse_past_time
+from tasks.base.config.times import parse_future_time, parse_past_time
+from tasks.data.snapshots.catalog.find import find_named_snapshot
 from tasks.errors import InputError
-from tasks.keys.undo import parse_undo_range
-from tasks.snapshots.catalog.find import find_named_snapshot
+from tasks.operations.undo.undo import parse_undo_range
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 TOKYO, NEW_YORK, LONDON = "JST-9", "EST5EDT,M3.2.0,M11.1.0", "GMT0BST,M3.5.0/1,M10.5.0"

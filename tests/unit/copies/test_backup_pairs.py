@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from tasks.backup.snapshot_removal import review_retention
-from tasks.config.snapshots import RetentionSettings
-from tasks.copies.backup_pairs import list_uncompared_pairs
-from tasks.copies.data_copy import Difference
-from tasks.copies.marks import make_difference_mark
-from tasks.copies.stored_copies import list_stored_copies
-from tasks.etcd.members import HashKV
-from tasks.snapshots.catalog.sidecars import make_compared_sidecar, make_equal_sidecar, write_sidecar
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.timelines.record import TimelineSource, new_timeline
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.copies.backup_pairs import list_uncompared_pairs
+from tasks.data.copies.data_copy import Difference
+from tasks.data.copies.marks import make_difference_mark
+from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.snapshots.catalog.sidecars import make_compared_sidecar, make_equal_sidecar, write_sidecar
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.members import HashKV
+from tasks.machines.timelines.record import TimelineSource, new_timeline
+from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.config.etcd_specs import make_cluster
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog
 

@@ -6,19 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.copies.common_revision import (
+from tasks.data.copies.common_revision import (
     CommonRevision,
     infer_common_revision,
     may_have_branched_off,
     search_common_revision,
 )
-from tasks.copies.containment import Containment
-from tasks.copies.data_copy import DataCopy
-from tasks.copies.hash_readers import HashReader
-from tasks.copies.inventory import build_inventory
-from tasks.copies.restored_data import group_by_history, has_backup_data
-from tasks.etcd.members import HashKV
-from tasks.timelines.record import TimelineSource
+from tasks.data.copies.containment import Containment
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.hash_readers import HashReader
+from tasks.data.copies.inventory import build_inventory
+from tasks.data.copies.restored_data import group_by_history, has_backup_data
+from tasks.machines.etcd.members import HashKV
+from tasks.machines.timelines.record import TimelineSource
 from tests.support.members.member_facts import CURRENT_TIMELINE
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tasks.copies.containment import Containment, Purpose, compare_copies, is_enough
-from tasks.copies.data_copy import DataCopy, Difference
-from tasks.etcd.members import HashKV
+from tasks.data.copies.containment import Containment, Purpose, compare_copies, is_enough
+from tasks.data.copies.data_copy import DataCopy, Difference
+from tasks.machines.etcd.members import HashKV
 
 HASH = HashKV(20, -1, 7)
 BACKUP = DataCopy("b1", "backup", "c1", 1, 20, 100.0, hash=HASH, supersedable_since=100.0)

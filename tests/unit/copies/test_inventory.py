@@ -11,10 +11,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from tasks.copies.data_copy import CopyKind, DataCopy, Difference
-from tasks.copies.inventory import Decision, build_inventory, list_restore_decisions
-from tasks.copies.stored_copies import list_stored_copies
-from tasks.etcd.members import HashKV
+from tasks.data.copies.data_copy import CopyKind, DataCopy, Difference
+from tasks.data.copies.inventory import Decision, build_inventory, list_restore_decisions
+from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.machines.etcd.members import HashKV
 from tests.support.members.member_facts import CURRENT_TIMELINE
 from tests.support.timelines.histories import CREATION, TimelineHistory
 

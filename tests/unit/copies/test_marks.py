@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.resume_point import find_resume_point
-from tasks.copies.data_copy import Difference
-from tasks.copies.inventory import ClusterRevision
-from tasks.copies.latest import find_snapshot
-from tasks.copies.marks import list_missed_marks, list_revision_marks, make_difference_mark
-from tasks.copies.stored_copies import list_stored_copies
-from tasks.snapshots.catalog.sidecars import Sidecar, make_equal_sidecar, write_sidecar
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.copies.data_copy import Difference
+from tasks.data.copies.inventory import ClusterRevision
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies.marks import list_missed_marks, list_revision_marks, make_difference_mark
+from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.snapshots.catalog.sidecars import Sidecar, make_equal_sidecar, write_sidecar
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.resume_point import find_resume_point
 from tests.support.snapshots.segments import add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog
 

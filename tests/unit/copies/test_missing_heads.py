@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.copies.data_copy import DataCopy
-from tasks.copies.missing_data import describe_missing_heads
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.missing_data import describe_missing_heads
 
 RESTORED_BY_HAND = DataCopy("current", "backup", "new-cluster", 1, 50, 0.0)
 OLDER = DataCopy("older", "backup", "old-cluster", 1, 20, 0.0)

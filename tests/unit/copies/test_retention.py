@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from tasks.backup.snapshot_removal import review_retention
-from tasks.config.snapshots import RetentionSettings
-from tasks.copies.data_copy import Difference
-from tasks.copies.latest import find_snapshot
-from tasks.copies.marks import make_difference_mark
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.copies.data_copy import Difference
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies.marks import make_difference_mark
+from tasks.data.snapshots.catalog.lost_keys import find_newly_lost_keys
+from tasks.data.snapshots.catalog.sidecars import write_sidecar
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
-from tasks.snapshots.catalog.lost_keys import find_newly_lost_keys
-from tasks.snapshots.catalog.sidecars import write_sidecar
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.store_builder import KEY, NOW, add_stored_snapshot, read_store_catalog
 
 DAY = timedelta(days=1)

@@ -12,16 +12,16 @@ from hypothesis import assume, example, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from tasks.config.snapshots import RetentionSettings
-from tasks.copies.retention_rules import (
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.copies.retention_rules import (
     RETENTION_GRACE_PERIOD,
     SAFETY_SNAPSHOT_KEEP_DAYS,
     RetentionCandidate,
     RetentionDecisions,
     decide_retention,
 )
-from tasks.snapshots.catalog.backup_age import is_future_dated, max_backup_age_for_cron
-from tasks.snapshots.format.manifest import SnapshotKind
+from tasks.data.snapshots.catalog.backup_age import is_future_dated, max_backup_age_for_cron
+from tasks.data.snapshots.format.manifest import SnapshotKind
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 no_deadline = hypothesis_settings(deadline=None)  # the machine may be busy

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from tasks.advice.diagnoses import diagnose
-from tasks.advice.evidence import Evidence
-from tasks.config.cluster import MemberEndpoint
+from tasks.base.config.cluster import MemberEndpoint
 from tasks.errors import HostUnreachable
-from tasks.etcd.members import ClusterView, MemberListEntry, MemberStatus
+from tasks.health.advice.diagnoses import diagnose
+from tasks.health.advice.evidence import Evidence
+from tasks.machines.etcd.members import ClusterView, MemberListEntry, MemberStatus
 from tests.support.config import etcd_specs as specs
 
 MIB = 1 << 20

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.checks.latency import member_metrics_findings, round_trip_findings
-from tasks.etcd.health import MemberMetrics, parse_member_metrics
+from tasks.health.checks.latency import member_metrics_findings, round_trip_findings
+from tasks.machines.etcd.health import MemberMetrics, parse_member_metrics
 from tests.support.config import etcd_specs as specs
 
 TEXT = """\

@@ -4,7 +4,7 @@ import pytest
 from grpc import StatusCode
 
 from tasks.errors import EtcdFlowsError, HostUnreachable, PkiError, TransientHostError
-from tasks.etcd.rpc import error_from_grpc_status
+from tasks.machines.etcd.rpc import error_from_grpc_status
 
 NOT_FOUND = "errors resolving {0}: [field:hostname lookup error:address lookup failed for {0}: Domain name not found]"
 NOT_CONNECTED = "failed to connect to all addresses; last error: UNAVAILABLE: unix:/tmp/tmp938ssl5m/c:1: "

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from threading import Event
 from typing import Any
 
-from tasks.etcd.rpc import import_etcd3
-from tasks.etcd.watch import AllKeysStream, KeyRangeStream, WatchedMember
+from tasks.machines.etcd.rpc import import_etcd3
+from tasks.machines.etcd.watch import AllKeysStream, KeyRangeStream, WatchedMember
 
 _rpc = import_etcd3().etcdrpc
 

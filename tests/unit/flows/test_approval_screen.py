@@ -9,10 +9,10 @@ import pytest
 
 from flows.disaster_restore import plan_restore
 from flows.runtime.prefect.suspend import format_approval_dialog, format_approval_message
-from tasks.output.plain import format_plain
-from tasks.plans.model import Plan
-from tasks.plans.render import render_plan
-from tasks.restore.summary import summarize_restore
+from tasks.base.output.plain import format_plain
+from tasks.machines.plans.model import Plan
+from tasks.machines.plans.render import render_plan
+from tasks.operations.restore.summary import summarize_restore
 from tests.support.members.member_facts import Condition
 from tests.support.restore.restores import make_restore, make_rollback, make_state
 from tests.support.screens import assert_is_screen

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from flows.runtime.apply import needs_consent
-from tasks.install.removal import RemoveMemberFiles, StopMember
-from tasks.plans.model import Plan, Step, make_plan
-from tasks.plans.phases import HostPhase
+from tasks.machines.install.removal import RemoveMemberFiles, StopMember
+from tasks.machines.plans.model import Plan, Step, make_plan
+from tasks.machines.plans.phases import HostPhase
 
 STOP = {name: Step(name, "stop", "stop etcd", StopMember(), destructive=True) for name in ("etcd-01", "etcd-02")}
 

@@ -22,7 +22,7 @@ from flows.runtime import approval
 from flows.runtime.approval_model import ApprovalNeeded, ApprovalRequest
 from flows.runtime.prefect import schedules, suspend
 from tasks.errors import Refused
-from tasks.plans.model import make_plan
+from tasks.machines.plans.model import make_plan
 from tests.support.config import etcd_specs
 from tests.support.prefect.recording_run import RecordingRun
 

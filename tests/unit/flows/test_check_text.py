@@ -7,15 +7,15 @@ from dataclasses import replace
 import pytest
 
 from flows.reports.checks import CheckReport
-from tasks.advice.model import Advice
-from tasks.checks.member_health import member_health_findings
+from tasks.base.findings import Finding
+from tasks.base.messages import Command
+from tasks.base.next_steps import NextStep, run_step
+from tasks.base.output.errors import render_error
+from tasks.base.output.plain import format_plain
 from tasks.errors import CommandFailed, HostUnreachable
-from tasks.etcd.errors import QuorumMissing
-from tasks.findings import Finding
-from tasks.messages import Command
-from tasks.next_steps import NextStep, run_step
-from tasks.output.errors import render_error
-from tasks.output.plain import format_plain
+from tasks.health.advice.model import Advice
+from tasks.health.checks.member_health import member_health_findings
+from tasks.machines.etcd.errors import QuorumMissing
 from tests.support.config import etcd_specs as specs
 
 STOPPED = Finding("error", "service", "etcd is inactive", "etcd-02", "read the log")

@@ -13,14 +13,14 @@ from flows.declarations import FLOWS
 from flows.declarations.deployments import deployment_name
 from flows.runtime.prefect.advice import DeployedCluster
 from flows.runtime.prefect.suspend import format_approval_dialog
+from tasks.base.findings import Finding
+from tasks.base.messages import Command, Message, Options
+from tasks.base.output.artifacts import publish_blocks
+from tasks.base.output.errors import render_error
+from tasks.base.output.events import publish_event
+from tasks.base.output.findings import findings_table
 from tasks.errors import SnapshotDamaged
-from tasks.findings import Finding
-from tasks.messages import Command, Message, Options
-from tasks.output.artifacts import publish_blocks
-from tasks.output.errors import render_error
-from tasks.output.events import publish_event
-from tasks.output.findings import findings_table
-from tasks.plans.model import make_plan
+from tasks.machines.plans.model import make_plan
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.prefect.recording_run import RecordingRun
 

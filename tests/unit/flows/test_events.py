@@ -16,13 +16,13 @@ from flows.declarations.options import FlowOptions
 from flows.disaster_restore import plan_restore
 from flows.runtime.cluster_flow import get_direct_flow
 from flows.verify_snapshots import verify_snapshots
-from tasks.advice.evidence import Evidence
-from tasks.checks.publishing import publish_health
+from tasks.base.findings import Finding
+from tasks.base.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, EventName
 from tasks.errors import InputError
-from tasks.findings import Finding
-from tasks.output.events import EVENT_DESCRIPTIONS, EVENT_NAME_PREFIX, EventName
-from tasks.plans.model import NoLock, Outcome, RunContext
-from tasks.restore.events import publish_completion, publish_start_and_failure
+from tasks.health.advice.evidence import Evidence
+from tasks.health.checks.publishing import publish_health
+from tasks.machines.plans.model import NoLock, Outcome, RunContext
+from tasks.operations.restore.events import publish_completion, publish_start_and_failure
 from tests.support.config.cluster_files import MINIMAL
 from tests.support.members.member_facts import make_cluster_state
 from tests.support.members.verdicts import make_verdict

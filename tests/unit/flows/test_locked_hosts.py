@@ -14,19 +14,19 @@ from flows.destroy_cluster import destroy_cluster
 from flows.renew_certificates import renew_certificates
 from flows.runtime.apply import apply_plan
 from flows.runtime.cluster_flow import get_direct_flow
-from tasks.cluster.inspect import inspect_cluster
-from tasks.cluster.locking import cluster_lock, host_lock
-from tasks.config.cluster import Cluster
-from tasks.config.load import parse_cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import parse_cluster
+from tasks.base.run import Run
+from tasks.data.cluster.inspect import inspect_cluster
+from tasks.data.cluster.locking import cluster_lock, host_lock
 from tasks.errors import EtcdFlowsError, LockHeld, MultipleErrors
-from tasks.monitoring.files import monitoring_host, prometheus_client_cert_dir
-from tasks.monitoring.lock import lock_monitoring_host
-from tasks.monitoring.programs import PROMETHEUS, MonitoringProgram
-from tasks.pki.plan import plan_certificates
-from tasks.pki.renewal import host_cert_path
-from tasks.plans.model import make_plan
-from tasks.plans.phases import host_phase
-from tasks.run import Run
+from tasks.machines.pki.plan import plan_certificates
+from tasks.machines.pki.renewal import host_cert_path
+from tasks.machines.plans.model import make_plan
+from tasks.machines.plans.phases import host_phase
+from tasks.operations.monitoring.files import monitoring_host, prometheus_client_cert_dir
+from tasks.operations.monitoring.lock import lock_monitoring_host
+from tasks.operations.monitoring.programs import PROMETHEUS, MonitoringProgram
 from tests.support.hosts.local_cluster import BROKEN_LOCK_ERROR, MEMBER_NAMES, break_locks, make_local_cluster
 from tests.support.ssh.sshd import local_host
 

@@ -29,15 +29,15 @@ from flows.runtime.interruption import report_interruption
 from flows.runtime.prefect.failures import publish_run_failure
 from flows.snapshot_backup import snapshot_backup
 from flows.verify_snapshots import verify_snapshots
-from tasks.backup.earlier_backups import compare_new_backup
-from tasks.config.load import load_cluster
-from tasks.config.snapshots import SigningSettings
+from tasks.base.config.load import load_cluster
+from tasks.base.config.snapshots import SigningSettings
+from tasks.base.output.events import EVENT_NAME_PREFIX
+from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import CommandFailed, EtcdFlowsError
-from tasks.output.events import EVENT_NAME_PREFIX
-from tasks.plans.model import NoLock, Outcome, RunContext
-from tasks.restore.events import publish_start_and_failure
-from tasks.snapshots.format.signing import ensure_signing_key
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.machines.plans.model import NoLock, Outcome, RunContext
+from tasks.operations.backup.earlier_backups import compare_new_backup
+from tasks.operations.restore.events import publish_start_and_failure
 from tests.support.ports import free_port
 from tests.support.prefect.recording_run import RecordingRun
 from tests.support.restore.restores import make_cluster, make_restore, make_state

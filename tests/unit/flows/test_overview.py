@@ -8,8 +8,8 @@ import pytest
 
 from flows.runtime.prefect.links import format_ui_link
 from flows.runtime.prefect.overview import render_overview_page
-from tasks.output.overview_line import LinePart, LineSubject
-from tasks.output.promises import PROMISE_NAMES, PromiseState
+from tasks.base.output.overview_line import LinePart, LineSubject
+from tasks.base.output.promises import PROMISE_NAMES, PromiseState
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.cluster import locking
+from tasks.data.cluster import locking
 from tasks.errors import EtcdFlowsError, HostUnreachable, LockHeld
-from tasks.keys.phases import lock_majority
+from tasks.operations.undo.phases import lock_majority
 from tests.support.hosts.local_cluster import (
     BROKEN_LOCK_ERROR,
     MEMBER_NAMES,

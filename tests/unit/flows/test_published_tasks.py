@@ -14,7 +14,7 @@ from prefect import Task
 from prefect.utilities.collections import visit_collection
 
 from flows import prefect_tasks, reports
-from tasks.output.report import ReportPart
+from tasks.base.output.report import ReportPart
 
 PAGE = Path(__file__).parents[3] / "docs/prefect.md"
 

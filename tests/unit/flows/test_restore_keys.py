@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from tasks.cluster.keyspace import Keyspace
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.data.cluster.keyspace import Keyspace
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
-from tasks.keys.compare import KeyComparison
-from tasks.keys.phases import KeyRestore, check_key_restore_allowed, compare_keys, write_keys
-from tasks.keys.plan import KeyRestorePolicy
-from tasks.keys.revisions import ambiguous_revision_notes, find_stored_revision, preserve_revision
-from tasks.keys.selection import build_key_selection
-from tasks.keys.source import ComparedKeyspaces
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.undo.compare import KeyComparison
+from tasks.operations.undo.phases import KeyRestore, check_key_restore_allowed, compare_keys, write_keys
+from tasks.operations.undo.plan import KeyRestorePolicy
+from tasks.operations.undo.revisions import ambiguous_revision_notes, find_stored_revision, preserve_revision
+from tasks.operations.undo.selection import build_key_selection
+from tasks.operations.undo.source import ComparedKeyspaces
 from tests.support.config.etcd_specs import make_etcd_settings
 from tests.support.keys.plan_model import HEADER, InMemoryEtcd, make_etcd
 from tests.support.members.member_facts import CLUSTER, make_cluster_state

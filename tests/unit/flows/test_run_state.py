@@ -15,11 +15,11 @@ from prefect.exceptions import Pause
 from flows.check_cluster import check_cluster
 from flows.runtime.prefect import flow as prefect_flow
 from flows.snapshot_backup import snapshot_backup
+from tasks.base.output.blocks import Block, Headline, Notes, Table, Text
+from tasks.base.output.errors import render_error
+from tasks.base.output.plain import format_plain, format_state_message
+from tasks.base.output.report import Report
 from tasks.errors import MultipleErrors, Refused
-from tasks.output.blocks import Block, Headline, Notes, Table, Text
-from tasks.output.errors import render_error
-from tasks.output.plain import format_plain, format_state_message
-from tasks.output.report import Report
 from tests.support.prefect.recording_run import RecordingRun
 from tests.support.prefect.scripted_api import scripted_api
 

@@ -8,6 +8,7 @@ import paramiko
 import pytest
 from paramiko.ssh_exception import NoValidConnectionsError
 
+from tasks.base.run import call_with_retries
 from tasks.errors import (
     AccessDenied,
     CommandFailed,
@@ -19,15 +20,14 @@ from tasks.errors import (
     MultipleErrors,
     TransientHostError,
 )
-from tasks.run import call_with_retries
-from tasks.ssh.errors import (
+from tasks.machines.ssh.errors import (
     ConnectionLost,
     ProcessTimedOut,
     SshTarget,
     classify_ssh_error,
     is_transient_host_error,
 )
-from tasks.ssh.shell import SudoPasswordRequired, script_not_started_error
+from tasks.machines.ssh.shell import SudoPasswordRequired, script_not_started_error
 from tests.support.ssh.sshd import local_host
 
 TARGET = SshTarget("etcd-02", "10.0.0.2:22", "ops", ("key /k", "password"))

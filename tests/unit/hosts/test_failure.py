@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tasks.hosts.service_logs import explain_service_failure, find_needed_version, has_rejected_data
+from tasks.machines.hosts.service_logs import explain_service_failure, find_needed_version, has_rejected_data
 
 LOADED = "LoadState=loaded\nActiveState=activating\nResult=exit-code\nExecMainStatus=203\nDropInPaths="
 NOISE = """Starting etcd.service - etcd member etcd-01 of cluster prod-a...

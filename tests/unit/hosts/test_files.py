@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from tasks.errors import InputError
-from tasks.ssh.scripts import FileWrite, build_write_files_script
+from tasks.machines.ssh.scripts import FileWrite, build_write_files_script
 
 
 def test_content_is_neither_in_the_script_nor_in_the_repr() -> None:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.errors import AccessDenied, InputError
-from tasks.ssh.host_keys import (
+from tasks.machines.ssh.host_keys import (
     HostKeyTrust,
     SshPublicKey,
     load_known_host_keys,

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
 from tasks.errors import AccessDenied, CommandFailed, EtcdFlowsError
-from tasks.hosts.facts import EtcdIds
-from tasks.hosts.gather import FactQuery, build_facts_script, parse_host_facts
-from tasks.hosts.kinds.base import HostKind
-from tasks.hosts.kinds.own_unit import OwnUnitHost
-from tasks.hosts.kinds.static_pod import StaticPodHost
-from tasks.hosts.kinds.supervisor import SupervisorHost
+from tasks.machines.hosts.facts import EtcdIds
+from tasks.machines.hosts.gather import FactQuery, build_facts_script, parse_host_facts
+from tasks.machines.hosts.kinds.base import HostKind
+from tasks.machines.hosts.kinds.own_unit import OwnUnitHost
+from tasks.machines.hosts.kinds.static_pod import StaticPodHost
+from tasks.machines.hosts.kinds.supervisor import SupervisorHost
 from tests.support.config.etcd_specs import make_host
 
 OWN_UNIT = OwnUnitHost(make_host())

@@ -15,16 +15,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tasks.errors import InputError
-from tasks.ssh import scripts
+from tasks.machines.ssh import scripts
 
 ROOT = Path(__file__).parents[3]
 #: Makes the scripts of several modules after the files have been replaced by those of another version.
 UPGRADED = """
 from pathlib import Path
 from types import SimpleNamespace
-from tasks.hosts import gather
-from tasks.preflight import connectivity, probe
-from tasks.hosts.kinds import get_host_kind
+from tasks.machines.hosts import gather
+from tasks.machines.preflight import connectivity, probe
+from tasks.machines.hosts.kinds import get_host_kind
 files = sorted(Path("tasks").rglob("*.sh"))
 for file in files:
     file.write_text("another version")

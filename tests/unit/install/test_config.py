@@ -1,8 +1,8 @@
 import pytest
 
 from tasks.errors import InputError
-from tasks.hosts.env_file import parse_env_file
-from tasks.install.config import render_config_files, render_etcd_env, unsupported_setting_errors
+from tasks.machines.hosts.env_file import parse_env_file
+from tasks.machines.install.config import render_config_files, render_etcd_env, unsupported_setting_errors
 from tests.support.config import etcd_specs as specs
 
 ETCDADM_ORDER = [

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tasks.errors import InputError
-from tasks.hosts.env_file import diff_env_files, parse_env_file, quote_env_value, render_env_file
+from tasks.machines.hosts.env_file import diff_env_files, parse_env_file, quote_env_value, render_env_file
 
 NAMES = st.from_regex(r"\A[A-Z_][A-Z0-9_]{0,12}\Z")
 VALUES = st.text(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tasks.install.identity import same_machine_errors
+from tasks.machines.install.identity import same_machine_errors
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import bare_host_facts
 

@@ -3,10 +3,10 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
 from tasks.errors import Refused
-from tasks.hosts.facts import DataDir, DataDirFact, FileFact, HostFacts, ServiceFact
-from tasks.install.binaries import (
+from tasks.machines.hosts.facts import DataDir, DataDirFact, FileFact, HostFacts, ServiceFact
+from tasks.machines.install.binaries import (
     InstallRelease,
     etcd_binary_paths,
     install_fact_paths,
@@ -16,8 +16,8 @@ from tasks.install.binaries import (
     with_installed_version,
     with_member_version,
 )
-from tasks.plans.model import Step
-from tasks.timelines.record import TimelineSource, new_timeline
+from tasks.machines.plans.model import Step
+from tasks.machines.timelines.record import TimelineSource, new_timeline
 from tests.support.config import etcd_specs as specs
 from tests.support.members.member_facts import make_too_old_error
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import InputError
-from tasks.hosts.kinds.own_unit import render_etcd_unit
-from tasks.hosts.kinds.supervisor import render_supervisor_config
-from tasks.install.etcdctl_files import render_etcdctl_env, render_etcdctl_wrapper
+from tasks.machines.hosts.kinds.own_unit import render_etcd_unit
+from tasks.machines.hosts.kinds.supervisor import render_supervisor_config
+from tasks.machines.install.etcdctl_files import render_etcdctl_env, render_etcdctl_wrapper
 from tests.support.config import etcd_specs as specs
 
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from tasks.cluster.keyspace import current_keyspace
+from tasks.data.cluster.keyspace import current_keyspace
+from tasks.data.kubernetes.allocations import Bitmap, parse_allocations
 from tasks.errors import Refused
-from tasks.etcd.rpc import ConditionalWrite
-from tasks.keys.apply import KeyWriteProgress, TransactionLimits, apply_key_plan
-from tasks.keys.compare import compare_keyspaces
-from tasks.keys.plan import KeyRestorePolicy, SavedKeyPlan
-from tasks.kubernetes.allocations import Bitmap, parse_allocations
+from tasks.machines.etcd.rpc import ConditionalWrite
+from tasks.operations.undo.apply import KeyWriteProgress, TransactionLimits, apply_key_plan
+from tasks.operations.undo.compare import compare_keyspaces
+from tasks.operations.undo.plan import KeyRestorePolicy, SavedKeyPlan
 from tests.support.keys.plan_model import EVERYTHING, HEADER, InMemoryEtcd, as_snapshot, make_etcd, with_namespaces
 
 Objects = dict[bytes, bytes]

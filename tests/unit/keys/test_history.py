@@ -10,10 +10,16 @@ from unittest.mock import Mock
 import pytest
 
 from deployments.cli.commands.history_values import print_changes
+from tasks.base.messages import Wording
+from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.data.snapshots.catalog.repository import SnapshotRepository
+from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.data.snapshots.catalog.segments import encode_segment
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, StoreError
-from tasks.etcd.failover import MemberClients
-from tasks.etcd.watch import KeyChange
-from tasks.keys.history import (
+from tasks.machines.etcd.failover import MemberClients
+from tasks.machines.etcd.watch import KeyChange
+from tasks.operations.undo.history import (
     KeyHistory,
     KeyVersion,
     _add_stored_changes,
@@ -21,16 +27,10 @@ from tasks.keys.history import (
     _iter_versions,
     read_key_history,
 )
-from tasks.keys.selection import build_key_selection
-from tasks.keys.source import snapshot_expiry_notes
-from tasks.keys.undo import find_changes_to_undo, parse_undo_range
-from tasks.keys.value_text import ValueFormatter
-from tasks.messages import Wording
-from tasks.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.snapshots.catalog.repository import SnapshotRepository
-from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.catalog.segments import encode_segment
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.undo.selection import build_key_selection
+from tasks.operations.undo.source import snapshot_expiry_notes
+from tasks.operations.undo.undo import find_changes_to_undo, parse_undo_range
+from tasks.operations.undo.value_text import ValueFormatter
 from tests.support.config import etcd_specs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.keys.key_spaces import make_key_value, protobuf_object

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.cluster.keyspace import Keyspace
-from tasks.keys.differences import find_differences
-from tasks.keys.omissions import collect_related_keys
-from tasks.keys.selection import KeySelection, build_key_selection
-from tasks.keys.suggestions import SuggestedUndo, suggest_restores
+from tasks.data.cluster.keyspace import Keyspace
+from tasks.operations.undo.differences import find_differences
+from tasks.operations.undo.omissions import collect_related_keys
+from tasks.operations.undo.selection import KeySelection, build_key_selection
+from tasks.operations.undo.suggestions import SuggestedUndo, suggest_restores
 from tests.support.keys.recorded_changes import CONTROLLERS, KUBECTL, Recording
 
 EVERYTHING, SHOP = build_key_selection(prefixes=[""]), build_key_selection(namespaces=["shop"])

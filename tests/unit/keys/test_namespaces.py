@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import Refused
-from tasks.keys.compare import compare_keyspaces
-from tasks.keys.namespaces import iter_volumes, sort_namespace_volumes
-from tasks.keys.plan import SavedKeyPlan
-from tasks.keys.selection import build_key_selection
+from tasks.operations.undo.compare import compare_keyspaces
+from tasks.operations.undo.namespaces import iter_volumes, sort_namespace_volumes
+from tasks.operations.undo.plan import SavedKeyPlan
+from tasks.operations.undo.selection import build_key_selection
 from tests.support.keys.key_spaces import json_claim, make_keyspace, protobuf_object, protobuf_volume
 from tests.support.keys.plan_model import HEADER, PLAIN
 

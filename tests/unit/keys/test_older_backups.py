@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.keys.source import select_backups_since
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.operations.undo.source import select_backups_since
 from tests.support.snapshots.store_builder import add_stored_snapshot, read_store_catalog
 
 MIDNIGHT = datetime(2026, 12, 1, tzinfo=UTC)

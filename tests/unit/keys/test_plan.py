@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 
 from flows.declarations.backups import RestoreKeys
 from flows.reports.keys import KeysWrittenReport
-from tasks.cluster.keyspace import current_keyspace
+from tasks.data.cluster.keyspace import current_keyspace
 from tasks.errors import InputError, Refused, SnapshotError, TransientHostError
-from tasks.etcd.failover import MemberClients
-from tasks.etcd.rpc import ConditionalWrite
-from tasks.keys.apply import (
+from tasks.machines.etcd.failover import MemberClients
+from tasks.machines.etcd.rpc import ConditionalWrite
+from tasks.operations.undo.apply import (
     KeyWriteProgress,
     TransactionLimits,
     apply_key_plan,
@@ -29,9 +29,9 @@ from tasks.keys.apply import (
     transaction_limits,
     write_size_bytes,
 )
-from tasks.keys.compare import KeyComparison, compare_keyspaces
-from tasks.keys.plan import KeyRestorePolicy, decide_key_outcome, load_key_plan
-from tasks.keys.selection import KeySelection, build_key_selection
+from tasks.operations.undo.compare import KeyComparison, compare_keyspaces
+from tasks.operations.undo.plan import KeyRestorePolicy, decide_key_outcome, load_key_plan
+from tasks.operations.undo.selection import KeySelection, build_key_selection
 from tests.support.config.etcd_specs import make_cluster, make_etcd_settings
 from tests.support.keys.key_spaces import json_object, make_key_value, protobuf_object
 from tests.support.keys.plan_model import (

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from flows.declarations.backups import RestoreKeys
-from tasks.cluster.keyspace import current_keyspace
+from tasks.data.cluster.keyspace import current_keyspace
 from tasks.errors import InputError, Refused
-from tasks.keys.apply import TransactionLimits, apply_key_plan
-from tasks.keys.cascade import find_dependents
-from tasks.keys.compare import compare_keyspaces
-from tasks.keys.plan import KeyRestorePolicy
-from tasks.keys.selection import build_key_selection
+from tasks.operations.undo.apply import TransactionLimits, apply_key_plan
+from tasks.operations.undo.cascade import find_dependents
+from tasks.operations.undo.compare import compare_keyspaces
+from tasks.operations.undo.plan import KeyRestorePolicy
+from tasks.operations.undo.selection import build_key_selection
 from tests.support.keys.key_spaces import make_keyspace, protobuf_volume
 from tests.support.keys.plan_model import EVERYTHING, HEADER, PLAIN, as_snapshot, make_etcd
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.keys.apply import TransactionLimits, apply_key_plan
-from tasks.keys.compare import KeyComparison, compare_keyspaces
-from tasks.keys.history import KeyHistory
-from tasks.keys.selection import select_all_keys
-from tasks.keys.undo import find_changes_to_undo, parse_undo_range
+from tasks.operations.undo.apply import TransactionLimits, apply_key_plan
+from tasks.operations.undo.compare import KeyComparison, compare_keyspaces
+from tasks.operations.undo.history import KeyHistory
+from tasks.operations.undo.selection import select_all_keys
+from tasks.operations.undo.undo import find_changes_to_undo, parse_undo_range
 from tests.support.keys.plan_model import HEADER, PLAIN, InMemoryEtcd, as_snapshot, make_etcd
 from tests.support.keys.recorded_changes import CONTROLLERS, Recording
 

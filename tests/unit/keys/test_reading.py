@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from tasks.cluster.keyspace import (
+from tasks.data.cluster.keyspace import (
     ALL_KEYS_RANGE,
     FIRST_PAGE_KEYS,
     MAX_PAGE_KEYS,
@@ -27,8 +27,8 @@ from tasks.cluster.keyspace import (
     single_key_range,
 )
 from tasks.errors import HostError, TransientHostError
-from tasks.etcd.errors import LoginFailed, error_from_refusal
-from tasks.etcd.rpc import KeyPage
+from tasks.machines.etcd.errors import LoginFailed, error_from_refusal
+from tasks.machines.etcd.rpc import KeyPage
 from tests.support.keys.key_spaces import InMemoryKeySpace, make_key_value, make_keyspace
 
 relaxed_settings = hypothesis_settings(deadline=None)

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tasks.errors import InputError
-from tasks.keys.resource_names import resolve_resources
+from tasks.operations.undo.resource_names import resolve_resources
 from tests.support.keys.key_spaces import make_keyspace
 
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tasks.cluster.keyspace import current_keyspace
+from tasks.data.cluster.keyspace import current_keyspace
 from tasks.errors import Refused
-from tasks.etcd.rpc import ConditionalWrite
-from tasks.keys.apply import TransactionLimits, apply_key_plan
-from tasks.keys.compare import KeyComparison, compare_keyspaces
-from tasks.keys.plan import KeyRestorePolicy
-from tasks.keys.selection import KeySelection, build_key_selection
+from tasks.machines.etcd.rpc import ConditionalWrite
+from tasks.operations.undo.apply import TransactionLimits, apply_key_plan
+from tasks.operations.undo.compare import KeyComparison, compare_keyspaces
+from tasks.operations.undo.plan import KeyRestorePolicy
+from tasks.operations.undo.selection import KeySelection, build_key_selection
 from tests.support.keys.key_spaces import json_claim, protobuf_object, protobuf_volume
 from tests.support.keys.plan_model import HEADER, PLAIN, InMemoryEtcd, as_snapshot, make_etcd, with_namespaces
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from tasks.kubernetes.encryption import StoredValue, find_unreadable_values, parse_encryption_config
+from tasks.data.kubernetes.encryption import StoredValue, find_unreadable_values, parse_encryption_config
 
 SECRET, OTHER_SECRET = b"1" * 32, b"2" * 32
 KEY = b"/registry/secrets/default/a"

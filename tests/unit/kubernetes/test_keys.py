@@ -6,10 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.cluster.keyspace import prefix_key_range, single_key_range
-from tasks.errors import InputError
-from tasks.keys.selection import build_key_selection
-from tasks.kubernetes.keys import (
+from tasks.data.cluster.keyspace import prefix_key_range, single_key_range
+from tasks.data.kubernetes.keys import (
     KubernetesMetadata,
     KubernetesObjectName,
     OwnerReference,
@@ -17,6 +15,8 @@ from tasks.kubernetes.keys import (
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
+from tasks.errors import InputError
+from tasks.operations.undo.selection import build_key_selection
 from tests.support.keys.key_spaces import json_object, protobuf_object
 
 KEYS = {

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tasks.keys.value_text import ValueFormatter, ValueNotShown
-from tasks.kubernetes.objects import MAX_OBJECT_DEPTH, MAX_OBJECT_VALUES, decode_kubernetes_object
+from tasks.data.kubernetes.objects import MAX_OBJECT_DEPTH, MAX_OBJECT_VALUES, decode_kubernetes_object
+from tasks.operations.undo.value_text import ValueFormatter, ValueNotShown
 from tests.support.keys.key_spaces import POD, protobuf_field, protobuf_pod
 
 KEY, SECRET_KEY = b"/registry/pods/shop/web", b"/registry/secrets/shop/db"

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from tasks.hosts.static_pods import StaticPod, parse_static_pod
-from tasks.install.static_pod_checks import static_pod_errors
+from tasks.machines.hosts.static_pods import StaticPod, parse_static_pod
+from tasks.machines.install.static_pod_checks import static_pod_errors
 from tests.support.config.cluster_files import load_cluster_text
 from tests.support.existing_clusters.kubeadm import MANIFESTS, OTHER, render_manifest
 from tests.support.hosts.simulation import bare_host_facts

@@ -14,14 +14,14 @@ from unittest.mock import Mock
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from tasks.config.encryption import NoEncryption
+from tasks.base.config.encryption import NoEncryption
+from tasks.data.kubernetes.encryption import StoredValue
+from tasks.data.kubernetes.stored_keys import describe_samples, expects_stored_keys, find_stored_keys
+from tasks.data.snapshots.capture import control_plane
+from tasks.data.snapshots.catalog.recovery_bundle import recovery_bundle_key
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, read_repository
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError
-from tasks.kubernetes.encryption import StoredValue
-from tasks.kubernetes.stored_keys import describe_samples, expects_stored_keys, find_stored_keys
-from tasks.snapshots.capture import control_plane
-from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
-from tasks.snapshots.catalog.repository import SnapshotRepository, read_repository
-from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config.etcd_specs import make_host
 from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import make_bundle

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tasks.kubernetes.webhooks import list_webhook_remedies
+from tasks.data.kubernetes.webhooks import list_webhook_remedies
 
 RULE = {"apiGroups": [""], "resources": ["nodes"], "operations": ["CREATE"]}
 WEBHOOK = {"clientConfig": {"service": {"name": "policy"}}, "rules": [RULE]}

@@ -10,19 +10,19 @@ import pytest
 
 from flows.declarations.clusters import MaintainCluster
 from flows.maintain_cluster import plan_maintenance
-from tasks.cluster.facts import add_lost_host_remedies
-from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.cluster import Cluster
-from tasks.config.snapshots import StoreSettings
-from tasks.config.values import parse_size_setting
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.snapshots import StoreSettings
+from tasks.base.config.values import parse_size_setting
+from tasks.data.cluster.facts import add_lost_host_remedies
+from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import EtcdFlowsError, HostUnreachable
-from tasks.etcd.members import ClusterView
-from tasks.etcd.quota import quota_too_low_errors
-from tasks.maintenance.checks import lock_for_maintenance
-from tasks.maintenance.largest_prefixes import find_largest_prefixes, find_largest_prefixes_or_warn
-from tasks.maintenance.nospace import SnapshotBeforeCompaction, still_full_error
-from tasks.maintenance.online import survey_from_state
-from tasks.plans.model import Plan
+from tasks.machines.etcd.members import ClusterView
+from tasks.machines.etcd.quota import quota_too_low_errors
+from tasks.machines.plans.model import Plan
+from tasks.operations.maintenance.checks import lock_for_maintenance
+from tasks.operations.maintenance.largest_prefixes import find_largest_prefixes, find_largest_prefixes_or_warn
+from tasks.operations.maintenance.nospace import SnapshotBeforeCompaction, still_full_error
+from tasks.operations.maintenance.online import survey_from_state
 from tests.support.hosts.local_cluster import (
     BROKEN_LOCK_ERROR,
     break_locks,

@@ -8,14 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.snapshots import StoreSettings
 from tasks.errors import CommandFailed, SnapshotError
-from tasks.hosts.lock import ClusterLock
-from tasks.maintenance.nospace import NOSPACE_STATE, plan_nospace_recovery
-from tasks.maintenance.online import DatabaseSurvey
-from tasks.plans.executor import run_stages
-from tasks.plans.model import Outcome, Phase, RunContext, Stage, make_plan
-from tasks.plans.phases import ClusterPhase
+from tasks.machines.hosts.lock import ClusterLock
+from tasks.machines.plans.executor import run_stages
+from tasks.machines.plans.model import Outcome, Phase, RunContext, Stage, make_plan
+from tasks.machines.plans.phases import ClusterPhase
+from tasks.operations.maintenance.nospace import NOSPACE_STATE, plan_nospace_recovery
+from tasks.operations.maintenance.online import DatabaseSurvey
 from tests.support.members.member_facts import CLUSTER, HOSTS, make_cluster_views, make_member_facts
 
 QUOTA = 16 << 30

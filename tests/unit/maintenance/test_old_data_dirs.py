@@ -11,13 +11,13 @@ import pytest
 
 from flows.prune_data_dirs import plan_pruning
 from flows.reports.members import PruneDataDirsReport
-from tasks.cluster.state import build_cluster_state
+from tasks.data.cluster.state import build_cluster_state
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
-from tasks.install.data_dirs import RemoveOldDataDirs, remove_data_dirs_script
-from tasks.maintenance.old_data_dirs import DataDirPruning, OldDataDir, require_verified_backup
-from tasks.shared_steps.store_data_dirs import StoreDataDirAsSnapshot
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.ssh.scripts import SCRIPT_FUNCTIONS
+from tasks.machines.install.data_dirs import RemoveOldDataDirs, remove_data_dirs_script
+from tasks.machines.ssh.scripts import SCRIPT_FUNCTIONS
+from tasks.operations.maintenance.old_data_dirs import DataDirPruning, OldDataDir, require_verified_backup
+from tasks.operations.shared_steps.store_data_dirs import StoreDataDirAsSnapshot
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import TIMELINE_NUMBER, make_cluster, make_restored_data
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog

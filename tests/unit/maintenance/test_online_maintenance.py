@@ -11,10 +11,10 @@ import pytest
 from flows.declarations.clusters import MaintainCluster
 from flows.maintain_cluster import plan_online_maintenance
 from tasks.errors import CommandFailed, HealthCheckFailed, HostUnreachable, Refused, TransientHostError
-from tasks.etcd.members import MemberStatus
-from tasks.maintenance.online import DatabaseSurvey, plan_member_defragmentation
-from tasks.plans.executor import run_stages
-from tasks.plans.model import NoLock, Outcome, RunContext, make_plan
+from tasks.machines.etcd.members import MemberStatus
+from tasks.machines.plans.executor import run_stages
+from tasks.machines.plans.model import NoLock, Outcome, RunContext, make_plan
+from tasks.operations.maintenance.online import DatabaseSurvey, plan_member_defragmentation
 from tests.support.config import etcd_specs as specs
 from tests.support.config.cluster_files import load_cluster_text
 from tests.support.hosts.simulation import bare_host_facts

@@ -10,10 +10,10 @@ import pytest
 
 from flows.destroy_cluster import plan_destroy
 from flows.reports.members import DestroyReport
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.snapshots import StoreSettings
 from tasks.errors import Refused
-from tasks.hosts.facts import ServiceFact
-from tasks.plans.model import Outcome
+from tasks.machines.hosts.facts import ServiceFact
+from tasks.machines.plans.model import Outcome
 from tests.support.hosts.simulation import SimulatedHosts
 from tests.support.members.bootstrap_plans import apply_bootstrap, new_hosts
 from tests.support.members.member_facts import make_cluster_state

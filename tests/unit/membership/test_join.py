@@ -10,17 +10,17 @@ import pytest
 
 from flows.join_member import plan_join
 from flows.reports.members import JoinReport
-from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.snapshots import StoreSettings
+from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import CommandFailed, HealthCheckFailed, Refused
-from tasks.etcd.members import MemberStatus
-from tasks.install.actions import StartMember
-from tasks.install.binaries import ActivateRelease, InstallRelease
-from tasks.install.data_dirs import CreateEmptyDataDir, SwitchToEmptyDataDir, build_state_file
-from tasks.membership.join_phases import check_quorum_without
-from tasks.membership.learner import LearnerProgress, StallDetector
-from tasks.monitoring.targets import PublishedMembers
-from tasks.plans.model import Outcome, PhaseRecord, Plan
+from tasks.machines.etcd.members import MemberStatus
+from tasks.machines.install.actions import StartMember
+from tasks.machines.install.binaries import ActivateRelease, InstallRelease
+from tasks.machines.install.data_dirs import CreateEmptyDataDir, SwitchToEmptyDataDir, build_state_file
+from tasks.machines.plans.model import Outcome, PhaseRecord, Plan
+from tasks.operations.membership.join_phases import check_quorum_without
+from tasks.operations.membership.learner import LearnerProgress, StallDetector
+from tasks.operations.monitoring.targets import PublishedMembers
 from tests.support.cli.outputs import assert_matches_schema
 from tests.support.members.join_plans import plan_join_of, prepare_join_of, recover_from
 from tests.support.members.member_facts import (

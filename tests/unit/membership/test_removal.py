@@ -10,15 +10,15 @@ import pytest
 from flows.remove_member import plan_removal
 from flows.reports.common import PlanModel
 from flows.reports.members import RemovalReport
-from tasks.cluster.quorum import Quorum
-from tasks.cluster.state import build_cluster_state
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.snapshots import StoreSettings
+from tasks.data.cluster.quorum import Quorum
+from tasks.data.cluster.state import build_cluster_state
 from tasks.errors import Refused
-from tasks.etcd.members import MemberListEntry
-from tasks.hosts.facts import DataDirProcess, HostFacts
-from tasks.membership.checks import quorum_loss_errors
-from tasks.membership.removal import prepare_removal, split_off_foreign_host
-from tasks.plans.model import Plan
+from tasks.machines.etcd.members import MemberListEntry
+from tasks.machines.hosts.facts import DataDirProcess, HostFacts
+from tasks.machines.plans.model import Plan
+from tasks.operations.membership.checks import quorum_loss_errors
+from tasks.operations.membership.removal import prepare_removal, split_off_foreign_host
 from tests.support.members.member_facts import (
     CLUSTER,
     CURRENT_TIMELINE,

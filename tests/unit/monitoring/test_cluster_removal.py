@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
 from tasks.errors import EtcdFlowsError
-from tasks.monitoring.files import monitoring_host
-from tasks.monitoring.lock import lock_for_monitoring_removal
-from tasks.monitoring.programs import ALERTMANAGER
-from tasks.monitoring.removal import inspect_and_plan_monitoring_removal
+from tasks.operations.monitoring.files import monitoring_host
+from tasks.operations.monitoring.lock import lock_for_monitoring_removal
+from tasks.operations.monitoring.programs import ALERTMANAGER
+from tasks.operations.monitoring.removal import inspect_and_plan_monitoring_removal
 from tests.support.monitoring.plans import apply_monitoring_plan, make_monitored_cluster
 
 MAIN = "/etc/prometheus/prometheus.yml"

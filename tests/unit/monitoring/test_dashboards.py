@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tasks.monitoring.flow_metrics import METRIC_FAMILIES
-from tasks.monitoring.grafana import read_grafana_dashboards
+from tasks.operations.monitoring.flow_metrics import METRIC_FAMILIES
+from tasks.operations.monitoring.grafana import read_grafana_dashboards
 from tests.support.monitoring.dashboard_queries import list_panel_queries, list_panels, load_dashboards
 from tools.dashboards.generate import render_dashboard_files
 

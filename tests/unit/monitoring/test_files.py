@@ -14,11 +14,11 @@ from click.testing import Result
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.checks.certificates import client_certificate_findings
-from tasks.config.etcd import PkiSettings
-from tasks.config.load import load_cluster
-from tasks.pki.authority import create_ca
-from tasks.pki.certificates import certificate_to_pem, create_ca_certificate
+from tasks.base.config.etcd import PkiSettings
+from tasks.base.config.load import load_cluster
+from tasks.health.checks.certificates import client_certificate_findings
+from tasks.machines.pki.authority import create_ca
+from tasks.machines.pki.certificates import certificate_to_pem, create_ca_certificate
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.cli.subprocess_runner import CLI
 from tests.support.config.cluster_files import MINIMAL

@@ -16,12 +16,16 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tasks.config.cluster import Cluster
-from tasks.config.monitoring import MonitoringSettings
-from tasks.config.restore import DrillSettings
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.monitoring import MonitoringSettings
+from tasks.base.config.restore import DrillSettings
+from tasks.base.config.snapshots import StoreSettings
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import EtcdFlowsError
-from tasks.monitoring.flow_metrics import (
+from tasks.machines.ssh.shell import close_all_connections, open_shell
+from tasks.operations.monitoring.flow_metrics import (
     METRIC_FAMILIES,
     MULTI_SUBJECT_GROUPS,
     MetricSample,
@@ -40,10 +44,6 @@ from tasks.monitoring.flow_metrics import (
     store_metrics,
     unreadable_store_metrics,
 )
-from tasks.snapshots.catalog.listing import read_catalog
-from tasks.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.ssh.shell import close_all_connections, open_shell
 from tests.support.config import etcd_specs
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import (
@@ -338,7 +338,7 @@ def test_a_link_to_the_directory_is_followed_if_it_is_roots_or_its_owners(tmp_pa
 
 @pytest.mark.timeout(20)
 def test_a_lock_that_is_never_released_stops_no_flow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tasks.monitoring.flow_metrics._LOCK_SECONDS", 0.1, raising=False)
+    monkeypatch.setattr("tasks.operations.monitoring.flow_metrics._LOCK_SECONDS", 0.1, raising=False)
     with (tmp_path / ".etcd_flows_prod-a.prom.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(EtcdFlowsError, match="another process has held its lock"):

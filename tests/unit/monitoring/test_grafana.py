@@ -8,15 +8,15 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tasks.config.release import ReleaseSpec
+from tasks.base.config.release import ReleaseSpec
 from tasks.errors import InputError
-from tasks.monitoring.access import describe_monitoring_access
-from tasks.monitoring.checks import monitoring_setup_errors
-from tasks.monitoring.files import read_monitoring_inputs
-from tasks.monitoring.grafana_verification import find_grafana_problems
-from tasks.monitoring.programs import GRAFANA
-from tasks.releases.fetch import fetch_product_release
-from tasks.releases.sources import list_release_sources
+from tasks.machines.releases.fetch import fetch_product_release
+from tasks.machines.releases.sources import list_release_sources
+from tasks.operations.monitoring.access import describe_monitoring_access
+from tasks.operations.monitoring.checks import monitoring_setup_errors
+from tasks.operations.monitoring.files import read_monitoring_inputs
+from tasks.operations.monitoring.grafana_verification import find_grafana_problems
+from tasks.operations.monitoring.programs import GRAFANA
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.etcd.release_archives import fake_elf, file_sha256, write_archive
 from tests.support.monitoring.plans import apply_monitoring_plan, make_monitored_cluster

@@ -6,8 +6,8 @@ import pytest
 
 from flows.reports.common import PlanModel
 from flows.reports.monitoring import MonitoringReport
-from tasks.monitoring.verification import HEALTH_OK, ScrapeTarget, summarize_health_responses
-from tasks.plans.model import Plan
+from tasks.machines.plans.model import Plan
+from tasks.operations.monitoring.verification import HEALTH_OK, ScrapeTarget, summarize_health_responses
 
 GOOD = {"health": (200, '{"health":"true","reason":""}'), "livez": (200, "ok"), "readyz": (200, "ok")}
 

@@ -9,9 +9,9 @@ from typing import Literal
 import pytest
 
 from tasks.errors import Refused
-from tasks.monitoring.member_metrics import plan_member_metrics
-from tasks.pki.authority import create_ca
-from tasks.plans.model import Plan
+from tasks.machines.pki.authority import create_ca
+from tasks.machines.plans.model import Plan
+from tasks.operations.monitoring.member_metrics import plan_member_metrics
 from tests.support.config import etcd_specs as specs
 from tests.support.hosts.simulation import NOW, SimulatedHosts
 from tests.support.members.bootstrap_plans import apply_bootstrap

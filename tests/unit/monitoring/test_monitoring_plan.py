@@ -11,21 +11,26 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
 from tasks.errors import InputError, Refused
-from tasks.monitoring import alertmanager
-from tasks.monitoring.actions import ConfigureMonitoringProgram
-from tasks.monitoring.checks import monitoring_setup_errors
-from tasks.monitoring.facts import MonitoringUnitFact
-from tasks.monitoring.files import MonitoringInputs, monitoring_host, plan_prometheus_client_cert, render_program_files
-from tasks.monitoring.plan import diff_monitoring_host
-from tasks.monitoring.programs import ALERTMANAGER, PROMETHEUS, program_arguments
-from tasks.monitoring.rules import build_alert_rule_groups
-from tasks.monitoring.verification import VerifyAlertReceivers
-from tasks.pki.authority import create_ca
-from tasks.pki.writing import WriteCertificates
-from tasks.pki.writing import pki_files_to_write as written_by
-from tasks.preflight.probe import ListeningSocket
+from tasks.machines.pki.authority import create_ca
+from tasks.machines.pki.writing import WriteCertificates
+from tasks.machines.pki.writing import pki_files_to_write as written_by
+from tasks.machines.preflight.probe import ListeningSocket
+from tasks.operations.monitoring import alertmanager
+from tasks.operations.monitoring.actions import ConfigureMonitoringProgram
+from tasks.operations.monitoring.checks import monitoring_setup_errors
+from tasks.operations.monitoring.facts import MonitoringUnitFact
+from tasks.operations.monitoring.files import (
+    MonitoringInputs,
+    monitoring_host,
+    plan_prometheus_client_cert,
+    render_program_files,
+)
+from tasks.operations.monitoring.plan import diff_monitoring_host
+from tasks.operations.monitoring.programs import ALERTMANAGER, PROMETHEUS, program_arguments
+from tasks.operations.monitoring.rules import build_alert_rule_groups
+from tasks.operations.monitoring.verification import VerifyAlertReceivers
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.monitoring.plans import apply_monitoring_plan, make_monitored_cluster
 from tests.support.monitoring.simulated_host import SimulatedMonitoringHost

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from tasks.output.progress import (
+from tasks.base.output.progress import (
     ProgressEvent,
     emit,
     format_progress_event,

@@ -10,8 +10,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
-from tasks.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Table, Text
-from tasks.output.markdown import escape_markdown, format_markdown
+from tasks.base.output.blocks import Block, CommandLine, Headline, LabelledLines, Notes, Table, Text
+from tasks.base.output.markdown import escape_markdown, format_markdown
 
 PARSER = MarkdownIt("commonmark", {"html": True}).enable(["table", "strikethrough"])
 PIECES = [*"\\`*_~[]()<>!&|#-+=:./ aé1", "**", "__", "~~", "```", "---", "&amp;", "<b>", "1. ", "https://a.b/"]

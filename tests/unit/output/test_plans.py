@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from flows.reports.common import PlanModel, PlannedReport
-from tasks.output.markdown import format_markdown
-from tasks.output.plain import format_plain
-from tasks.plans.executor import stop_with_state
-from tasks.plans.model import Plan, Stage, Step, make_plan
-from tasks.plans.phases import ClusterPhase, HostPhase
-from tasks.plans.render import render_plan, render_plan_page
+from tasks.base.output.markdown import format_markdown
+from tasks.base.output.plain import format_plain
+from tasks.machines.plans.executor import stop_with_state
+from tasks.machines.plans.model import Plan, Stage, Step, make_plan
+from tasks.machines.plans.phases import ClusterPhase, HostPhase
+from tasks.machines.plans.render import render_plan, render_plan_page
 
 
 def make_example_plan() -> Plan:

@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 
 from deployments.cli.output import show_progress
+from tasks.base.output.progress import emit, report_phase
 from tasks.errors import EtcdFlowsError
-from tasks.output.progress import emit, report_phase
 from tests.support.cli.terminal import draw_screen, run_on_terminal
 
 

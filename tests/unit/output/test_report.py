@@ -10,13 +10,13 @@ from markdown_it import MarkdownIt
 
 from flows.declarations.clusters import CheckCluster
 from flows.runtime.cluster_flow import DirectFlow
+from tasks.base.messages import NO_CLUSTER, Command
+from tasks.base.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
+from tasks.base.output.errors import render_error
+from tasks.base.output.markdown import format_markdown
+from tasks.base.output.plain import format_plain
+from tasks.base.output.report import FlowFailed, RenderOnly, Report, Seconds
 from tasks.errors import EtcdFlowsError, MultipleErrors, Refused
-from tasks.messages import NO_CLUSTER, Command
-from tasks.output.blocks import Block, CommandLine, Headline, Notes, Table, Text, Verbatim
-from tasks.output.errors import render_error
-from tasks.output.markdown import format_markdown
-from tasks.output.plain import format_plain
-from tasks.output.report import FlowFailed, RenderOnly, Report, Seconds
 from tests.support.cli.subprocess_runner import VALID_CLUSTER_FILE
 from tests.support.prefect.recording_run import RecordingRun
 

@@ -25,29 +25,29 @@ from flows.reports.loss import LossModel
 from flows.reports.monitoring import MonitoringReport
 from flows.reports.restore import RestoredTimeline, RestoreReport
 from flows.snapshot_backup import plan_backup
-from tasks.advice.evidence import Evidence, NewestBackup
-from tasks.backup.phases import Backup
-from tasks.backup.run import PublishedBackup
-from tasks.checks.backups import BackupCheck, StoreCheck
-from tasks.checks.hosts import host_health_findings
-from tasks.checks.inspection import HealthInspection
-from tasks.checks.member_health import member_health_findings
-from tasks.checks.verdict import Verdict
-from tasks.config.current_cluster import use_cluster
-from tasks.findings import Finding
-from tasks.messages import Command
-from tasks.monitoring.access import describe_monitoring_access
-from tasks.monitoring.verification import ScrapeTarget
-from tasks.output.progress import report_phase
-from tasks.output.report import Report
-from tasks.plans.model import Plan
-from tasks.plans.render import announce_plan
-from tasks.restore.loss import RestoredOrigin, compute_loss
-from tasks.restore.summary import describe_restored_data
-from tasks.snapshots.capture.pipeline import TransferStats
-from tasks.snapshots.capture.upload import CompletedBackup
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.timelines.previous_copies import DataComparison
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.findings import Finding
+from tasks.base.messages import Command
+from tasks.base.output.progress import report_phase
+from tasks.base.output.report import Report
+from tasks.data.snapshots.capture.pipeline import TransferStats
+from tasks.data.snapshots.capture.upload import CompletedBackup
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.health.advice.evidence import Evidence, NewestBackup
+from tasks.health.checks.backups import BackupCheck, StoreCheck
+from tasks.health.checks.hosts import host_health_findings
+from tasks.health.checks.inspection import HealthInspection
+from tasks.health.checks.member_health import member_health_findings
+from tasks.health.checks.verdict import Verdict
+from tasks.machines.plans.model import Plan
+from tasks.machines.plans.render import announce_plan
+from tasks.machines.timelines.previous_copies import DataComparison
+from tasks.operations.backup.phases import Backup
+from tasks.operations.backup.run import PublishedBackup
+from tasks.operations.monitoring.access import describe_monitoring_access
+from tasks.operations.monitoring.verification import ScrapeTarget
+from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.operations.restore.summary import describe_restored_data
 from tests.support.cli.terminal import draw_screen, run_on_terminal
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.monitoring.plans import make_monitored_cluster

@@ -7,9 +7,9 @@ import re
 import pytest
 from markdown_it import MarkdownIt
 
-from tasks.host_names import format_host_names
-from tasks.output.blocks import Notes, Table
-from tasks.output.markdown import format_markdown
+from tasks.base.host_names import format_host_names
+from tasks.base.output.blocks import Notes, Table
+from tasks.base.output.markdown import format_markdown
 
 
 @pytest.mark.parametrize(

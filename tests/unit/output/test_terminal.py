@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from deployments.cli.main import main
 from deployments.cli.output import print_blocks, show_progress
-from tasks.output.blocks import Block, CommandLine, Headline, Table, Text, Verbatim
-from tasks.output.progress import ProgressMeter, emit
+from tasks.base.output.blocks import Block, CommandLine, Headline, Table, Text, Verbatim
+from tasks.base.output.progress import ProgressMeter, emit
 from tests.support.cli.outputs import invoke
 from tests.support.cli.terminal import open_pty, read_until_closed, run_on_terminal
 

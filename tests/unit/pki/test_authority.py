@@ -16,14 +16,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from tasks.config.secrets import SecretRef
+from tasks.base.config.secrets import SecretRef
+from tasks.base.local import state_dir
 from tasks.errors import InputError, MultipleErrors, PkiError
-from tasks.local import state_dir
-from tasks.pki import certificates as signing
-from tasks.pki.authority import CertificateAuthority, create_ca, import_ca_certificate, load_ca
-from tasks.pki.certificates import CertificateSpec, certificate_to_pem, host_cert_specs
-from tasks.pki.plan import plan_certificates
-from tasks.pki.renewal import host_cert_path, host_key_path
+from tasks.machines.pki import certificates as signing
+from tasks.machines.pki.authority import CertificateAuthority, create_ca, import_ca_certificate, load_ca
+from tasks.machines.pki.certificates import CertificateSpec, certificate_to_pem, host_cert_specs
+from tasks.machines.pki.plan import plan_certificates
+from tasks.machines.pki.renewal import host_cert_path, host_key_path
 from tests.support.pki.factory import NOW, InMemoryDisk, make_cluster, make_pki
 
 LEAF = CertificateSpec("server", "etcd-01", None, ("server", "client"), ("etcd-01", "10.0.0.11", "::1"), "ec-p256", 365)

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from tasks.bootstrap.checks import check_no_backups_ignored
-from tasks.checks.restorability import bundle_findings
-from tasks.cluster.authority import recover_ca
-from tasks.cluster.state import build_cluster_state
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.cluster.authority import recover_ca
+from tasks.data.cluster.state import build_cluster_state
+from tasks.data.snapshots.catalog.recovery_bundle import recovery_bundle_key
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.errors import Refused
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.pki.authority import create_ca, load_ca
-from tasks.snapshots.catalog.recovery_bundle import recovery_bundle_key
-from tasks.snapshots.catalog.repository import open_repository
-from tasks.snapshots.format.manifest import manifest_key
+from tasks.health.checks.restorability import bundle_findings
+from tasks.machines.pki.authority import create_ca, load_ca
+from tasks.operations.bootstrap.checks import check_no_backups_ignored
 from tests.support.snapshots.bundles import make_bundle
 from tests.support.snapshots.encrypted_backups import OBJECT_FAULTS, BackupMachine
 from tests.support.snapshots.encryption import RECIPIENT

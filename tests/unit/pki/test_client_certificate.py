@@ -10,8 +10,8 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from tasks.pki.authority import create_ca
-from tasks.pki.client import ensure_client_certificate
+from tasks.machines.pki.authority import create_ca
+from tasks.machines.pki.client import ensure_client_certificate
 from tests.support.cli.outputs import invoke
 from tests.support.pki.factory import make_pki
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tasks.cluster.authority import ensure_operator_certificate
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.pki.authority import create_ca
-from tasks.pki.client import client_cert_paths
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.cluster.authority import ensure_operator_certificate
+from tasks.machines.pki.authority import create_ca
+from tasks.machines.pki.client import client_cert_paths
 from tests.support.pki.factory import NOW, make_cluster
 
 

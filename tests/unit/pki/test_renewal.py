@@ -11,14 +11,14 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tasks.config.cluster import Cluster
-from tasks.config.etcd import build_common_name
-from tasks.config.hosts import ClientCertificate
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.etcd import build_common_name
+from tasks.base.config.hosts import ClientCertificate
+from tasks.base.local.state_dir import lock_directory
 from tasks.errors import MultipleErrors, PkiError, Refused
-from tasks.hosts.facts import FileFact
-from tasks.local.state_dir import lock_directory
-from tasks.pki.authority import CertificateAuthority, create_ca, parse_ca
-from tasks.pki.certificates import (
+from tasks.machines.hosts.facts import FileFact
+from tasks.machines.pki.authority import CertificateAuthority, create_ca, parse_ca
+from tasks.machines.pki.certificates import (
     HOST_CERT_NAMES,
     certificate_sans,
     create_ca_certificate,
@@ -27,10 +27,10 @@ from tasks.pki.certificates import (
     new_certificate_builder,
     sign_certificate,
 )
-from tasks.pki.client import ensure_client_certificate
-from tasks.pki.plan import PkiPlan, plan_certificates
-from tasks.pki.removal import removable_pki_files
-from tasks.pki.renewal import (
+from tasks.machines.pki.client import ensure_client_certificate
+from tasks.machines.pki.plan import PkiPlan, plan_certificates
+from tasks.machines.pki.removal import removable_pki_files
+from tasks.machines.pki.renewal import (
     RENEW_AT_HALF_LIFETIME,
     host_cert_expiries,
     host_cert_path,
@@ -39,7 +39,7 @@ from tasks.pki.renewal import (
     member_cert_expiries,
     pki_write_marker_path,
 )
-from tasks.pki.writing import (
+from tasks.machines.pki.writing import (
     WriteCertificates,
     finish_pki_write_script,
     issue_and_write_certificates,

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.pki.authority import load_ca, parse_ca
-from tasks.pki.certificates import certificate_to_pem, is_issued_by, operator_cert_spec, parse_pem_certificates
+from tasks.machines.pki.authority import load_ca, parse_ca
+from tasks.machines.pki.certificates import certificate_to_pem, is_issued_by, operator_cert_spec, parse_pem_certificates
 from tests.support.existing_clusters.etcdadm import EtcdadmAuthority
 from tests.support.pki.factory import make_pki
 

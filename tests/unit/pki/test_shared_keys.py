@@ -7,9 +7,9 @@ from unittest.mock import ANY
 
 import pytest
 
+from tasks.base.local import state_dir
 from tasks.errors import InputError, Refused
-from tasks.local import state_dir
-from tasks.pki.shared_keys import CHANGED_AT_KEY, KeyFileContents, SharedKeys
+from tasks.machines.pki.shared_keys import CHANGED_AT_KEY, KeyFileContents, SharedKeys
 
 
 class SharedStore:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.ssh.shell import close_all_connections
+from tasks.machines.ssh.shell import close_all_connections
 from tests.support.plans.local_hosts import LocalHosts
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from flows.runtime.apply import PlanChanged, apply_plan
 from flows.runtime.approval_model import Approval, ApprovalNeeded, ApprovalRequest
-from tasks.hosts.lock import read_lock_owners
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.plans.model import Phase, Plan, make_plan
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.machines.hosts.lock import read_lock_owners
+from tasks.machines.plans.model import Phase, Plan, make_plan
 from tests.support.plans.local_hosts import LocalHosts
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tasks.plans.diagram import format_mermaid
-from tasks.plans.model import Stage, Step, make_plan
-from tasks.plans.phases import ClusterPhase, HostPhase
+from tasks.machines.plans.diagram import format_mermaid
+from tasks.machines.plans.model import Stage, Step, make_plan
+from tasks.machines.plans.phases import ClusterPhase, HostPhase
 
 
 def phase(task: str, *hosts: str) -> HostPhase:

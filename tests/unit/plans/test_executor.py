@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
 from tasks.errors import CommandFailed, HostUnreachable, LockLost
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.plans.executor import run_phases, run_stages, stop_with_state, warn_and_continue
-from tasks.plans.model import Outcome, PhaseFailure, PlainAction, Recovery, RunContext, Stage, Step, make_plan
-from tasks.plans.phases import ClusterPhase
-from tasks.ssh.errors import NOTHING_RUN_STATE
-from tasks.ssh.shell import Shell
+from tasks.machines.plans.executor import run_phases, run_stages, stop_with_state, warn_and_continue
+from tasks.machines.plans.model import Outcome, PhaseFailure, PlainAction, Recovery, RunContext, Stage, Step, make_plan
+from tasks.machines.plans.phases import ClusterPhase
+from tasks.machines.ssh.errors import NOTHING_RUN_STATE
+from tasks.machines.ssh.shell import Shell
 from tests.support.plans.local_hosts import LocalHosts
 
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from tasks.plans.model import PlainAction, Plan, Step, concatenate_plans, make_plan
-from tasks.plans.phases import HostPhase
+from tasks.machines.plans.model import PlainAction, Plan, Step, concatenate_plans, make_plan
+from tasks.machines.plans.phases import HostPhase
 
 
 @dataclass(frozen=True)

@@ -7,8 +7,8 @@ from typing import TypeVar
 
 import pytest
 
+from tasks.base.run import Pending, Run, TaskCall, task
 from tasks.errors import CommandFailed
-from tasks.run import Pending, Run, TaskCall, task
 
 T = TypeVar("T")
 

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 import pytest
 
-from tasks.config.cluster import Host
+from tasks.base.config.cluster import Host
+from tasks.base.output.progress import ProgressEvent, format_progress_event, subscribe_to_progress
+from tasks.base.run import task
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable
-from tasks.output.progress import ProgressEvent, format_progress_event, subscribe_to_progress
-from tasks.plans.model import Outcome, PlainAction, RunContext, Step, make_plan
-from tasks.plans.phases import HostPhase
-from tasks.run import task
-from tasks.ssh.errors import is_transient_host_error
-from tasks.ssh.shell import Shell
+from tasks.machines.plans.model import Outcome, PlainAction, RunContext, Step, make_plan
+from tasks.machines.plans.phases import HostPhase
+from tasks.machines.ssh.errors import is_transient_host_error
+from tasks.machines.ssh.shell import Shell
 from tests.support.plans.local_hosts import LocalHosts, RunScript
 
 REFUSED = HostUnreachable("connection refused", host="a")

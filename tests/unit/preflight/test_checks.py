@@ -9,18 +9,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.findings import Finding, FindingLevel, worst_finding_level
 from tasks.errors import HostUnreachable
-from tasks.findings import Finding, FindingLevel, worst_finding_level
-from tasks.hosts.facts import DataDirFact, ServiceFact
-from tasks.preflight import run
-from tasks.preflight.checks import (
+from tasks.machines.hosts.facts import DataDirFact, ServiceFact
+from tasks.machines.preflight import run
+from tasks.machines.preflight.checks import (
     WAIVABLE_CHECKS,
     apply_waivers,
     preflight_errors,
     waived_check_notes,
 )
-from tasks.preflight.probe import ListeningSocket, NameLookup
+from tasks.machines.preflight.probe import ListeningSocket, NameLookup
 from tests.support.config import etcd_specs
 from tests.support.preflight.host_facts import DISK, GIB, PreflightScenario
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.preflight.firewall import Firewall, FirewallProgram, firewall_findings, parse_open_ranges
+from tasks.machines.preflight.firewall import Firewall, FirewallProgram, firewall_findings, parse_open_ranges
 from tests.support.config.cluster_files import parse_cluster_text
 
 HOST = parse_cluster_text("name: prod-a\nhosts: [{name: etcd-01, address: 10.0.0.11}]\n").cluster.hosts[0]

@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks.errors import CommandFailed, HostError
-from tasks.preflight.connectivity import (
+from tasks.machines.preflight.connectivity import (
     ConnectionOutcome,
     ConnectionResult,
     MemberPort,
     classify_connection_attempt,
     connectivity_script,
 )
-from tasks.preflight.connectivity import parse_connection_results as parse_knocks
-from tasks.preflight.probe import (
+from tasks.machines.preflight.connectivity import parse_connection_results as parse_knocks
+from tasks.machines.preflight.probe import (
     HostProbe,
     ListeningSocket,
     ProbeQuery,
@@ -28,7 +28,7 @@ from tasks.preflight.probe import (
     parse_host_probe,
     parse_proc_net_address,
 )
-from tasks.preflight.probe import host_probe_script as probe_script
+from tasks.machines.preflight.probe import host_probe_script as probe_script
 from tests.support.config import etcd_specs
 
 HOST = etcd_specs.make_host()

@@ -1,7 +1,7 @@
 import pytest
 
 from tasks.errors import InputError, Refused
-from tasks.releases.etcd_versions import (
+from tasks.machines.releases.etcd_versions import (
     DEFAULT_ETCD_VERSION,
     NEWEST_ETCD_VERSIONS,
     compute_upgrade_path,

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from tasks.config.release import ReleaseSpec
+from tasks.base.config.release import ReleaseSpec
 from tasks.errors import InputError, ReleaseError
-from tasks.releases.etcd_tools import ETCD_PRODUCT, fetch_etcd_release
-from tasks.releases.sources import list_release_sources
+from tasks.machines.releases.etcd_tools import ETCD_PRODUCT, fetch_etcd_release
+from tasks.machines.releases.sources import list_release_sources
 from tests.support.cli.transfers import record_transfers
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.etcd.release_archives import NAME, VERSION, fake_elf, file_sha256, release_files, write_archive

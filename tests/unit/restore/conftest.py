@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Cluster
-from tasks.config.etcd import PkiSettings
-from tasks.config.release import ReleaseSpec
-from tasks.config.snapshots import SigningSettings, SnapshotSettings, StoreSettings
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.etcd import PkiSettings
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.config.snapshots import SigningSettings, SnapshotSettings, StoreSettings
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.lab.releases import VERSIONS
 from tests.support.config import etcd_specs
 from tests.support.snapshots.store_builder import TRUSTED

@@ -7,20 +7,26 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.snapshots import StoreSettings
+from tasks.base.config.snapshots import StoreSettings
+from tasks.data.snapshots.capture.remote_auth import read_remote_database_auth
+from tasks.data.snapshots.database.bolt_file import BoltEditor, create_empty_bolt_file
+from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused, SnapshotDamaged
-from tasks.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus
-from tasks.restore.auth import AuthLoss, PreviousAuth, check_auth_stays_enabled, find_auth_loss, select_newest_auth
-from tasks.restore.loss import RestoredOrigin, compute_loss
-from tasks.restore.loss_text import list_loss_statements
-from tasks.restore.previous_auth import _read_stores
-from tasks.restore.source import OtherCopies, RestoreSource
-from tasks.snapshots.capture.remote_auth import read_remote_database_auth
-from tasks.snapshots.database.bolt_file import BoltEditor, create_empty_bolt_file
-from tasks.snapshots.database.contents import append_checksum
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.ssh.shell import open_shell
-from tasks.timelines.previous_copies import ComparedCopy, DataComparison
+from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus
+from tasks.machines.ssh.shell import open_shell
+from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison
+from tasks.operations.restore.auth import (
+    AuthLoss,
+    PreviousAuth,
+    check_auth_stays_enabled,
+    find_auth_loss,
+    select_newest_auth,
+)
+from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.operations.restore.loss_text import list_loss_statements
+from tasks.operations.restore.previous_auth import _read_stores
+from tasks.operations.restore.source import OtherCopies, RestoreSource
 from tests.support.restore.sources import CONTENTS, make_source
 from tests.support.snapshots.samples import sample_cluster
 from tests.support.snapshots.segments import MINUTE, add_base_snapshot, add_segments, make_changes

@@ -9,21 +9,21 @@ from typing import Any
 
 import pytest
 
-from tasks.cluster.state import ClusterState, build_cluster_state
-from tasks.config.cluster import Cluster, RestoreHooks
-from tasks.config.secrets import SecretRef
-from tasks.copies.missing_data import ClusterComparison
+from tasks.base.config.cluster import Cluster, RestoreHooks
+from tasks.base.config.secrets import SecretRef
+from tasks.base.messages import Command
+from tasks.data.cluster.state import ClusterState, build_cluster_state
+from tasks.data.copies.missing_data import ClusterComparison
+from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
+from tasks.data.snapshots.format.manifest import ManifestMember
 from tasks.errors import EtcdFlowsError, Refused
-from tasks.hosts.facts import FileFact, HostFacts
-from tasks.install.host_steps import pending_hooks_path, unstored_data_path
-from tasks.messages import Command
-from tasks.restore import checks, repetition
-from tasks.restore.contents import REVOKED_TTL_BY_LEASE_OPTION
-from tasks.restore.model import RestoreRequest, SnapshotChoice
-from tasks.restore.source import OtherCopies, RestoreSource
-from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease
-from tasks.snapshots.format.manifest import ManifestMember
-from tasks.timelines.record import TimelineSource
+from tasks.machines.hosts.facts import FileFact, HostFacts
+from tasks.machines.install.host_steps import pending_hooks_path, unstored_data_path
+from tasks.machines.timelines.record import TimelineSource
+from tasks.operations.restore import checks, repetition
+from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION
+from tasks.operations.restore.model import RestoreRequest, SnapshotChoice
+from tasks.operations.restore.source import OtherCopies, RestoreSource
 from tests.support.members.member_facts import (
     CURRENT_TIMELINE,
     make_cluster_state,
@@ -39,8 +39,8 @@ NEWEST, NAMED = SnapshotChoice(), SnapshotChoice(SNAPSHOT)
 @pytest.fixture(autouse=True)
 def _ask_no_host(monkeypatch: pytest.MonkeyPatch) -> None:
     """These hosts exist only as facts."""
-    monkeypatch.setattr("tasks.advice.live.probe_members", lambda *_: {})
-    monkeypatch.setattr("tasks.advice.live.compare_with_heads", lambda *_: ClusterComparison())
+    monkeypatch.setattr("tasks.health.advice.live.probe_members", lambda *_: {})
+    monkeypatch.setattr("tasks.health.advice.live.compare_with_heads", lambda *_: ClusterComparison())
 
 
 def refused_with(message: str) -> AbstractContextManager[object]:

@@ -10,14 +10,17 @@ from typing import Any
 import bcrypt
 import pytest
 
-from tasks.config.hosts import ClientLogin
-from tasks.config.secrets import SecretRef
+from tasks.base.config.hosts import ClientLogin
+from tasks.base.config.secrets import SecretRef
+from tasks.base.overrides import Override
+from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
+from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease, PasswordUser, read_database_contents
+from tasks.data.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
 from tasks.errors import Refused
-from tasks.etcd.members import AuthStatus
-from tasks.overrides import Override
-from tasks.restore.auth import PreviousAuth
-from tasks.restore.checks import restore_source_errors
-from tasks.restore.contents import (
+from tasks.machines.etcd.members import AuthStatus
+from tasks.operations.restore.auth import PreviousAuth
+from tasks.operations.restore.checks import restore_source_errors
+from tasks.operations.restore.contents import (
     REVOKED_TTL_BY_LEASE_OPTION,
     corrupt_snapshot_errors,
     is_near_quota,
@@ -25,13 +28,10 @@ from tasks.restore.contents import (
     restored_quota_notes,
     snapshot_contents_notes,
 )
-from tasks.restore.loss_text import list_loss_statements
-from tasks.restore.previous_data import compute_planned_loss
-from tasks.restore.snapshot_file import prepare_snapshot_file
-from tasks.restore.source import RestoreSource
-from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
-from tasks.snapshots.database.contents import DatabaseContents, DatabaseLease, PasswordUser, read_database_contents
-from tasks.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
+from tasks.operations.restore.loss_text import list_loss_statements
+from tasks.operations.restore.previous_data import compute_planned_loss
+from tasks.operations.restore.snapshot_file import prepare_snapshot_file
+from tasks.operations.restore.source import RestoreSource
 from tests.support.config import etcd_specs as specs
 from tests.support.config.cluster_files import MINIMAL, load_cluster_text
 from tests.support.restore.restores import make_restore, make_state

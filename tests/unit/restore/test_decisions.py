@@ -9,19 +9,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.cluster.hashes import HashesByMember
+from tasks.base.overrides import Override
+from tasks.data.cluster.hashes import HashesByMember
+from tasks.data.snapshots.database.contents import DatabaseContents
 from tasks.errors import HealthCheckFailed, Refused
-from tasks.etcd.members import HashKV, MemberStatus
-from tasks.overrides import Override
-from tasks.restore.checks import restore_source_errors
-from tasks.restore.revision_bump import MAX_BUMPED_REVISION, WEEK_SECONDS, compute_revision_bump
-from tasks.restore.verification import (
+from tasks.machines.etcd.members import HashKV, MemberStatus
+from tasks.machines.timelines.record import MIN_REVISION_BUMP
+from tasks.operations.restore.checks import restore_source_errors
+from tasks.operations.restore.revision_bump import MAX_BUMPED_REVISION, WEEK_SECONDS, compute_revision_bump
+from tasks.operations.restore.verification import (
     ExpectedMemberData,
     RestoredMemberStatus,
     check_restored_cluster,
 )
-from tasks.snapshots.database.contents import DatabaseContents
-from tasks.timelines.record import MIN_REVISION_BUMP
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import make_cluster, make_restored_data, make_source
 

@@ -12,23 +12,23 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.config.cluster import Cluster
-from tasks.config.encryption import NoEncryption
-from tasks.config.secrets import SecretRef
-from tasks.config.snapshots import S3Settings, SigningSettings, StoreSettings
-from tasks.copies.latest import find_snapshot
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.encryption import NoEncryption
+from tasks.base.config.secrets import SecretRef
+from tasks.base.config.snapshots import S3Settings, SigningSettings, StoreSettings
+from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.capture.member import SnapshotCapture
+from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, describe_emptied_store, store_snapshot
+from tasks.data.snapshots.catalog.repository import open_cluster_stores, open_repository, read_repository
+from tasks.data.snapshots.format.manifest import manifest_key, new_snapshot_id
+from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key
+from tasks.data.snapshots.stores.base import LastSeenRecord, LastSeenSnapshot
+from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectoryStore
 from tasks.errors import PkiError, Refused, StoreCorrupt, StoreError, StoreMissing
-from tasks.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.pki.certificates import private_key_to_pem
-from tasks.restore.fetch_source import fetch_source
-from tasks.restore.model import SnapshotChoice
-from tasks.snapshots.capture.member import SnapshotCapture
-from tasks.snapshots.capture.upload import BackupRequest, UploadTarget, describe_emptied_store, store_snapshot
-from tasks.snapshots.catalog.repository import open_cluster_stores, open_repository, read_repository
-from tasks.snapshots.format.manifest import manifest_key, new_snapshot_id
-from tasks.snapshots.format.signing import SIGNING_KEY_FILE, ensure_signing_key
-from tasks.snapshots.stores.base import LastSeenRecord, LastSeenSnapshot
-from tasks.snapshots.stores.directory import DirectoryBackend, DirectoryStore
+from tasks.machines.pki.certificates import private_key_to_pem
+from tasks.operations.restore.fetch_source import fetch_source
+from tasks.operations.restore.model import SnapshotChoice
 from tests.support.restore.sources import add_openable_snapshot, fetch_choice
 from tests.support.snapshots.disk_faults import flip_byte, unreadable_objects
 from tests.support.snapshots.samples import FACTS

@@ -11,11 +11,11 @@ import pytest
 from flows.declarations.backups import RestoreKeys
 from flows.runtime.cluster_flow import _keep_overview_current
 from flows.runtime.interruption import describe_availability, report_signal
+from tasks.base.output.overview_line import LinePart
+from tasks.base.run import Run
 from tasks.errors import EtcdFlowsError
-from tasks.hosts.lock import wait_for_running_commands
-from tasks.output.overview_line import LinePart
-from tasks.run import Run
-from tasks.ssh.shell import close_all_connections
+from tasks.machines.hosts.lock import wait_for_running_commands
+from tasks.machines.ssh.shell import close_all_connections
 from tests.lab.system import wait_until
 from tests.support.members.member_facts import CLUSTER, Condition, make_cluster_state
 from tests.support.plans.local_hosts import LocalHosts

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tasks.restore.notes import describe_version_difference
+from tasks.operations.restore.notes import describe_version_difference
 
 UPGRADE = "run `kubeadm upgrade apply v1.34.3`"
 

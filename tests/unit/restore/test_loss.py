@@ -8,12 +8,10 @@ from typing import Any
 import pytest
 
 from flows.reports.loss import LossModel
-from tasks.output.blocks import LabelledLines
-from tasks.output.plain import format_plain
-from tasks.restore.loss import RestoredOrigin, compute_loss
-from tasks.restore.loss_text import describe_loss, list_loss_statements
-from tasks.snapshots.database.contents import DatabaseLease
-from tasks.timelines.previous_copies import (
+from tasks.base.output.blocks import LabelledLines
+from tasks.base.output.plain import format_plain
+from tasks.data.snapshots.database.contents import DatabaseLease
+from tasks.machines.timelines.previous_copies import (
     ComparedCopy,
     DataComparison,
     LoggedChange,
@@ -21,6 +19,8 @@ from tasks.timelines.previous_copies import (
     ServedBackup,
     UnreadCopy,
 )
+from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.operations.restore.loss_text import describe_loss, list_loss_statements
 from tests.support.robustness.printed_text import check_text
 
 HOSTS = ("a", "b", "c")

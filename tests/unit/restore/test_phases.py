@@ -11,20 +11,20 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from flows.disaster_restore import plan_restore
-from tasks.cluster.state import ClusterState, build_cluster_state
+from tasks.data.cluster.state import ClusterState, build_cluster_state
 from tasks.errors import CommandFailed
-from tasks.hosts.facts import FileFact
-from tasks.install.actions import StartMember
-from tasks.install.binaries import InstallRelease
-from tasks.install.data_dirs import StopAndHoldMember, WriteStateFile
-from tasks.install.host_steps import unstored_data_path
-from tasks.plans.model import NoLock, Outcome, PhaseFailure, Plan, RunContext, Stage, Step
-from tasks.restore.hooks import RunHook
-from tasks.restore.model import Restore
-from tasks.restore.previous_data import list_unstored_data_dirs
-from tasks.restore.unpack import UnpackSnapshot
-from tasks.timelines import rules
-from tasks.timelines.record import Timeline, timeline_data_dir
+from tasks.machines.hosts.facts import FileFact
+from tasks.machines.install.actions import StartMember
+from tasks.machines.install.binaries import InstallRelease
+from tasks.machines.install.data_dirs import StopAndHoldMember, WriteStateFile
+from tasks.machines.install.host_steps import unstored_data_path
+from tasks.machines.plans.model import NoLock, Outcome, PhaseFailure, Plan, RunContext, Stage, Step
+from tasks.machines.timelines import rules
+from tasks.machines.timelines.record import Timeline, timeline_data_dir
+from tasks.operations.restore.hooks import RunHook
+from tasks.operations.restore.model import Restore
+from tasks.operations.restore.previous_data import list_unstored_data_dirs
+from tasks.operations.restore.unpack import UnpackSnapshot
 from tests.support.members.member_facts import (
     BASIC_CONDITIONS,
     CURRENT_TIMELINE,

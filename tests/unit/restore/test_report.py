@@ -9,13 +9,13 @@ import pytest
 from flows.reports.common import MemberModel, PhaseTiming, PlanModel
 from flows.reports.loss import LossModel
 from flows.reports.restore import RestoredTimeline, RestoreReport
-from tasks.output.markdown import format_markdown
-from tasks.output.plain import format_plain, format_state_message
-from tasks.plans.model import Outcome, PhaseRecord
-from tasks.restore.loss import RestoredOrigin, compute_loss
-from tasks.restore.model import Milestone
-from tasks.run import Run
-from tasks.timelines.previous_copies import ComparedCopy, DataComparison
+from tasks.base.output.markdown import format_markdown
+from tasks.base.output.plain import format_plain, format_state_message
+from tasks.base.run import Run
+from tasks.machines.plans.model import Outcome, PhaseRecord
+from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison
+from tasks.operations.restore.loss import RestoredOrigin, compute_loss
+from tasks.operations.restore.model import Milestone
 from tests.support.members.member_facts import Condition
 from tests.support.plans.examples import plan_example_restore
 from tests.support.restore.restores import SNAPSHOT, make_restore, make_state

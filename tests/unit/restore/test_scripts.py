@@ -12,15 +12,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE
-from tasks.hosts.kinds.kill_timer import SAFE_TO_KILL_SCRIPT
-from tasks.install.actions import member_wait_script, run_member_wait_script
-from tasks.install.data_dirs import base_data_dir_script
-from tasks.install.liveness import liveness_script
-from tasks.maintenance.defragment import DefragmentAtStart
-from tasks.restore.unpack import _CHECK_FREE_SPACE_SCRIPT, pushed_snapshot_path, unpack_snapshot_script
-from tasks.ssh.scripts import SCRIPT_FUNCTIONS, shell_assignments
-from tasks.timelines.record import parse_timeline
+from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE
+from tasks.machines.hosts.kinds.kill_timer import SAFE_TO_KILL_SCRIPT
+from tasks.machines.install.actions import member_wait_script, run_member_wait_script
+from tasks.machines.install.data_dirs import base_data_dir_script
+from tasks.machines.install.liveness import liveness_script
+from tasks.machines.ssh.scripts import SCRIPT_FUNCTIONS, shell_assignments
+from tasks.machines.timelines.record import parse_timeline
+from tasks.operations.maintenance.defragment import DefragmentAtStart
+from tasks.operations.restore.unpack import _CHECK_FREE_SPACE_SCRIPT, pushed_snapshot_path, unpack_snapshot_script
 from tests.support.config import etcd_specs as specs
 from tests.support.restore.sources import make_restored_data
 

@@ -14,18 +14,18 @@ from unittest.mock import Mock, patch
 import pyrage
 import pytest
 
-from tasks.backup.segment_packing import pack_and_verify_segments
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.data.snapshots.catalog.pending_changes import upload_pending_changes
+from tasks.data.snapshots.catalog.segment_backlog import prepare_segment_backlog_dir
+from tasks.data.snapshots.catalog.segments import SEGMENT_KEY_PREFIX, encode_segment
+from tasks.data.snapshots.download.fetch import prefetch_segments
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
+from tasks.data.snapshots.format.manifest import new_snapshot_id
+from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import ChangesUnreadable, InputError, Refused, StoreError, StoreUnavailable
-from tasks.restore.model import SnapshotChoice
-from tasks.snapshots.catalog.pending_changes import upload_pending_changes
-from tasks.snapshots.catalog.segment_backlog import prepare_segment_backlog_dir
-from tasks.snapshots.catalog.segments import SEGMENT_KEY_PREFIX, encode_segment
-from tasks.snapshots.download.fetch import prefetch_segments
-from tasks.snapshots.format.age_keys import EncryptionKeys
-from tasks.snapshots.format.manifest import new_snapshot_id
-from tasks.snapshots.format.signing import format_public_key
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.segment_packing import pack_and_verify_segments
+from tasks.operations.restore.model import SnapshotChoice
 from tests.support.restore.sources import add_openable_snapshot, fetch_choice
 from tests.support.snapshots.segments import (
     LINEAGE,

@@ -11,20 +11,20 @@ from typing import Any
 
 import pytest
 
-from tasks.config.cluster import Cluster
+from tasks.base.config.cluster import Cluster
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.snapshots.database.bolt_file import BoltEditor
+from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed
 from tasks.errors import CommandFailed, EtcdFlowsError, Refused
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.plans.executor import run_phase
-from tasks.plans.model import HostAction, NoLock, Outcome, RunContext, Step, make_plan
-from tasks.plans.phases import HostPhase
-from tasks.restore import verification
-from tasks.restore.model import RestoredData, SnapshotChoice
-from tasks.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
-from tasks.restore.verification import CompareRevision
-from tasks.snapshots.database.bolt_file import BoltEditor
-from tasks.snapshots.database.contents import append_checksum
-from tasks.snapshots.verify.temporary_member import TemporaryMemberFailed
-from tasks.ssh.shell import close_all_connections
+from tasks.machines.plans.executor import run_phase
+from tasks.machines.plans.model import HostAction, NoLock, Outcome, RunContext, Step, make_plan
+from tasks.machines.plans.phases import HostPhase
+from tasks.machines.ssh.shell import close_all_connections
+from tasks.operations.restore import verification
+from tasks.operations.restore.model import RestoredData, SnapshotChoice
+from tasks.operations.restore.unpack import PushSnapshot, UnpackSnapshot, pushed_snapshot_path
+from tasks.operations.restore.verification import CompareRevision
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.restore.restores import make_restore, make_state
 from tests.support.restore.sources import SNAPSHOT, fetch_choice, make_restored_data

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Cluster, Host
+from tasks.base.config.cluster import Cluster, Host
 from tasks.errors import Refused
-from tasks.shared_steps.operations import check_others_healthy, reboot_one_host, stop_one_member
-from tasks.ssh.shell import close_all_connections
+from tasks.machines.ssh.shell import close_all_connections
+from tasks.operations.shared_steps.operations import check_others_healthy, reboot_one_host, stop_one_member
 from tests.support.members.member_facts import HOSTS, Condition, make_cluster_state
 from tests.support.plans.local_hosts import LocalHosts
 from tests.support.ports import free_port

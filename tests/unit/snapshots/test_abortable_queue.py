@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tasks.snapshots.capture.pipeline import AbortableQueue
+from tasks.data.snapshots.capture.pipeline import AbortableQueue
 
 
 class Stop(Exception):

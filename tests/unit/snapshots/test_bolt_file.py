@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
+from tasks.data.snapshots.database.contents import read_database_contents
 from tasks.errors import SnapshotDamaged
-from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
-from tasks.snapshots.database.contents import read_database_contents
 from tests.support.snapshots.etcd_tools import create_empty_database
 
 PAGE = 4096
@@ -123,7 +123,7 @@ def test_a_copy_without_history_is_the_same_in_every_process(tmp_path: Path) -> 
             editor.replace(name, [(b"key", name)])
         editor.commit()
     code = (
-        "import sys, pathlib, tasks.snapshots.download.rebuild as r; r.write_compacted_copy(*map(pathlib.Path, "
+        "import sys, pathlib, tasks.data.snapshots.download.rebuild as r; r.write_compacted_copy(*map(pathlib.Path, "
         "sys.argv[1:]))"
     )
     contents = set()

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tasks.config.cluster import Cluster, MemberEndpoint
-from tasks.config.secrets import Secret
+from tasks.base.config.cluster import Cluster, MemberEndpoint
+from tasks.base.config.secrets import Secret
+from tasks.data.snapshots.catalog.recovery_bundle import RecoveryBundle, open_recovery_bundle
+from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.errors import DecryptionError, ManifestError, PkiError, Refused, SnapshotError
-from tasks.snapshots.catalog.recovery_bundle import RecoveryBundle, open_recovery_bundle
-from tasks.snapshots.format.age_keys import DecryptionKeys
 from tests.support.snapshots.bundles import FILE, cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import KEYS, OTHER_IDENTITY
 from tests.support.snapshots.samples import ID, sample_cluster

@@ -8,23 +8,23 @@ from typing import Any
 
 import pytest
 
-from tasks.backup.snapshot_removal import resolve_snapshot_names
-from tasks.copies.latest import find_snapshot
-from tasks.errors import InputError, Refused
-from tasks.snapshots.capture.member import SnapshotCapture, build_source_facts
-from tasks.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.snapshots.catalog.find import find_skipped_newer_snapshots
-from tasks.snapshots.catalog.sidecars import (
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.capture.member import SnapshotCapture, build_source_facts
+from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
+from tasks.data.snapshots.catalog.find import find_skipped_newer_snapshots
+from tasks.data.snapshots.catalog.sidecars import (
     VerifiedContents,
     make_pin_sidecar,
     make_unpin_sidecar,
     make_verification_sidecar,
     write_sidecar,
 )
-from tasks.snapshots.format.manifest import manifest_key, new_snapshot_id
-from tasks.snapshots.format.signing import format_public_key
-from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.format.manifest import manifest_key, new_snapshot_id
+from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.errors import InputError, Refused
+from tasks.operations.backup.snapshot_removal import resolve_snapshot_names
 from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.samples import member_status
 from tests.support.snapshots.store_builder import (

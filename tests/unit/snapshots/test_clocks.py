@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.pruning import choose_retention_time
-from tasks.backup.snapshot_removal import review_retention
-from tasks.config.snapshots import RetentionSettings
-from tasks.copies.latest import find_snapshot
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.catalog.find import find_skipped_newer_snapshots
+from tasks.data.snapshots.catalog.listing import find_recoverable_snapshots
+from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
-from tasks.snapshots.catalog.find import find_skipped_newer_snapshots
-from tasks.snapshots.catalog.listing import find_recoverable_snapshots
-from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.pruning import choose_retention_time
+from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, read_store_catalog
 
 HOUR = timedelta(hours=1)

@@ -9,9 +9,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tasks.errors import DecryptionError, SnapshotError
-from tasks.snapshots.format import codec
-from tasks.snapshots.format.codec import (
+from tasks.data.snapshots.format import codec
+from tasks.data.snapshots.format.codec import (
     COMPRESSION_SAMPLE_BYTES,
     MIB,
     SnapshotCodec,
@@ -19,7 +18,8 @@ from tasks.snapshots.format.codec import (
     compress_and_encrypt,
     decode_snapshot_stream,
 )
-from tasks.ssh.compression import zstd
+from tasks.errors import DecryptionError, SnapshotError
+from tasks.machines.ssh.compression import zstd
 from tests.support.snapshots.encryption import KEYS, RECIPIENTS
 from tests.support.snapshots.streams import CODECS, kubernetes_like_json
 

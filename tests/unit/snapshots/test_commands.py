@@ -16,12 +16,12 @@ import pytest
 from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tasks.config.load import load_cluster
-from tasks.snapshots.catalog.choices import build_snapshot_list
-from tasks.snapshots.catalog.repository import open_repository
-from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import record_verification, verify_snapshot_copy
+from tasks.base.config.load import load_cluster
+from tasks.data.snapshots.catalog.choices import build_snapshot_list
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.integrity import record_verification, verify_snapshot_copy
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.members.verdicts import list_broken_store_promises
 from tests.support.restore.sources import add_openable_snapshot

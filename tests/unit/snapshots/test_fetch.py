@@ -14,7 +14,11 @@ from typing import Any
 import pyrage
 import pytest
 
-from tasks.config.secrets import Secret
+from tasks.base.config.secrets import Secret
+from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.format.age_keys import DecryptionKeys
+from tasks.data.snapshots.format.codec import SnapshotCodec
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import (
     DecryptionError,
     EtcdFlowsError,
@@ -24,10 +28,6 @@ from tasks.errors import (
     StoreCorrupt,
     StoreUnavailable,
 )
-from tasks.snapshots.download.fetch import download_snapshot
-from tasks.snapshots.format.age_keys import DecryptionKeys
-from tasks.snapshots.format.codec import SnapshotCodec
-from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.cli.transfers import record_transfers
 from tests.support.snapshots.encryption import CODECS, KEYS, RECIPIENT, make_encoder
 from tests.support.snapshots.store_builder import NOW, add_stored_snapshot, fake_database, only_snapshot
@@ -154,8 +154,8 @@ def test_a_killed_fetch_starts_again_from_scratch(store: DirectoryStore, tmp_pat
     script = f"""
 import os, signal
 from pathlib import Path
-from tasks.snapshots.download.fetch import download_snapshot as fetch
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.download.fetch import download_snapshot as fetch
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import only_snapshot
 class KillingStore(DirectoryStore):
     def read(self, key):

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tasks.etcd.members import UNUSED_AUTH, AuthStatus
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus
 from tests.support.cli.outputs import invoke
 from tests.support.restore.sources import add_openable_snapshot
 from tests.support.snapshots.segments import add_segments, make_changes

@@ -7,10 +7,10 @@ from typing import Any, cast
 
 import pytest
 
-from tasks.backup.change_watcher import ChangeWatcher, ClockJumped, HistoryReplaced
-from tasks.etcd.client import EtcdClient
-from tasks.etcd.members import AuthStatus
-from tasks.snapshots.catalog.segments import merge_segments
+from tasks.data.snapshots.catalog.segments import merge_segments
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.etcd.members import AuthStatus
+from tasks.operations.backup.change_watcher import ChangeWatcher, ClockJumped, HistoryReplaced
 from tests.support.snapshots.scripted_member import ScriptedMember
 
 

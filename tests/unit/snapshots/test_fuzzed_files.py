@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.snapshots.database.bolt_file import (
+from tasks.data.snapshots.database.bolt_file import (
     BRANCH_ELEMENT,
     BRANCH_PAGE,
     LEAF_ELEMENT,
@@ -21,9 +21,9 @@ from tasks.snapshots.database.bolt_file import (
     BoltFile,
     encode_meta_page,
 )
-from tasks.snapshots.database.contents import REVISION_KEY_STRUCT
-from tasks.snapshots.database.protobuf import encode_protobuf_message as encode
-from tasks.snapshots.replay.records import ENTRY_RECORD, METADATA_RECORD, STATE_RECORD
+from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT
+from tasks.data.snapshots.database.protobuf import encode_protobuf_message as encode
+from tasks.data.snapshots.replay.records import ENTRY_RECORD, METADATA_RECORD, STATE_RECORD
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.fuzzing import DATABASE_PATH, LOG_PATH, Record, fuzz_in_child, write_log
 

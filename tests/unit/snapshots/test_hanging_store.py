@@ -14,15 +14,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from tasks.copies.latest import find_snapshot
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.capture import fanout, pipeline
+from tasks.data.snapshots.capture.member import SnapshotCapture
+from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
+from tasks.data.snapshots.catalog.repository import read_repository
+from tasks.data.snapshots.format.manifest import new_snapshot_id
+from tasks.data.snapshots.stores import directory
+from tasks.data.snapshots.stores.directory import DirectoryBackend, DirectoryStore, DirectoryUpload
 from tasks.errors import StoreError, StoreUnavailable
-from tasks.snapshots.capture import fanout, pipeline
-from tasks.snapshots.capture.member import SnapshotCapture
-from tasks.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.snapshots.catalog.repository import read_repository
-from tasks.snapshots.format.manifest import new_snapshot_id
-from tasks.snapshots.stores import directory
-from tasks.snapshots.stores.directory import DirectoryBackend, DirectoryStore, DirectoryUpload
 from tests.lab.system import wait_until
 from tests.support.config import etcd_specs as specs
 from tests.support.snapshots.samples import FACTS

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from tasks.errors import ManifestError
-from tasks.snapshots.format.manifest import (
+from tasks.data.snapshots.format.manifest import (
     Manifest,
     is_snapshot_id,
     manifest_from_json,
@@ -16,6 +15,7 @@ from tasks.snapshots.format.manifest import (
     new_snapshot_id,
     snapshot_data_key,
 )
+from tasks.errors import ManifestError
 from tests.support.snapshots.samples import ID, sample_manifest
 
 IMPORTED = sample_manifest(

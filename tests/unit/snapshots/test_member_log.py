@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from tasks.snapshots.database.protobuf import encode_protobuf_message
-from tasks.snapshots.replay import records
-from tasks.snapshots.replay.checksum import update_checksum
-from tasks.snapshots.replay.log_tail import DELETE
-from tasks.snapshots.replay.member_log import MemberLog, read_member_log, read_requests, select_log_files
-from tasks.snapshots.replay.records import ENTRY_RECORD, write_records
-from tasks.snapshots.replay.selection import select_all_entries
-from tasks.snapshots.salvage.index import create_index
-from tasks.snapshots.salvage.wal import compare_with_log
+from tasks.data.snapshots.database.protobuf import encode_protobuf_message
+from tasks.data.snapshots.replay import records
+from tasks.data.snapshots.replay.checksum import update_checksum
+from tasks.data.snapshots.replay.log_tail import DELETE
+from tasks.data.snapshots.replay.member_log import MemberLog, read_member_log, read_requests, select_log_files
+from tasks.data.snapshots.replay.records import ENTRY_RECORD, write_records
+from tasks.data.snapshots.replay.selection import select_all_entries
+from tasks.data.snapshots.salvage.index import create_index
+from tasks.data.snapshots.salvage.wal import compare_with_log
 
 Record = tuple[int, bytes]
 OWN_ID = 7

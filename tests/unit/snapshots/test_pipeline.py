@@ -15,13 +15,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from tasks.data.snapshots.capture import fanout, pipeline
+from tasks.data.snapshots.capture.member import SnapshotCapture
+from tasks.data.snapshots.capture.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
+from tasks.data.snapshots.format.codec import MIB, SnapshotCodec, decrypt_and_decompress
+from tasks.data.snapshots.stores.base import ObjectUpload
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import SnapshotError, StoreError, StoreUnavailable
-from tasks.snapshots.capture import fanout, pipeline
-from tasks.snapshots.capture.member import SnapshotCapture
-from tasks.snapshots.capture.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
-from tasks.snapshots.format.codec import MIB, SnapshotCodec, decrypt_and_decompress
-from tasks.snapshots.stores.base import ObjectUpload
-from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.encryption import KEYS, RECIPIENTS
 from tests.support.snapshots.streams import CODECS, InMemoryUpload, fake_snapshot, split_stream
 
@@ -319,9 +319,9 @@ def test_an_interrupt_aborts_the_uploads_and_ends_all_threads() -> None:
 _IN_A_PROCESS = """
 import random, sys
 from pathlib import Path
-from tasks.snapshots.capture.pipeline import stream_snapshot_to_stores
-from tasks.snapshots.format.codec import MIB, SnapshotCodec
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.capture.pipeline import stream_snapshot_to_stores
+from tasks.data.snapshots.format.codec import MIB, SnapshotCodec
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.encryption import RECIPIENTS
 block = random.Random(1).randbytes(MIB)
 uploads = {name: DirectoryStore(name, Path(sys.argv[1]), "prod-a").upload(name) for name in ("a", "b")}

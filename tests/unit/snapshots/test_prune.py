@@ -10,25 +10,25 @@ from typing import Any
 
 import pytest
 
-from tasks.backup.pruning import apply_retention, review_stores
-from tasks.backup.snapshot_removal import (
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.catalog.find import summarize_catalog
+from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, make_unpin_sidecar, write_sidecar
+from tasks.data.snapshots.catalog.unverified_records import list_unverified_records
+from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.stores.base import ObjectInfo
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
+from tasks.machines.plans.model import Plan
+from tasks.operations.backup.pruning import apply_retention, review_stores
+from tasks.operations.backup.snapshot_removal import (
     MAX_CAPTURE_DURATION,
     RetentionReview,
     plan_prune,
     resolve_snapshot_names,
     review_retention,
 )
-from tasks.config.cluster import Cluster
-from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
-from tasks.copies.latest import find_snapshot
-from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
-from tasks.plans.model import Plan
-from tasks.snapshots.catalog.find import summarize_catalog
-from tasks.snapshots.catalog.sidecars import make_pin_sidecar, make_unpin_sidecar, write_sidecar
-from tasks.snapshots.catalog.unverified_records import list_unverified_records
-from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.stores.base import ObjectInfo
-from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.config import etcd_specs
 from tests.support.snapshots.disk_faults import unreadable_objects
 from tests.support.snapshots.pruning import apply_prune_step

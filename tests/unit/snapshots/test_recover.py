@@ -13,18 +13,18 @@ from typing import Any
 import pytest
 
 from deployments.cli.ssh_config import read_configured_login
-from tasks.backup.bundle_search import find_recovery_bundle
-from tasks.config.cluster import Cluster
-from tasks.config.load import load_cluster
-from tasks.config.values import PathContext
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.load import load_cluster
+from tasks.base.config.values import PathContext
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
+from tasks.data.snapshots.catalog.recovery_bundle import CLIENT_CERTIFICATE_FILES, RecoveryBundle, recovery_bundle_key
+from tasks.data.snapshots.catalog.repository import read_repository
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.signing import format_public_key, sign_object
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, Refused
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
-from tasks.snapshots.catalog.recovery_bundle import CLIENT_CERTIFICATE_FILES, RecoveryBundle, recovery_bundle_key
-from tasks.snapshots.catalog.repository import read_repository
-from tasks.snapshots.format.manifest import Manifest
-from tasks.snapshots.format.signing import format_public_key, sign_object
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.bundle_search import find_recovery_bundle
 from tests.support.cli.outputs import invoke
 from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle

@@ -10,29 +10,34 @@ from typing import Any
 
 import pytest
 
-from tasks.backup import resume_point
-from tasks.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
-from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
-from tasks.backup.snapshot_removal import review_retention
-from tasks.config.snapshots import RetentionSettings
-from tasks.copies.latest import find_snapshot
-from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
-from tasks.snapshots.catalog.find import describe_rebuilt_state
-from tasks.snapshots.catalog.model import CatalogEntry
-from tasks.snapshots.catalog.recovery_target import (
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.catalog.find import describe_rebuilt_state
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog.recovery_target import (
     find_base_snapshot_ids,
     find_recovery_windows,
     iter_current_segments,
     parse_recovery_target,
 )
-from tasks.snapshots.catalog.segment_backlog import SegmentWriter
-from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.catalog.segments import encode_segment, fingerprint_record, parse_record_revision, read_segment
-from tasks.snapshots.database.bolt_file import BoltEditor, BoltFile
-from tasks.snapshots.database.contents import append_checksum
-from tasks.snapshots.download.fetch import download_snapshot
-from tasks.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.segment_backlog import SegmentWriter
+from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.data.snapshots.catalog.segments import (
+    encode_segment,
+    fingerprint_record,
+    parse_record_revision,
+    read_segment,
+)
+from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
+from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
+from tasks.operations.backup import resume_point
+from tasks.operations.backup.resume_point import ResumePoint, find_outdated_base_snapshot, find_resume_point
+from tasks.operations.backup.segment_packing import PackingResult, pack_and_verify_segments
+from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.encryption import KEYS, RECIPIENTS
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.segments import (

@@ -8,9 +8,9 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from tasks.snapshots.catalog.retired_keys import PLAIN_DATA, read_retired_keys
-from tasks.snapshots.format.signing import format_public_key
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.retired_keys import PLAIN_DATA, read_retired_keys
+from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import KEY, UNTRUSTED_KEY, add_stored_snapshot
 
 KEYS = {letter: str(pyrage.x25519.Identity.generate().to_public()) for letter in "ABC"}

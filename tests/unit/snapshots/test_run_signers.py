@@ -13,22 +13,22 @@ from click.testing import Result
 from flows.declarations.backups import DisasterRestore, RestoreDrill
 from flows.declarations.clusters import BootstrapCluster
 from flows.declarations.options import FlowOptions
-from tasks.backup.bundle_search import find_recovery_bundle
-from tasks.bootstrap.checks import check_no_backups_ignored
-from tasks.cluster.authority import list_snapshots_with_ca
-from tasks.cluster.state import build_cluster_state
-from tasks.config.load import load_cluster
-from tasks.errors import InputError, Refused
-from tasks.run import Run
-from tasks.snapshots.catalog.pending_changes import open_repository_with_pending_changes
-from tasks.snapshots.catalog.repository import open_repository
-from tasks.snapshots.format.signing import (
+from tasks.base.config.load import load_cluster
+from tasks.base.run import Run
+from tasks.data.cluster.authority import list_snapshots_with_ca
+from tasks.data.cluster.state import build_cluster_state
+from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.format.signing import (
     SIGNING_KEY_FILE,
     format_public_key,
     format_signer_fingerprint,
     load_or_create_signing_key,
 )
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.errors import InputError, Refused
+from tasks.operations.backup.bundle_search import find_recovery_bundle
+from tasks.operations.bootstrap.checks import check_no_backups_ignored
 from tests.support.cli.outputs import invoke
 from tests.support.restore.sources import add_openable_snapshot
 from tests.support.snapshots.segments import add_segments, make_changes

@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from tasks.backup.snapshot_removal import find_expired_segments, review_retention
-from tasks.config.snapshots import ContinuousBackupSettings, RetentionSettings
-from tasks.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.snapshots.catalog.recovery_target import (
+from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.recovery_target import (
     find_base_snapshot_ids,
     find_recovery_windows,
     find_segments_before_base,
 )
-from tasks.snapshots.catalog.segments import ChangeSegment
-from tasks.snapshots.catalog.sidecars import derive_verification_status
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.catalog.segments import ChangeSegment
+from tasks.data.snapshots.catalog.sidecars import derive_verification_status
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.snapshot_removal import find_expired_segments, review_retention
 from tests.support.snapshots.store_builder import make_manifest
 
 HOUR, DAY = 3600, 86400

@@ -10,16 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.backup.resume_point import find_resume_point
-from tasks.backup.segment_packing import PackingResult, pack_and_verify_segments
-from tasks.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.data.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.data.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
+from tasks.data.snapshots.catalog.segment_listing import read_segment_listing
+from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
-from tasks.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
-from tasks.snapshots.catalog.segment_listing import read_segment_listing
-from tasks.snapshots.catalog.segments import SegmentContents, encode_segment
-from tasks.snapshots.format.signing import format_public_key
-from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.resume_point import find_resume_point
+from tasks.operations.backup.segment_packing import PackingResult, pack_and_verify_segments
 from tests.support.snapshots.segments import FIRST, LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, NOW, TRUSTED, UNTRUSTED_KEY, read_store_catalog
 
@@ -84,7 +84,7 @@ def test_only_the_ends_of_an_undisturbed_lineage_are_read(tmp_path: Path) -> Non
 def test_too_many_segments_leave_snapshots_usable_and_are_packed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tasks.snapshots.catalog.segment_listing.MAX_LISTED_OBJECTS", 10)
+    monkeypatch.setattr("tasks.data.snapshots.catalog.segment_listing.MAX_LISTED_OBJECTS", 10)
     store = DirectoryStore("local", tmp_path, "prod-a")
     add_base_snapshot(store, NOW, 10)
     later_base = add_base_snapshot(store, NOW + timedelta(days=1), 25)

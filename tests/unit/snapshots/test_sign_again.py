@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tasks.backup.resume_point import find_resume_point
-from tasks.backup.segment_packing import pack_and_verify_segments
-from tasks.config.load import load_cluster
+from tasks.base.config.load import load_cluster
+from tasks.data.snapshots.catalog.segment_backlog import prepare_segment_backlog_dir
+from tasks.data.snapshots.catalog.segments import encode_segment, read_segment
+from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.format.signing import SigningKey, format_public_key, is_signed_by, sign_object
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
-from tasks.pki.certificates import private_key_to_pem
-from tasks.snapshots.catalog.segment_backlog import prepare_segment_backlog_dir
-from tasks.snapshots.catalog.segments import encode_segment, read_segment
-from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.format.signing import SigningKey, format_public_key, is_signed_by, sign_object
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.machines.pki.certificates import private_key_to_pem
+from tasks.operations.backup.resume_point import find_resume_point
+from tasks.operations.backup.segment_packing import pack_and_verify_segments
 from tests.support.cli.outputs import assert_matches_schema, invoke
 from tests.support.snapshots.segments import LINEAGE, MINUTE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import KEY, TRUSTED, UNTRUSTED_KEY, add_stored_snapshot, read_store_catalog

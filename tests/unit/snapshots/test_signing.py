@@ -12,15 +12,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tasks.cluster.authority import ensure_ca_for_plan
-from tasks.config.load import parse_cluster
-from tasks.errors import InputError, ManifestError, PkiError
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.pki.certificates import private_key_to_pem
-from tasks.plans.model import AuthorityChange, make_plan
-from tasks.run import Run
-from tasks.snapshots.format.manifest import manifest_to_json
-from tasks.snapshots.format.signing import (
+from tasks.base.config.load import parse_cluster
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.base.run import Run
+from tasks.data.cluster.authority import ensure_ca_for_plan
+from tasks.data.snapshots.format.manifest import manifest_to_json
+from tasks.data.snapshots.format.signing import (
     SIGNING_KEY_FILE,
     SigningKey,
     check_signing_secret,
@@ -31,6 +28,9 @@ from tasks.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
+from tasks.errors import InputError, ManifestError, PkiError
+from tasks.machines.pki.certificates import private_key_to_pem
+from tasks.machines.plans.model import AuthorityChange, make_plan
 from tests.support.snapshots.samples import sample_cluster, sample_manifest
 from tests.support.snapshots.store_builder import KEY, TRUSTED
 

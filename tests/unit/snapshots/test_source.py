@@ -12,19 +12,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.config.cluster import Host
-from tasks.config.etcd import PkiSettings
+from tasks.base.config.cluster import Host
+from tasks.base.config.etcd import PkiSettings
+from tasks.data.snapshots.capture import member
 from tasks.errors import CommandFailed, HostUnreachable
-from tasks.etcd.connect import (
+from tasks.machines.etcd.connect import (
     MemberAddress,
     MemberResponse,
     connect_to_members,
     list_member_endpoints,
     select_reachable_members,
 )
-from tasks.etcd.members import MAX_HASHED_BYTES, MemberStatus
-from tasks.etcd.ranking import MAX_FOLLOWER_LAG_ENTRIES, rank_members_to_read
-from tasks.snapshots.capture import member
+from tasks.machines.etcd.members import MAX_HASHED_BYTES, MemberStatus
+from tasks.machines.etcd.ranking import MAX_FOLLOWER_LAG_ENTRIES, rank_members_to_read
 from tests.support.config import etcd_specs as specs
 from tests.support.etcd import pki
 from tests.support.hosts.stub_member import install_program, member_started_with_port

@@ -7,7 +7,7 @@ import threading
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.snapshots.capture.spool import SpoolFile
+from tasks.data.snapshots.capture.spool import SpoolFile
 
 
 @given(st.lists(st.binary(max_size=400_000), max_size=12))

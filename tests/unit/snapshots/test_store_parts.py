@@ -16,14 +16,14 @@ from botocore.response import StreamingBody
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.config.snapshots import S3Settings
+from tasks.base.config.snapshots import S3Settings
+from tasks.data.snapshots.stores import s3_upload
+from tasks.data.snapshots.stores.base import require_object_key
+from tasks.data.snapshots.stores.s3 import S3Store
+from tasks.data.snapshots.stores.s3_bucket import S3Bucket
+from tasks.data.snapshots.stores.s3_lifecycle import convert_google_rules, find_lifecycle_problem
+from tasks.data.snapshots.stores.s3_upload import MAX_UPLOAD_PARTS, MIN_PART_BYTES, choose_upload_part_size
 from tasks.errors import StoreError
-from tasks.snapshots.stores import s3_upload
-from tasks.snapshots.stores.base import require_object_key
-from tasks.snapshots.stores.s3 import S3Store
-from tasks.snapshots.stores.s3_bucket import S3Bucket
-from tasks.snapshots.stores.s3_lifecycle import convert_google_rules, find_lifecycle_problem
-from tasks.snapshots.stores.s3_upload import MAX_UPLOAD_PARTS, MIN_PART_BYTES, choose_upload_part_size
 
 TIB = 1 << 40
 
@@ -151,7 +151,7 @@ def test_a_kms_encrypted_object_is_read_back_except_on_amazon(
     assert ("GetObject" in [call.args[0] for call in s3_api.call_args_list]) == (verification == "read back")
 
 
-@pytest.mark.parametrize("module", ["tasks.snapshots.catalog.repository", "deployments.cli.main"])
+@pytest.mark.parametrize("module", ["tasks.data.snapshots.catalog.repository", "deployments.cli.main"])
 def test_boto3_is_not_imported_before_it_is_needed(module: str) -> None:
     code = f"import sys, {module}; assert not {{'boto3', 'botocore'}} & set(sys.modules)"
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

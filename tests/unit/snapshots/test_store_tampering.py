@@ -12,17 +12,17 @@ from pathlib import Path
 
 import pytest
 
-from tasks.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.data.copies.latest import find_snapshot, list_unusable_newer_data
+from tasks.data.snapshots.catalog.find import lost_snapshots_remedy
+from tasks.data.snapshots.catalog.segments import encode_segment, parse_segment_listing, read_segment
+from tasks.data.snapshots.catalog.sidecars import make_failed_drill_sidecar, make_verification_sidecar, write_sidecar
+from tasks.data.snapshots.catalog.unverified_records import list_unverified_records
+from tasks.data.snapshots.download.store_copy import copy_signed_objects, copy_snapshot
+from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
+from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import ManifestError, Refused, StoreError, StoreMissing
-from tasks.snapshots.catalog.find import lost_snapshots_remedy
-from tasks.snapshots.catalog.segments import encode_segment, parse_segment_listing, read_segment
-from tasks.snapshots.catalog.sidecars import make_failed_drill_sidecar, make_verification_sidecar, write_sidecar
-from tasks.snapshots.catalog.unverified_records import list_unverified_records
-from tasks.snapshots.download.store_copy import copy_signed_objects, copy_snapshot
-from tasks.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
-from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
-from tasks.snapshots.stores.directory import DirectoryStore
 from tests.support.skips import NOT_RUN
 from tests.support.snapshots.segments import LINEAGE, add_base_snapshot, add_segments, make_changes
 from tests.support.snapshots.store_builder import (
@@ -204,7 +204,7 @@ def test_many_links_to_one_large_manifest_need_little_memory(store: DirectorySto
 
 
 def test_a_listing_with_too_many_objects_is_refused(store: DirectoryStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tasks.snapshots.stores.base.MAX_LISTED_OBJECTS", 5)
+    monkeypatch.setattr("tasks.data.snapshots.stores.base.MAX_LISTED_OBJECTS", 5)
     add_stored_snapshot(store, NOW)
     for number in range(6):
         store.put(f"marks/{number}/x", b"")

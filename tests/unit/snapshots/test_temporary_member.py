@@ -6,9 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.errors import SnapshotDamaged, SnapshotError
-from tasks.releases.etcd_tools import LocalEtcdBinaries
-from tasks.snapshots.verify.temporary_member import (
+from tasks.data.snapshots.verify.temporary_member import (
     TemporaryMemberFailed,
     etcdutl_restore_error,
     parse_etcdutl_status,
@@ -16,6 +14,8 @@ from tasks.snapshots.verify.temporary_member import (
     temporary_member_timeout,
     verify_database_pages,
 )
+from tasks.errors import SnapshotDamaged, SnapshotError
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries
 
 
 def test_a_program_that_can_not_be_executed_is_not_reported_as_damage(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks.snapshots.database.contents import SnapshotHasher
+from tasks.data.snapshots.database.contents import SnapshotHasher
 
 
 def _hash_in_chunks(data: bytes, cuts: list[int] | None = None) -> SnapshotHasher:

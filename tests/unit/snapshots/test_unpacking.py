@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from tasks.data.snapshots.database import unpacking
+from tasks.data.snapshots.database.bolt_file import create_empty_bolt_file
+from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
 from tasks.errors import DecryptionError, EtcdFlowsError, InputError, SnapshotDamaged
-from tasks.snapshots.database import unpacking
-from tasks.snapshots.database.bolt_file import create_empty_bolt_file
-from tasks.snapshots.database.contents import append_checksum
-from tasks.snapshots.database.unpacking import unpack_snapshot_file
-from tasks.ssh.compression import zstd
+from tasks.machines.ssh.compression import zstd
 from tests.support.snapshots.encryption import KEYS, encrypt_bytes
 from tests.support.snapshots.samples import sample_cluster
 

@@ -12,9 +12,19 @@ import pyrage
 import pytest
 
 from flows.restore_drill import drill_selected_state, run_drill
-from tasks.backup.drill import Drill, record_drill
-from tasks.config.release import ReleaseSpec
-from tasks.config.secrets import Secret, SecretRef
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.config.secrets import Secret, SecretRef
+from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
+from tasks.data.snapshots.catalog.repository import read_repository
+from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.data.snapshots.catalog.sidecars import VerifiedContents
+from tasks.data.snapshots.download.store_copy import copy_snapshot, find_snapshots_to_copy
+from tasks.data.snapshots.format.age_keys import DecryptionKeys
+from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
+from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
+from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.errors import (
     DecryptionError,
     EtcdFlowsError,
@@ -25,20 +35,10 @@ from tasks.errors import (
     StoreError,
     StoreUnavailable,
 )
-from tasks.etcd.members import HashKV
-from tasks.monitoring.flow_metrics import last_drill_metrics
-from tasks.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.pki.certificates import private_key_to_pem
-from tasks.snapshots.catalog.repository import read_repository
-from tasks.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.snapshots.catalog.sidecars import VerifiedContents
-from tasks.snapshots.download.store_copy import copy_snapshot, find_snapshots_to_copy
-from tasks.snapshots.format.age_keys import DecryptionKeys
-from tasks.snapshots.format.manifest import Manifest, manifest_key
-from tasks.snapshots.format.signing import SIGNING_KEY_FILE
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
-from tasks.snapshots.verify.temporary_member import SnapshotInspection
+from tasks.machines.etcd.members import HashKV
+from tasks.machines.pki.certificates import private_key_to_pem
+from tasks.operations.backup.drill import Drill, record_drill
+from tasks.operations.monitoring.flow_metrics import last_drill_metrics
 from tests.lab.releases import VERSIONS
 from tests.support.snapshots.disk_faults import unreadable_objects
 from tests.support.snapshots.encryption import CODECS, KEYS, make_encoder

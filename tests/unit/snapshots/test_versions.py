@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tasks.backup.snapshot_removal import review_retention
-from tasks.config.snapshots import RetentionSettings
+from tasks.base.config.snapshots import RetentionSettings
+from tasks.data.snapshots.catalog import recovery_bundle, segments
+from tasks.data.snapshots.format.age_keys import EncryptionKeys
+from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.format.signing import SigningKey, sign_json, sign_object
+from tasks.data.snapshots.stores.base import ObjectInfo
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import ManifestError, StoreError
-from tasks.snapshots.catalog import recovery_bundle, segments
-from tasks.snapshots.format.age_keys import EncryptionKeys
-from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.format.signing import SigningKey, sign_json, sign_object
-from tasks.snapshots.stores.base import ObjectInfo
-from tasks.snapshots.stores.directory import DirectoryStore
+from tasks.operations.backup.snapshot_removal import review_retention
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import KEYS
 from tests.support.snapshots.segments import add_segments, make_changes

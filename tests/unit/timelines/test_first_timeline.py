@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.cluster.state import build_cluster_state
-from tasks.hosts.facts import DataDir
-from tasks.shared_steps.first_timeline import plan_first_timeline
+from tasks.data.cluster.state import build_cluster_state
+from tasks.machines.hosts.facts import DataDir
+from tasks.operations.shared_steps.first_timeline import plan_first_timeline
 from tests.support.config import etcd_specs
 from tests.support.members.member_facts import CURRENT_TIMELINE, make_member_facts
 

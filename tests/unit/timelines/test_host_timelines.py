@@ -6,15 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from tasks.hosts.facts import DataDir, HostFacts
-from tasks.timelines.host_timelines import (
+from tasks.machines.hosts.facts import DataDir, HostFacts
+from tasks.machines.timelines.host_timelines import (
     find_majority_timeline,
     find_prepared_data_dir,
     find_timeline_record,
     known_timeline_numbers,
     running_timeline_number,
 )
-from tasks.timelines.record import Timeline
+from tasks.machines.timelines.record import Timeline
 from tests.support.members.member_facts import (
     CLUSTER,
     CURRENT_TIMELINE,

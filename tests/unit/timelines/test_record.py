@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from tasks.hosts.data_dir_files import PREPARED_RECORD_FILE, START_EMPTY_MARKER, TIMELINE_RECORD_FILE
-from tasks.hosts.env_file import parse_env_file
-from tasks.hosts.kinds.own_setup import start_guard_script
-from tasks.timelines.record import (
+from tasks.machines.hosts.data_dir_files import PREPARED_RECORD_FILE, START_EMPTY_MARKER, TIMELINE_RECORD_FILE
+from tasks.machines.hosts.env_file import parse_env_file
+from tasks.machines.hosts.kinds.own_setup import start_guard_script
+from tasks.machines.timelines.record import (
     StateFile,
     Timeline,
     TimelineSource,

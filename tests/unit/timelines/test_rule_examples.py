@@ -7,8 +7,14 @@ from functools import partial
 
 import pytest
 
-from tasks.timelines import rules
-from tasks.timelines.rules import DataVersion, HostTimelineState, ObservedTimelines, RestoreAttempt, TimelineStep
+from tasks.machines.timelines import rules
+from tasks.machines.timelines.rules import (
+    DataVersion,
+    HostTimelineState,
+    ObservedTimelines,
+    RestoreAttempt,
+    TimelineStep,
+)
 
 #: Timeline 2 is at revision 5; a restore would create timeline 3.
 SERVING = HostTimelineState(runs=2, etcd=2, data=((2, 5),), votes=(2,))

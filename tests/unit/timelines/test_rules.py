@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tasks.timelines import rules
+from tasks.machines.timelines import rules
 from tests.support.timelines import model
 
 EVERYTHING = ",".join([*model.FAULTS, "old-disk", "clone", "store", "late"])

@@ -13,29 +13,29 @@ from hypothesis import strategies as st
 from pydantic import TypeAdapter, ValidationError
 
 from flows.disaster_restore import plan_restore
-from tasks.adoption.previous_setup import SavePreviousSetup
-from tasks.cluster.state import UNMANAGED_TIMELINE, unmanaged_timeline_number
-from tasks.config.values import ClusterName, MemberName
+from tasks.base.config.values import ClusterName, MemberName
+from tasks.base.untrusted_input import build_validated
+from tasks.data.cluster.state import UNMANAGED_TIMELINE, unmanaged_timeline_number
+from tasks.data.snapshots.capture.upload import sign_manifest
+from tasks.data.snapshots.catalog.listing import parse_manifest
+from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, make_verification_sidecar, write_sidecar
+from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, Refused
-from tasks.hosts.adoption_record import PREVIOUS_SETUP_FORMAT, PreviousSetup
-from tasks.hosts.facts import HostFacts
-from tasks.hosts.lock import LockOwner, new_lock_owner
-from tasks.install.data_dirs import WriteStateFile, build_state_file
-from tasks.install.identity import find_cluster_uuid, timeline_to_sign
-from tasks.shared_steps.first_timeline import ClusterIdentity, current_or_adopted_timeline
-from tasks.snapshots.capture.upload import sign_manifest
-from tasks.snapshots.catalog.listing import parse_manifest
-from tasks.snapshots.catalog.sidecars import make_pin_sidecar, make_verification_sidecar, write_sidecar
-from tasks.snapshots.format.manifest import manifest_key
-from tasks.snapshots.stores.directory import DirectoryStore
-from tasks.timelines.host_timelines import (
+from tasks.machines.hosts.adoption_record import PREVIOUS_SETUP_FORMAT, PreviousSetup
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.hosts.lock import LockOwner, new_lock_owner
+from tasks.machines.install.data_dirs import WriteStateFile, build_state_file
+from tasks.machines.install.identity import find_cluster_uuid, timeline_to_sign
+from tasks.machines.timelines.host_timelines import (
     confirm_records,
     find_majority_timeline,
     find_timeline_record,
     get_timeline_in_use,
 )
-from tasks.timelines.record import Timeline, TimelineSource, new_timeline, parse_state_file, parse_timeline
-from tasks.untrusted_input import build_validated
+from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline, parse_state_file, parse_timeline
+from tasks.operations.adoption.previous_setup import SavePreviousSetup
+from tasks.operations.shared_steps.first_timeline import ClusterIdentity, current_or_adopted_timeline
 from tests.support.config import etcd_specs as specs
 from tests.support.members.member_facts import CLUSTER, CURRENT_TIMELINE, HOSTS, OLD_TIMELINE, make_member_facts
 from tests.support.restore.restores import make_restore, make_state

@@ -8,12 +8,12 @@ import pytest
 
 from flows.upgrade_cluster import plan_upgrade
 from tasks.errors import CommandFailed, EtcdFlowsError, HostUnreachable, Refused
-from tasks.hosts.lock import ClusterLock
-from tasks.plans.executor import run_stages
-from tasks.plans.model import Outcome, PhaseFailure, RunContext, Stage, Step, make_plan
-from tasks.plans.phases import ClusterPhase
-from tasks.upgrades.actions import RunDowngradeCommand
-from tasks.upgrades.versions import version_change_path
+from tasks.machines.hosts.lock import ClusterLock
+from tasks.machines.plans.executor import run_stages
+from tasks.machines.plans.model import Outcome, PhaseFailure, RunContext, Stage, Step, make_plan
+from tasks.machines.plans.phases import ClusterPhase
+from tasks.operations.upgrades.actions import RunDowngradeCommand
+from tasks.operations.upgrades.versions import version_change_path
 from tests.support.members.member_facts import CLUSTER
 from tests.support.members.versions import make_state_with_versions
 from tests.support.plans.examples import plan_example_upgrade

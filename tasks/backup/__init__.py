@@ -1,4 +1,0 @@
-"""The flows that fill and test the stores: backup, continuous backup, pruning, verification and drill.
-
-How a snapshot is read, encoded, stored and found is in :mod:`tasks.snapshots`, which restores use too.
-"""

@@ -1,0 +1,34 @@
+"""The line of one cluster on the overview page, which runs publish in parts."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Literal
+
+from pydantic import BaseModel
+
+from tasks.base.output.promises import PromiseName, PromiseState
+
+#: The subject of a part. A run that changes one publishes that part again when it ends.
+LineSubject = Literal["members", "backups"]
+
+
+class LinePart(BaseModel, frozen=True, defer_build=True):
+    """What a run has observed about a cluster's members or backups, for the overview page."""
+
+    cluster: str
+    subject: LineSubject
+    run: str
+    """Id of the run; empty for a command that is no flow."""
+    observed: datetime
+    """When it began to read this."""
+    state: str
+    """The state in a few words."""
+    attention: str
+    """What needs attention, and what to do, in Markdown; may be empty."""
+    cells: dict[str, str]
+    """Further texts, by heading."""
+    headline: str = ""
+    """The headline of the diagnosis, unless the cluster is healthy."""
+    promises: tuple[tuple[PromiseName, PromiseState], ...] = ()
+    """How the run has judged them; both parts have a say in "can be restored"."""

@@ -1,1 +1,0 @@
-"""renew-certificates and rotate-ca. Creating and reading keys and certificates is in :mod:`tasks.pki`."""

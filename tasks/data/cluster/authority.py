@@ -1,0 +1,157 @@
+"""The CA and the operator's client certificate, as a run needs them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from datetime import UTC, datetime
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.progress import emit
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.newer_data import newer_bundle_errors
+from tasks.data.snapshots.catalog.recovery_bundle import open_intact_bundle
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.data.snapshots.format.age_keys import find_decryption_keys
+from tasks.data.snapshots.format.signing import load_or_create_signing_key
+from tasks.errors import EtcdFlowsError, StoreUnavailable
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.pki.authority import (
+    CertificateAuthority,
+    create_ca,
+    import_ca_certificate,
+    import_ca_key,
+    load_ca,
+    load_ca_without_key,
+)
+from tasks.machines.pki.certificates import certificate_fingerprint
+from tasks.machines.pki.client import ensure_client_certificate
+from tasks.machines.pki.renewal import decide_cluster_ca, read_host_certificates
+from tasks.machines.pki.writing import WriteCertificates
+from tasks.machines.plans.model import Plan
+
+
+def recover_ca(cluster: Cluster, facts: Mapping[str, HostFacts], store: str = "", owner: Cluster | None = None) -> None:
+    """If this machine lacks the CA's key, get it from the recovery bundle of a backup.
+
+    Call it before planning, but after the data was chosen: a run that is refused for newer backups must not leave the
+    CA of an older one here.
+
+    Hosts then get certificates that the existing clients trust, and this machine's backups have the CA, too. If the
+    newest bundle with it is unusable, another one with the same CA is taken. A failure is only a warning, since it must
+    not block the restore of the data: the plan shows whether it needs the key, or creates a new CA.
+
+    Args:
+        facts: The facts of the hosts that respond. If they have a CA, only that one is recovered.
+        store: Read only this store; empty for all.
+        owner: The cluster in whose stores the backups are; by default the same one. Another cluster's CA is never
+            taken: whoever has a certificate of one cluster would get into the other.
+
+    Raises:
+        StoreUnavailable: A store has stopped responding, and a new CA would replace the one that it has.
+    """
+    authority, owner = load_ca_without_key(cluster), owner or cluster
+    if cluster.is_externally_managed or owner.name != cluster.name or (authority and authority.can_issue):
+        return
+    try:
+        _import_ca_from_bundle(cluster, facts, store, owner)
+    except EtcdFlowsError as error:
+        if isinstance(error, StoreUnavailable) and not find_ca_fingerprints(cluster, facts):
+            raise
+        remedy = Message("; what to do: ", error.remedy) if error.remedy else ""
+        emit("warning", Message("the CA could not be recovered from a backup: ", error.message, remedy))
+
+
+def _import_ca_from_bundle(cluster: Cluster, facts: Mapping[str, HostFacts], store: str, owner: Cluster) -> None:
+    keys, fingerprints = find_decryption_keys(owner.snapshots), find_ca_fingerprints(cluster, facts)
+    # Without the age key, the stores are read only to warn before a new CA replaces one that they have.
+    may_lose_ca = not fingerprints and owner.snapshots.encryption.enabled
+    if not owner.snapshots.stores or (keys is None and not may_lose_ca):
+        return
+    with open_repository(owner, store) as repository:
+        snapshots = list_snapshots_with_ca(repository.catalogs, fingerprints)
+        if not snapshots:
+            return
+        # An older bundle may have a CA that was replaced since.
+        same_ca_snapshots = list_snapshots_with_ca(repository.catalogs, {snapshots[0].manifest.bundled_ca})
+        snapshot, bundle = open_intact_bundle(repository, keys, same_ca_snapshots)
+    if load_ca_without_key(cluster) is None:
+        # While the CA is being replaced, the hosts may trust one more than the bundle has.
+        hosts_pem = decide_cluster_ca(cluster.with_only_hosts(facts), facts, None).pem_to_import
+        import_ca_certificate(cluster.pki, hosts_pem or bundle.files["ca.crt"])
+    import_ca_key(cluster.pki, bundle.files["ca.key"])
+    emit("info", f"recovered the CA from the bundle of snapshot {snapshot.id} into {cluster.pki.state_dir}")
+    ensure_operator_certificate(cluster, load_ca(cluster.pki))
+    if not fingerprints and (doubt := _describe_later_backups(repository, snapshots[0])):
+        consequence = Message(
+            "if it was replaced since, clients no longer trust this one, and whoever had its key has access again; "
+            "in that case, replace it once the cluster serves: ",
+            Command("rotate-ca", "--stage", "trust", "--plan"),
+        )
+        emit("warning", Message("the CA may be outdated (", doubt, "): ", consequence))
+
+
+def _describe_later_backups(repository: SnapshotRepository, snapshot: CatalogEntry) -> Wording:
+    """Why a backup after this one may have been taken with another CA; empty if there is no sign of that."""
+    newest_backups = [catalog.newest_backup for catalog in repository.catalogs if catalog.newest_backup]
+    if any(backup.taken_at > snapshot.taken_at for backup in newest_backups):
+        return "later backups do not have it"
+    if repository.failed:
+        return f"store {', '.join(repository.failed)} is unavailable"
+    return next((error.message for error in newer_bundle_errors(repository.catalogs, snapshot)), "")
+
+
+def find_ca_fingerprints(cluster: Cluster, facts: Mapping[str, HostFacts]) -> set[str]:
+    """Return the fingerprints of the CAs that the hosts trust; if they have none, of those on this machine."""
+    hosts = cluster.with_only_hosts(facts).hosts
+    certificates = [cert for host in hosts for cert in read_host_certificates(host, facts[host.name], "ca")]
+    if not certificates and (authority := load_ca_without_key(cluster)):
+        certificates = list(authority.trusted)
+    return {certificate_fingerprint(certificate) for certificate in certificates}
+
+
+def list_snapshots_with_ca(catalogs: Iterable[Catalog], fingerprints: Collection[str]) -> list[CatalogEntry]:
+    """Return snapshots that were stored with the key of one of these CAs, or of any if none is given; newest first.
+
+    Their bundles may have been damaged or deleted since.
+    """
+    snapshots = [entry for catalog in catalogs for entry in catalog.entries if entry.manifest.bundled_ca]
+    if fingerprints:
+        snapshots = [snapshot for snapshot in snapshots if snapshot.manifest.bundled_ca in fingerprints]
+    return sorted(snapshots, key=lambda snapshot: snapshot.taken_at, reverse=True)
+
+
+def ensure_ca_for_plan(cluster: Cluster, plan: Plan) -> CertificateAuthority | None:
+    """Create the CA, import it from the hosts, or load it, as the plan's steps need it.
+
+    Returns:
+        None if no step needs it.
+    """
+    now = datetime.now(UTC)
+    if plan.authority.create:
+        advice = "encrypted backups contain it"
+        if not cluster.snapshots.encryption.enabled:
+            advice = "keep a copy outside your data centre, since backups contain it only if they are encrypted"
+        emit("info", f"created a new CA in {cluster.pki.state_dir}, which reinstalled hosts will need: {advice}")
+        authority = create_ca(cluster.pki, cluster.name, now)
+        load_or_create_signing_key(cluster)  # now, so that workers which share that directory have the same
+        return authority
+    if plan.authority.adopt is not None:
+        import_ca_certificate(cluster.pki, plan.authority.adopt)
+    key_needed = [step.action.needs_ca_key for step in plan.steps if isinstance(step.action, WriteCertificates)]
+    return load_ca(cluster.pki, with_key=any(key_needed)) if key_needed else None
+
+
+def ensure_operator_certificate(cluster: Cluster, authority: object | None) -> None:
+    """Make sure that the operator has a client certificate of the cluster, if the CA's key is available.
+
+    No plan needs that certificate, so a problem with it is a warning: it must not stop a repair or a restore.
+    """
+    if not isinstance(authority, CertificateAuthority) or authority.key is None:
+        return
+    try:
+        files = ensure_client_certificate(cluster.pki, authority, datetime.now(UTC))
+    except EtcdFlowsError as error:
+        emit("warning", Message("the operator's client certificate was not issued: ", error.message))
+        return
+    emit("detail", f"the operator's client certificate: {files.cert} (with {files.key.name} and {files.ca.name})")

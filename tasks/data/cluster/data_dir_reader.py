@@ -1,0 +1,382 @@
+"""Reading the data of members that can't serve, from copies of their data directories.
+
+A data directory is copied to this machine, and its write-ahead log is replayed: onto its database, or onto nothing if
+that is damaged. The result has the entries that the member knew to be committed; the rest of the log is kept apart.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.local.state_dir import make_private_dir
+from tasks.base.messages import Message, Wording
+from tasks.base.output.progress import emit
+from tasks.base.output.units import format_size
+from tasks.data.snapshots.capture import data_dir_copy
+from tasks.data.snapshots.capture.data_dir_copy import DataDirListing
+from tasks.data.snapshots.capture.importing import ImportableDatabase, import_database
+from tasks.data.snapshots.capture.upload import build_backup_request, open_upload_target, store_snapshot
+from tasks.data.snapshots.database.bolt_file import BoltFile
+from tasks.data.snapshots.database.contents import append_checksum, check_local_disk_space, read_database_contents
+from tasks.data.snapshots.format.manifest import SnapshotKind, new_snapshot_id
+from tasks.data.snapshots.replay.log_tail import LogTail
+from tasks.data.snapshots.replay.member_log import MemberLog, read_member_log
+from tasks.data.snapshots.replay.scratch_member import replay_log
+from tasks.data.snapshots.replay.selection import RAFT_BUCKETS, Buckets, Replay, select_all_entries, select_entries
+from tasks.data.snapshots.verify.temporary_member import (
+    MEMBER_DISK_OVERHEAD_BYTES,
+    TemporaryMemberFailed,
+    inspect_snapshot_file,
+    local_scratch_directory,
+    serve_snapshot_temporarily,
+)
+from tasks.errors import EtcdFlowsError, HostError, SnapshotDamaged, SnapshotError
+from tasks.machines.etcd.members import HashKV, MemberStatus
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.install.binaries import installed_etcd_version
+from tasks.machines.install.identity import timeline_to_sign
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
+from tasks.machines.releases.etcd_versions import minor_version_of, parse_version
+from tasks.machines.ssh.shell import Shell
+from tasks.machines.timelines.previous_copies import DataDirProblem
+from tasks.machines.timelines.record import Timeline
+
+if TYPE_CHECKING:
+    from tasks.machines.etcd.client import EtcdClient
+
+
+@dataclass(frozen=True)
+class DataDirCopy:
+    """A copied data directory.
+
+    Args:
+        database: The database with all entries of the log that could be replayed.
+        status: The member's status according to that database. Compare only its cluster id, term, index and revision
+            with others.
+        binaries: The programs that read it.
+        keys: Number of live keys.
+        read_at: When the copy was started.
+        problem: Why the database may lack entries that the member knew to be committed; None if there is no sign of it.
+        tail: The entries of the log that the database lacks; None if there is no log.
+        hashkv: The hash of its newest revision; None if etcd does not start on the database.
+        timeline: The timeline of the data; None if unknown.
+    """
+
+    host: Host
+    data: DataDirListing
+    database: Path
+    status: MemberStatus
+    binaries: LocalEtcdBinaries
+    keys: int
+    read_at: datetime
+    problem: DataDirProblem | None = None
+    tail: LogTail | None = field(default=None, repr=False)
+    hashkv: HashKV | None = None
+    timeline: Timeline | None = None
+
+    @property
+    def has_whole_log(self) -> bool:
+        """Whether the database has all that the member knew to be committed. Only then it has a checksum."""
+        return self.problem is None
+
+
+@dataclass(frozen=True)
+class DataDirReader:
+    """Reads data directories.
+
+    Args:
+        scratch: Private directory for the copies.
+        reason: The reason in the manifests of stored snapshots; ``kubernetes_versions`` is for those, too.
+        earlier_copies: The copies that this run still has; a directory that has not changed since is not copied again.
+    """
+
+    cluster: Cluster
+    facts: Mapping[str, HostFacts]
+    scratch: Path
+    reason: str = ""
+    earlier_copies: Sequence[DataDirCopy] = ()
+    kubernetes_versions: tuple[str, ...] = ()
+
+    def copy_and_inspect(
+        self, host: Host, directory: str | Path, timeline: Timeline | None = None, *, is_local: bool = False
+    ) -> DataDirCopy:
+        """Copy a data directory, or only a database, and find out how new its data is.
+
+        Args:
+            is_local: Whether it is on this machine, and not on the host.
+
+        Raises:
+            InputError: The directory can't be read, or has neither a database nor a log.
+            SnapshotError: It is damaged, or there is not enough disk space here.
+        """
+        listing = _list_files(host, directory, is_local=is_local)
+        if earlier_copy := next((copy for copy in self.earlier_copies if copy.data == listing), None):
+            return replace(earlier_copy, timeline=timeline)
+        read_at = datetime.now(UTC)
+        listing, copy = self._copy_files(host, listing, data_dir_copy.copy_replayable_files)
+        return replace(self._read_copy(host, listing, copy), timeline=timeline, read_at=read_at)
+
+    def copy_log_tail(self, host: Host, directory: str, index: int) -> LogTail:
+        """Copy only the end of a member's log, from an index on. The member may run, and may lack its database.
+
+        Raises:
+            EtcdFlowsError: The host or this machine has failed.
+        """
+        shell = Shell(host)
+        listing = data_dir_copy.list_remote_data_dir(shell, directory)
+        paths = data_dir_copy.copy_last_log_files(listing, self._create_target(host), shell, index)
+        return LogTail.from_log(listing.where, read_member_log(paths), index)
+
+    def copy(self, host: Host, directory: str) -> tuple[DataDirListing, Path]:
+        """Copy all files of a host's data directory, however damaged; returns the list of files, and the copy."""
+        return self._copy_files(host, _list_files(host, directory, is_local=False), data_dir_copy.copy_data_dir)
+
+    def store_as_snapshot(
+        self, copy: DataDirCopy, kind: SnapshotKind = "safety", *, superseded_by: int = 0, is_given_up: bool = False
+    ) -> str:
+        """Store a copy as a snapshot; returns its id.
+
+        Args:
+            superseded_by: Number of the timeline that has replaced this data; 0 if there is none.
+            is_given_up: Whether the data no longer counts; the snapshot is then kept out of the inventory.
+
+        Raises:
+            StoreError: No store accepted it.
+        """
+        timeline = None if is_given_up else timeline_to_sign(self.cluster, self.facts, copy.timeline)
+        request = build_backup_request(self.cluster, timeline, kind, self.reason)
+        request = replace(request, superseded_by=superseded_by)
+        if not copy.has_whole_log:
+            inspection = inspect_snapshot_file(copy.database, copy.binaries, self.scratch, skip_hash_check=True)
+            note = "imported: a member's database without its log, or without the end of it"
+            database = ImportableDatabase(
+                copy.database, copy.data.where, "raw", (note,), written=copy.data.last_write_time
+            )
+            with open_upload_target(self.cluster, self.kubernetes_versions) as target:
+                return import_database(request, target, database, inspection).manifest.id
+        status = replace(copy.status, cluster_id="") if is_given_up else copy.status
+        capture = data_dir_copy.capture_replayed_database(
+            copy.database, self.cluster, copy.data, status, copy.hashkv, copy.keys
+        )
+        with open_upload_target(self.cluster, self.kubernetes_versions) as target:
+            return store_snapshot(request, target, capture, new_snapshot_id(copy.read_at), copy.read_at).manifest.id
+
+    @contextmanager
+    def serve(self, copy: DataDirCopy) -> Iterator[EtcdClient]:
+        """Run etcd on the data of a copy, until the block ends.
+
+        Raises:
+            SnapshotError: etcd does not start.
+        """
+        with (
+            local_scratch_directory(self.scratch) as scratch,
+            serve_snapshot_temporarily(copy.database, copy.binaries, scratch, skip_hash_check=True) as client,
+        ):
+            yield client
+
+    def _select_release(self, host: Host, data_version: str) -> ReleaseSpec:
+        """The version that is installed on the host, which has applied the entries of the log before.
+
+        But a host that was reset to before an upgrade may have got data of the newer version from its peers.
+        """
+        versions = {
+            peer.name: installed_etcd_version(peer, self.facts[peer.name])
+            for peer in self.cluster.with_only_hosts(self.facts).hosts
+        }
+        own_version = versions.get(host.name) or ""
+        all_versions = [own_version, *filter(None, versions.values())]
+        releases = [release_for_snapshot(self.cluster.release, version) for version in all_versions]
+        needed = parse_version(data_version) if minor_version_of(data_version) else (0, 0, 0)
+        return next((release for release in releases if parse_version(release.version) >= needed), releases[0])
+
+    def _copy_files(
+        self, host: Host, listing: DataDirListing, copy_files: Callable[[DataDirListing, Path, Shell | None], Path]
+    ) -> tuple[DataDirListing, Path]:
+        shell = Shell(host) if listing.host else None
+        emit("start", f"copy {listing.where} ({format_size(listing.bytes)})", host=listing.host or None)
+        check_local_disk_space(self.scratch, 2 * listing.bytes + MEMBER_DISK_OVERHEAD_BYTES)
+        target = self._create_target(host)
+        try:
+            return listing, copy_files(listing, target, shell)
+        except (HostError, SnapshotError):
+            # If etcd does not keep failing, it may be loading its data, or have recovered: leave it running.
+            if shell is None or not data_dir_copy.is_etcd_crash_looping(shell):
+                raise
+        emit("info", "etcd does not stay up, but keeps writing to its data: stopping it for the copy", host=host.name)
+        with data_dir_copy.stop_etcd_temporarily(shell):
+            listing = replace(data_dir_copy.list_remote_data_dir(shell, listing.directory), where=listing.where)
+            return listing, copy_files(listing, target, shell)
+
+    def _create_target(self, host: Host) -> Path:
+        """Several directories of a host may have the same name."""
+        return Path(tempfile.mkdtemp(prefix=f"copy-{host.name}-", dir=self.scratch))
+
+    def _read_copy(self, host: Host, listing: DataDirListing, copy: Path) -> DataDirCopy:
+        """Replay the log of a copy; if etcd can use none of it, read only the database."""
+        database = copy / "member" / listing.database_path if listing.database_path else copy / "db"
+        received = copy / "member" / listing.received_database_path if listing.received_database_path else None
+        bases = _list_bases(database, received)
+        paths = [copy / "member" / file.path for file in listing.files]
+        read_log = cache(partial(read_member_log, [path for path in paths if path.suffix != ".wal" or path.exists()]))
+        data_version = (bases[0].cluster_version if bases else "") or read_log(0).cluster_version
+        binaries = ensure_local_etcd_binaries(self._select_release(host, data_version))
+        replay_error: SnapshotError | None = None
+        for replay, base in _list_replays(read_log, bases) if listing.has_wal else ():
+            try:
+                replay_log(replay, base, base or database, binaries)
+                return self._inspect_replayed(host, listing, base or database, replay, binaries)
+            except (TemporaryMemberFailed, SnapshotDamaged) as error:
+                replay_error = error
+        if not database.exists():
+            cause = SnapshotError("the database is missing", remedy="use the data of another member, or a backup")
+            raise data_dir_copy.unusable_data_dir_error(listing, cause)
+        read_dir = self._inspect_database(host, listing, database, binaries)
+        log = read_log(read_dir.status.raft_index) if listing.has_wal else None
+        problem, reason = _explain_unused_log(log, replay_error)
+        subject = f"{listing.where}: only the database can be used, at revision {read_dir.status.revision}"
+        emit("warning", Message(subject, ", since ", reason))
+        applied_index = 0 if problem == "no-database" else read_dir.status.raft_index
+        tail = LogTail.from_log(listing.where, log, applied_index) if log else None
+        return replace(read_dir, problem=problem, tail=tail)
+
+    def _inspect_replayed(
+        self, host: Host, listing: DataDirListing, database: Path, replay: Replay, binaries: LocalEtcdBinaries
+    ) -> DataDirCopy:
+        contents = read_database_contents(database)
+        status = data_dir_copy.member_status_from_database(host, contents, database.stat().st_size)
+        cluster_id = f"{replay.log.cluster_id:x}" if replay.log.cluster_id else ""
+        status = replace(status, cluster_id=cluster_id, version=binaries.version)
+        tail = LogTail.from_log(listing.where, replay.log, replay.last_index)
+        copy = DataDirCopy(host, listing, database, status, binaries, contents.keys, datetime.now(UTC), tail=tail)
+        copy = replace(copy, hashkv=self._read_hash(copy))
+        if _may_lack_entries(replay):
+            doubt = f"{listing.where}: writes after revision {contents.revision} may be missing"
+            emit("warning", f"{doubt}, since the write-ahead log is damaged, or lacks entries")
+            return replace(copy, problem="damaged-log")
+        append_checksum(database)
+        emit("detail", f"{listing.where}: revision {contents.revision}")
+        return copy
+
+    def _inspect_database(
+        self, host: Host, listing: DataDirListing, database: Path, binaries: LocalEtcdBinaries
+    ) -> DataDirCopy:
+        try:
+            contents = read_database_contents(database)
+        except SnapshotError as error:
+            raise data_dir_copy.unusable_data_dir_error(listing, error) from error
+        status = data_dir_copy.member_status_from_database(host, contents, listing.bytes)
+        copy = DataDirCopy(host, listing, database, status, binaries, contents.keys, datetime.now(UTC))
+        # Without a hash, nothing would show that it has other writes than a copy with a higher revision.
+        with suppress(EtcdFlowsError):
+            return replace(copy, hashkv=self._read_hash(copy))
+        return copy
+
+    def _read_hash(self, copy: DataDirCopy) -> HashKV:
+        with self.serve(copy) as client:
+            newest = client.hash_kv()
+            # Leases expire in this etcd, which adds revisions.
+            return newest if newest.revision == copy.status.revision else client.hash_kv(copy.status.revision)
+
+
+def _list_files(host: Host, directory: str | Path, *, is_local: bool) -> DataDirListing:
+    """List a data directory; only its database, if the path names that."""
+    path = Path(directory)
+    is_database_only = path.name == "db"
+    path = path.parent if is_database_only else path
+    if is_local:
+        listing = data_dir_copy.list_local_data_dir(path)
+    else:
+        listing = data_dir_copy.list_remote_data_dir(Shell(host), str(path))
+    if is_database_only and listing.database_path:
+        return replace(listing, files=tuple(file for file in listing.files if file.path == listing.database_path))
+    return listing
+
+
+@dataclass(frozen=True)
+class _Base:
+    """A database that a log may be replayed onto, and its buckets about the cluster."""
+
+    path: Path
+    buckets: Buckets
+
+    @property
+    def applied_index(self) -> int:
+        """The index of the last entry that it includes."""
+        return int.from_bytes(self.buckets[b"meta"].get(b"consistent_index", b""), "big")
+
+    @property
+    def cluster_version(self) -> str:
+        """The cluster version in the database; empty if it has none."""
+        return self.buckets[b"cluster"].get(b"clusterVersion", b"").decode(errors="replace")
+
+
+def _list_bases(database: Path, received: Path | None) -> list[_Base]:
+    """Return the databases that can be read, the newest first.
+
+    The one from the leader counts only if it is newer than the member's.
+    """
+    own_base, received_base = _read_base(database), _read_base(received) if received else None
+    bases = [own_base] if own_base else []
+    if received_base and received_base.applied_index > (own_base.applied_index if own_base else 0):
+        bases.insert(0, received_base)
+    return bases
+
+
+def _read_base(database: Path) -> _Base | None:
+    """Read the raft state of a database; None if the database is missing or damaged."""
+    with suppress(FileNotFoundError, SnapshotDamaged), BoltFile(database) as file:
+        return _Base(database, {name: dict(file.items(name)) for name in (*RAFT_BUCKETS, b"cluster")})
+    return None
+
+
+def _list_replays(read_log: Callable[[int], MemberLog], bases: list[_Base]) -> Iterator[tuple[Replay, Path | None]]:
+    """Yield the ways to replay a log, each with the database to start from: first the one that takes less time.
+
+    Args:
+        read_log: Returns the log, given the first index that is needed.
+    """
+    for base in bases:
+        replay = select_entries(read_log(base.applied_index), base.buckets)
+        if replay and (replay.indexes or replay.is_complete):
+            yield replay, base.path
+    # With only a part of the log, a salvage may find much more in the damaged database.
+    replay = select_all_entries(read_log(0), bases[0].applied_index if bases else 0)
+    if replay and replay.is_complete:
+        yield replay, None
+
+
+def _may_lack_entries(replay: Replay) -> bool:
+    """Whether the member may have had entries that its log has lost."""
+    # A disk that has lost the database may have zeroed the end of the log, too, which looks like a torn write.
+    return not replay.is_complete or (replay.replaces_lost_database and replay.log.end != "intact")
+
+
+def _explain_unused_log(log: MemberLog | None, replay_error: SnapshotError | None) -> tuple[DataDirProblem, Wording]:
+    """Why none of a log could be replayed: the kind of the problem, and the words for a warning."""
+    if log is None:
+        return "no-log", "it has no write-ahead log"
+    if replay_error:
+        return "damaged", Message("etcd does not start on a copy: ", replay_error.message)
+    if log.end == "damaged" or (log.damage and log.end == "intact") or not log.entries:
+        return "damaged-log", "the write-ahead log is damaged"
+    return "no-database", "it is not the one that the write-ahead log continues"
+
+
+def restore_scratch_dir(cluster: Cluster, needed: int = 0) -> AbstractContextManager[Path]:
+    """Private temporary directory for a fetched snapshot, which contains all secrets of the cluster in plain text.
+
+    Args:
+        needed: Bytes that must be free there.
+    """
+    directory = cluster.pki.state_dir / "restore"
+    make_private_dir(directory)
+    return local_scratch_directory(directory, needed=needed)

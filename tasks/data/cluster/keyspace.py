@@ -1,0 +1,372 @@
+"""All keys at one revision, of a snapshot or of the running cluster, read page by page.
+
+For each request, etcd counts all keys of the range, even if it returns only a few: a page out of a million keys takes
+it 100 ms, and a thousand such pages slow down all clients (source: treeIndex.Revisions; seen: 115 ns per key). So the
+keys are read first, without values and many at a time; then the values, in ranges no larger than one page.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command, Message, Wording
+from tasks.data.snapshots.catalog.find import describe_rebuilt_state
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog.recovery_target import parse_recovery_target
+from tasks.data.snapshots.database.contents import DatabaseLease, read_database_contents
+from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.verify.temporary_member import (
+    MEMBER_DISK_OVERHEAD_BYTES,
+    local_scratch_directory,
+    restore_temporary_data_dir,
+    run_temporary_member,
+    verify_database_pages,
+)
+from tasks.errors import HostError, InputError, TransientHostError
+from tasks.machines.etcd.client import EtcdClient, prefix_range_end
+from tasks.machines.etcd.errors import HistoryCompacted
+from tasks.machines.etcd.failover import MemberClients
+from tasks.machines.etcd.rpc import KeyPage, KeyValue
+from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
+
+#: Keys to request in the first page, and at most in any page: even with etcd's largest values (1.5 MiB), a response
+#: needs at most 384 MiB of memory, here and in the member.
+FIRST_PAGE_KEYS, MAX_PAGE_KEYS = 16, 256
+
+#: The same limits for pages of keys without values.
+FIRST_KEYS_ONLY_PAGE, MAX_KEYS_ONLY_PAGE = 1024, 16384
+
+#: Target size of a page in bytes: large enough that round trips hardly matter, small enough not to slow down the
+#: cluster.
+TARGET_PAGE_BYTES = 2 << 20
+
+#: Reads a page: first key, end (None: all), maximum number of keys, revision, whether without values.
+PageReader = Callable[[bytes, bytes | None, int, int, bool], KeyPage]
+
+
+@dataclass(frozen=True)
+class Keyspace:
+    """Keys and values at one revision."""
+
+    name: str  # a snapshot's id, or ``now``
+    revision: int  # never 0
+    read_page: PageReader = field(repr=False)
+    notes: tuple[Wording, ...] = ()  # shown before it is restored
+    member: EtcdClient | None = field(default=None, repr=False)  # the temporary member that serves a snapshot
+    # The leases of a snapshot, if they were asked for.
+    leases: tuple[DatabaseLease, ...] = field(default=(), repr=False)
+
+    @property
+    def endpoint(self) -> str:
+        """URL of the temporary member; empty for the running cluster."""
+        return self.member.endpoint if self.member else ""
+
+    def read_key(self, key: bytes) -> KeyValue | None:
+        """Read one key; None if it does not exist. Raises the same as :meth:`items`."""
+        return next(self.items([single_key_range(key)]), None)
+
+    def get(self, key: bytes) -> bytes | None:
+        """The value of :meth:`read_key`."""
+        item = self.read_key(key)
+        return item.value if item else None
+
+    def items(self, spans: Iterable[KeyRange]) -> Iterator[KeyValue]:
+        """Read the keys of some ranges, in order within each; only one page is in memory at a time.
+
+        Raises:
+            TransientHostError: The cluster has compacted the revision, or no member responds.
+            SnapshotError: The snapshot can't be read without a password.
+            HostError: A member refused the request.
+        """
+        limit = FIRST_PAGE_KEYS
+        for span in spans:
+            page = self._read_page(span.start, span.end, limit)
+            yield from page.items
+            if page.more and page.items:
+                limit = yield from self._read_long_range(_key_after(page), span.end, next_page_limit(page))
+
+    def _read_long_range(self, start: bytes, end: bytes | None, limit: int) -> Generator[KeyValue, None, int]:
+        """Read a range with more keys than one page; returns the number of keys to request in the next page."""
+        has_more, outline_limit = True, FIRST_KEYS_ONLY_PAGE
+        while has_more:
+            outline = self._read_page(start, end, outline_limit, keys_only=True)
+            keys = [item.key for item in outline.items]
+            has_more = outline.more and bool(keys)
+            if has_more:
+                start = _key_after(outline)
+                outline_limit = next_page_limit(outline, FIRST_KEYS_ONLY_PAGE, MAX_KEYS_ONLY_PAGE)
+            first = 0
+            while first < len(keys):
+                last = min(first + limit, len(keys)) - 1
+                page = self._read_page(keys[first], keys[last] + b"\0", limit)
+                yield from page.items
+                first, limit = last + 1, next_page_limit(page)
+        return limit
+
+    def _read_page(self, start: bytes, end: bytes | None, limit: int, *, keys_only: bool = False) -> KeyPage:
+        try:
+            return self.read_page(start, end, limit, self.revision, keys_only)
+        except HostError as error:
+            raise _translate_read_error(error, self.name) from error
+
+
+def current_keyspace(members: MemberClients) -> Keyspace:
+    """All keys at the cluster's current revision; readable until the cluster compacts it."""
+    return Keyspace("now", members.page(b"", None, 1, 0).revision, members.page)
+
+
+def keyspace_at(members: MemberClients, target: str) -> Keyspace | None:
+    """All keys at an earlier revision; None if the cluster has compacted it, or if ``target`` is a time.
+
+    Raises:
+        InputError: The cluster has not reached that revision yet.
+    """
+    revision = parse_recovery_target(target).revision
+    if not revision:
+        return None
+    newest = members.call_with_failover(lambda client: client.newest_revision())
+    if revision > newest:
+        raise InputError(
+            f"the cluster is at revision {newest}, not yet at {revision}",
+            remedy=Message(Command("history", "--prefix", "").in_backticks, " lists the revisions of all keys"),
+        )
+    try:
+        members.page(b"\0", b"\1", 1, revision, keys_only=True)
+    except HistoryCompacted:
+        return None
+    return Keyspace(f"revision {revision}", revision, members.page)
+
+
+def _key_after(page: KeyPage) -> bytes:
+    """The first possible key after a page."""
+    return page.items[-1].key + b"\0"
+
+
+def next_page_limit(page: KeyPage, least: int = FIRST_PAGE_KEYS, most: int = MAX_PAGE_KEYS) -> int:
+    """Number of keys to request in the next page. Pure."""
+    page_bytes = sum(len(item.key) + len(item.value) + 64 for item in page.items)
+    return max(least, min(most, TARGET_PAGE_BYTES * len(page.items) // max(page_bytes, 1)))
+
+
+def _translate_read_error(error: HostError, name: str) -> HostError:
+    if isinstance(error, HistoryCompacted):
+        return TransientHostError(
+            f"the cluster compacted revisions while {name} was read",
+            state="nothing was changed",
+            remedy="run it again; if that does not help, select fewer keys",
+        )
+    return error
+
+
+KeyChangeKind = Literal["added", "changed", "removed", "unchanged"]
+
+OldAndNewKey = tuple[KeyValue | None, KeyValue | None]
+
+
+def pair_by_key(old: Iterable[KeyValue], new: Iterable[KeyValue]) -> Iterator[OldAndNewKey]:
+    """Pair the keys of two sorted sequences; None where one lacks the key. Keeps one key of each in memory."""
+    old_items, new_items = iter(old), iter(new)
+    old_item, new_item = next(old_items, None), next(new_items, None)
+    while old_item is not None or new_item is not None:
+        if new_item is None or (old_item is not None and old_item.key < new_item.key):
+            yield old_item, None
+            old_item = next(old_items, None)
+        elif old_item is None or new_item.key < old_item.key:
+            yield None, new_item
+            new_item = next(new_items, None)
+        else:
+            yield old_item, new_item
+            old_item, new_item = next(old_items, None), next(new_items, None)
+
+
+def classify_key_change(pair: OldAndNewKey) -> KeyChangeKind:
+    """The change from old to new; a key that was written again with the same value is unchanged."""
+    old, new = pair
+    if old is None:
+        return "added"
+    if new is None:
+        return "removed"
+    return "unchanged" if old.value == new.value else "changed"
+
+
+@dataclass(frozen=True)
+class KeyDiff:
+    """The change of one key, without its values."""
+
+    key: bytes
+    what: KeyChangeKind
+    old_bytes: int | None  # size of the old value; None if the key did not exist
+    new_bytes: int | None  # size of the new value; None if the key does not exist
+    recreated: bool  # whether it was deleted and created again in between
+
+    @classmethod
+    def from_pair(cls, pair: OldAndNewKey) -> KeyDiff:
+        """The change between the two states of a key."""
+        old, new = pair
+        key = old.key if old else new.key if new else b""
+        recreated = old is not None and new is not None and old.create_revision != new.create_revision
+        sizes = (None if old is None else len(old.value), None if new is None else len(new.value))
+        return cls(key, classify_key_change(pair), *sizes, recreated)
+
+
+@contextmanager
+def open_snapshot_keyspace(
+    cluster: Cluster,
+    entry: CatalogEntry,
+    store: SnapshotStore,
+    scratch_parent: Path | None = None,
+    *,
+    with_leases: bool = False,
+) -> Iterator[Keyspace]:
+    """Open the keys of a snapshot while the block runs; afterwards, all its files are removed from this machine.
+
+    Args:
+        scratch_parent: Directory with space for twice the database; by default the system's directory for temporary
+            files.
+        with_leases: Whether to read its leases, too, before they can expire in the temporary member.
+
+    Raises:
+        StoreError, SnapshotError: The snapshot can't be fetched or is damaged, or this machine lacks disk space or
+            memory.
+        InputError: The key to decrypt it is not on this machine.
+        ReleaseError: etcd's programs are not available.
+    """
+    manifest = entry.manifest
+    tools = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, manifest.etcd_version))
+    with local_scratch_directory(
+        scratch_parent, needed=2 * manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
+    ) as scratch_dir:
+        fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), scratch_dir / "snapshot.db")
+        db = fetched.path
+        newest = verify_database_pages(db, tools).revision
+        leases = read_database_contents(db).leases if with_leases else ()
+        restore_temporary_data_dir(db, tools, scratch_dir / "member", skip_hash_check=not fetched.has_trailer)
+        db.unlink()
+        with run_temporary_member(scratch_dir / "member", tools) as client:
+            # Leases expire in this member too, which deletes keys; at the snapshot's own revision, these keys still
+            # exist. That is the revision of the newest key in the file or, if that key was deleted and compacted since,
+            # of the compaction.
+            revision = max(newest, client.hash_kv().compact_revision, 1)
+            notes = describe_rebuilt_state(entry, fetched.rebuilt)
+            yield Keyspace(fetched.name, revision, client.page, notes, client, leases)
+
+
+@dataclass(frozen=True)
+class KeyRange:
+    """The keys from ``start`` up to, but not including, ``end``; up to the last key if ``end`` is None."""
+
+    start: bytes
+    end: bytes | None
+
+    def __contains__(self, key: bytes) -> bool:
+        return self.start <= key and (self.end is None or key < self.end)
+
+
+ALL_KEYS_RANGE = KeyRange(b"", None)
+
+
+def single_key_range(key: bytes) -> KeyRange:
+    """The range of a single key."""
+    return KeyRange(key, key + b"\0")
+
+
+def prefix_key_range(prefix: bytes) -> KeyRange:
+    """All keys that start with these bytes."""
+    end = prefix_range_end(prefix)
+    return KeyRange(prefix, None if end == b"\0" else end)
+
+
+def merge_key_ranges(spans: Iterable[KeyRange]) -> tuple[KeyRange, ...]:
+    """The same keys as sorted ranges that do not overlap, so that each key is read once."""
+    merged: list[KeyRange] = []
+    for span in sorted(spans, key=lambda span: span.start):
+        if not merged or (merged[-1].end is not None and merged[-1].end < span.start):
+            merged.append(span)
+            continue
+        end = merged[-1].end
+        if end is not None and (span.end is None or span.end > end):
+            merged[-1] = KeyRange(merged[-1].start, span.end)
+    return tuple(merged)
+
+
+_SEPARATOR = b"/"
+LARGEST_KEYS_SHOWN = 10
+
+
+def iter_key_prefixes(key: bytes, base: bytes, depth: int) -> Iterator[bytes]:
+    """The prefixes of a key: the base itself, then with one more path element each, up to ``depth`` elements.
+
+    ``/registry/pods/x/y`` is below ``/registry/`` (one element) and ``/registry/pods/`` (two).
+    """
+    yield base
+    offset = len(base)
+    if key[offset : offset + 1] == _SEPARATOR:
+        offset += 1  # a slash at the start, or after a base without one, is not an element
+    for _ in range(depth):
+        separator_offset = key.find(_SEPARATOR, offset)
+        if separator_offset < 0:
+            return
+        offset = separator_offset + 1
+        yield key[:offset]
+
+
+@dataclass
+class KeyTotals:
+    """Number of keys, and bytes of their keys and values."""
+
+    keys: int = 0
+    bytes: int = 0
+
+    def add(self, size: int) -> None:
+        """Count one key of this size in bytes."""
+        self.keys += 1
+        self.bytes += size
+
+
+@dataclass
+class PrefixStatistics:
+    """Statistics of the keys below a prefix."""
+
+    base: bytes
+    depth: int  # number of further path elements to distinguish
+    tree: dict[bytes, KeyTotals] = field(default_factory=dict)
+    # Size of the value, key, and revision of the last change; the largest first.
+    largest: list[tuple[int, bytes, int]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.tree[self.base] = KeyTotals()
+
+    def add(self, item: KeyValue) -> None:
+        """Count one key."""
+        for prefix in iter_key_prefixes(item.key, self.base, self.depth):
+            self.tree.setdefault(prefix, KeyTotals()).add(len(item.key) + len(item.value))
+        entry = (len(item.value), item.key, item.mod_revision)
+        if len(self.largest) < LARGEST_KEYS_SHOWN or entry > self.largest[-1]:
+            self.largest = sorted([*self.largest, entry], reverse=True)[:LARGEST_KEYS_SHOWN]
+
+    @property
+    def total(self) -> KeyTotals:
+        """Totals of all keys."""
+        return self.tree[self.base]
+
+
+@dataclass
+class ChangesByPrefix:
+    """Counts of changes below each prefix."""
+
+    base: bytes
+    depth: int
+    tree: dict[bytes, Counter[str]] = field(default_factory=dict)
+
+    def add(self, key: bytes, kind: str) -> None:
+        """Count a change."""
+        for prefix in iter_key_prefixes(key, self.base, self.depth):
+            self.tree.setdefault(prefix, Counter())[kind] += 1

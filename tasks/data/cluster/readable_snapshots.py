@@ -1,0 +1,73 @@
+"""No data is deleted on the strength of a snapshot that nobody has opened (design.md#opened-snapshots)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options
+from tasks.base.output.progress import emit
+from tasks.base.overrides import Override
+from tasks.data.snapshots.catalog.find import find_named_snapshot
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, record_verification, verify_snapshot_copy
+from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
+from tasks.machines.plans.model import RunContext, Step
+from tasks.machines.plans.phases import ClusterPhase
+
+
+def plan_opening(summary: str, list_snapshot_ids: Callable[[RunContext], Iterable[str]]) -> ClusterPhase:
+    """Plan to download, decrypt and open snapshots, before the data that they are copies of is deleted.
+
+    Args:
+        summary: The summary of the phase's step.
+        list_snapshot_ids: Called when the phase starts, since an earlier one may store the snapshots.
+    """
+
+    def open_all(context: RunContext) -> None:
+        try:
+            for snapshot_id in dict.fromkeys(list_snapshot_ids(context)):
+                _open_snapshot(context.cluster, snapshot_id)
+        except EtcdFlowsError as error:
+            raise unopened_snapshot_error(error) from error
+
+    steps = (Step("", "open", summary),)
+    return ClusterPhase("verify-copies", "verify that the data can be restored", steps, open_all, needs="age-key")
+
+
+def check_can_decrypt_new_snapshots(cluster: Cluster) -> None:
+    """Check that this machine has an age key, if backups are encrypted.
+
+    Raises:
+        InputError: It has none.
+    """
+    if cluster.snapshots.encryption.enabled and load_decryption_keys(cluster.snapshots) is None:
+        raise InputError(
+            "backups are encrypted, and snapshots.encryption.identity is not set",
+            remedy="set it for this run, or run this on a machine that has the age key",
+        )
+
+
+def unopened_snapshot_error(cause: EtcdFlowsError) -> Refused:
+    """Return the refusal to delete data whose snapshot can't be opened."""
+    waiver = Options("--accept", Override.NO_SAFETY_SNAPSHOT)
+    return Refused(
+        "no data is deleted before its snapshot was opened",
+        state="no data was deleted",
+        remedy=Message(cause.remedy or "run it again", "; only if the data is not needed: ", waiver),
+    ).caused_by(cause)
+
+
+def _open_snapshot(cluster: Cluster, snapshot_id: str) -> None:
+    with open_repository(cluster) as repository:
+        repository.check_any_store_readable()
+        entry = find_named_snapshot(repository.catalogs, snapshot_id)
+        store, keys = repository.stores[entry.store], load_decryption_keys(cluster.snapshots)
+        result = verify_snapshot_copy(entry, store, keys, inspector=make_snapshot_inspector(cluster.release))
+        record_verification(entry, store, result, ensure_signing_key(cluster), datetime.now(UTC))
+    if result.damage:
+        raise SnapshotDamaged(f"{snapshot_id} in {entry.store}: {result.damage}", remedy="run it again")
+    emit("info", f"snapshot {snapshot_id} in {entry.store} was opened, and is valid")

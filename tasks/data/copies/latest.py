@@ -1,0 +1,126 @@
+"""What ``latest`` means, in all commands.
+
+``latest`` is the newest backup in the only head of the stores' inventory, with the stored changes after it, and without
+the copies on hosts. With several heads, the operator has to choose. An outvoted copy is never ``latest``; for other
+selectors, see :attr:`~tasks.data.snapshots.catalog.model.CatalogEntry.is_selectable`.
+
+A newer safety snapshot is passed over, unless the head has no backup, or no host has data: it has the data from which
+the operator wanted to get away, and an interrupted command must restore the same data when it is run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from tasks.base.messages import Message, Options, join_messages
+from tasks.base.output.progress import emit
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.inventory import Inventory, explain_candidate
+from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.snapshots.catalog.find import (
+    check_nothing_newer_deleted,
+    find_named_snapshot,
+    find_skipped_newer_snapshots,
+    no_snapshot_error,
+)
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.newer_data import UnusableNewerData, newer_data_errors
+from tasks.data.snapshots.catalog.repository import SnapshotRepository
+from tasks.errors import Refused, join_remedies
+
+
+def find_snapshot(
+    catalogs: Sequence[Catalog], selector: str, *, damaged: bool = False, now: datetime | None = None
+) -> CatalogEntry:
+    """Like :func:`~tasks.data.snapshots.catalog.find.find_named_snapshot`, but the selector may be ``latest``, too.
+
+    Raises:
+        InputError: No snapshot matches, or more than one.
+        Refused: The snapshot is damaged, a newer one was deleted, or it is unclear which is the latest.
+    """
+    if selector == "latest":
+        return find_latest_stored_state(catalogs, now)
+    return find_named_snapshot(catalogs, selector, damaged=damaged)
+
+
+def select_stored_state(repository: SnapshotRepository, selector: str, option: str = "") -> CatalogEntry:
+    """Find the state whose data is to be read, and refuse an older one than a restore would. Warns of what is skipped.
+
+    Args:
+        option: The one with which the operator names a snapshot; empty if it is an argument.
+
+    Raises:
+        InputError, Refused: See :func:`find_snapshot`; or the stores may have newer data that can't be used.
+        StoreError, MultipleErrors: No store can be read.
+    """
+    repository.check_any_store_readable()
+    if (selector == "latest" or selector.startswith("before ")) and repository.unavailable_store_error:
+        raise repository.unavailable_store_error
+    for name, error in repository.failed.items():
+        emit("warning", Message(f"store {name} is unavailable: ", error.message))
+    if selector != "latest":
+        return find_named_snapshot(repository.catalogs, selector)
+    entry = find_latest_stored_state(repository.catalogs, option=option)
+    if newer_data := newer_data_errors(repository.catalogs, entry):
+        older_state = Options(option, entry.name) if option else f"give {entry.name}"
+        remedy = Message(join_remedies(newer_data), "; to use the older state: ", older_state)
+        raise Refused("", remedy=remedy).caused_by(*newer_data)
+    for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
+        emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
+    return entry
+
+
+def find_latest_stored_state(
+    catalogs: Sequence[Catalog],
+    now: datetime | None = None,
+    *,
+    is_data_lost: bool = False,
+    option: str = "",
+) -> CatalogEntry:
+    """Find ``latest``, with the changes after it from the store that has the newest ones.
+
+    Args:
+        is_data_lost: Whether no host has data, so that a safety snapshot is not passed over.
+        option: The one with which the operator names a snapshot; empty if it is an argument.
+
+    Raises:
+        InputError: There is no valid backup.
+        Refused: The operator has to choose, or a newer snapshot was deleted.
+    """
+    stored = list_stored_copies(catalogs)
+    inventory = stored.take_inventory(now or datetime.now(UTC))
+    if not inventory.heads and not inventory.outvoted:
+        raise no_snapshot_error(catalogs)
+    if len(inventory.heads) != 1:
+        raise _build_choice_error(inventory, option)
+    (head,) = inventory.heads
+    newest_backup = stored.entries[select_newest_backup(inventory, head).name]
+    check_nothing_newer_deleted(catalogs, newest_backup)
+    return stored.entries[head.name] if is_data_lost else newest_backup
+
+
+def select_newest_backup(inventory: Inventory, head: DataCopy) -> DataCopy:
+    """Return the newest scheduled or manual backup that a head contains; the head itself if there is none."""
+    return next((copy for copy in inventory.contained_in(head) if copy.kind == "backup"), head)
+
+
+def _build_choice_error(inventory: Inventory, option: str) -> Refused:
+    reason = "each of several has writes that the others lack" if inventory.heads else "there is only outvoted data"
+    candidates = [
+        Message(Options(option, copy.name) if option else copy.name, f" ({explain_candidate(copy, inventory)})")
+        for copy in (*inventory.heads, *inventory.outvoted)
+    ]
+    return Refused(
+        f"it is unclear which snapshot is the latest, since {reason}",
+        remedy=Message("choose one: ", join_messages("; or ", candidates)),
+    )
+
+
+def list_unusable_newer_data(catalogs: Sequence[Catalog]) -> list[UnusableNewerData]:
+    """Return the signs of data that is newer than the most recent backup which can be used, even if there is none."""
+    stored = list_stored_copies(catalogs)
+    inventory = stored.take_inventory(datetime.now(UTC))
+    heads = inventory.heads or inventory.outvoted
+    newest = stored.entries[select_newest_backup(inventory, heads[0]).name] if heads else None
+    return newer_data_errors(catalogs, newest)

@@ -1,0 +1,242 @@
+"""Whether the serving cluster, or a new backup of it, has all data that counts. What that shows is recorded."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import cache
+from typing import NamedTuple
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.findings import Finding
+from tasks.base.messages import Command, Message
+from tasks.base.output.progress import emit
+from tasks.base.overrides import Override
+from tasks.data.copies.backup_pairs import list_uncompared_pairs
+from tasks.data.copies.containment import Purpose, contains
+from tasks.data.copies.data_copy import DataCopy, describe_copies
+from tasks.data.copies.hash_readers import HashReader
+from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.key_comparison import MAX_PAIRS_PER_BACKUP, compare_backup_pairs
+from tasks.data.copies.reset_check import describe_uncompared_pair, look_for_reset
+from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.copies.survey import CopySurvey, may_have_been_restored_from
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.sidecars import DIFFERENCE_PIN_PREFIX, list_valid_records
+from tasks.errors import EtcdFlowsError
+
+
+class MissingData(NamedTuple):
+    """The heads with writes that the serving cluster lacks, and its own data.
+
+    Args:
+        compared_members: Names of those that have reported their revision; the others may have any writes.
+        outvoted: The copies that are no heads, but can be chosen, too.
+    """
+
+    heads: tuple[DataCopy, ...]
+    serving: DataCopy | None = None
+    compared_members: tuple[str, ...] = ()
+    outvoted: tuple[DataCopy, ...] = ()
+
+
+class ClusterComparison(NamedTuple):
+    """How the serving cluster compares with all other copies.
+
+    Args:
+        missing: None if it has all heads.
+        findings: All else that the operator has to know about the data.
+        recording_errors: See :class:`~tasks.data.copies.survey.CopySurvey`.
+    """
+
+    missing: MissingData | None = None
+    findings: Sequence[Finding] = ()
+    recording_errors: Sequence[EtcdFlowsError] = ()
+
+
+def compare_serving_cluster(survey: CopySurvey, *, deep: bool = False) -> ClusterComparison:
+    """Compare the serving cluster with all heads; not if none serves.
+
+    Args:
+        deep: Compare the newest snapshots at any size, even if they have to be fetched for that.
+    """
+    members, serving = survey.members, survey.members.serving
+    if serving is None:
+        return ClusterComparison()
+    survey.members = replace(members, are_hashes_required=deep)
+    survey.compare_members_with_stores()
+    findings = look_for_reset(survey, serving, deep=deep)
+    _compare_with_marked_snapshots(survey, serving)
+    # The advice would be to replace the cluster's data, so a hash is required at any size.
+    survey.look_for_restore_by_hand(serving.name, members.read_cluster_hash)
+    survey.record_hashes(serving)
+
+    inventory = survey.take_inventory()
+    findings += _report_restore_by_hand(survey.cluster, inventory, inventory.get(serving.name))
+    findings += list_outvoted_reminders(survey.cluster, inventory)
+    # A member that has the same leader, such as a learner, may only have answered later.
+    heads = [
+        head
+        for head in inventory.heads_missing_from(serving.name)
+        if head.kind != "member" or head.host not in members.serving_names
+    ]
+    missing = MissingData(tuple(heads), serving, tuple(members.copies), inventory.outvoted) if heads else None
+    return ClusterComparison(missing, findings, survey.recording_errors)
+
+
+def _compare_with_marked_snapshots(survey: CopySurvey, serving: DataCopy) -> None:
+    """Compare the snapshots with a recorded difference again: it may have been that of a member which is gone."""
+    compared_names = set[str]()
+    while True:  # if the difference of a head ends, a snapshot that it has contained may be the next head
+        inventory = survey.take_inventory()
+        snapshot_ids = {copy.snapshot_id for copy in (*inventory.heads, *inventory.outvoted)}
+        marked_copies = [
+            copy
+            for copy in inventory.undecided
+            if copy.is_stored and copy.snapshot_id in snapshot_ids and survey.stored.list_splits(copy)
+        ]
+        if compared_names.issuperset(copy.name for copy in marked_copies):
+            return
+        for copy in marked_copies:
+            is_comparable = copy.cluster_id == serving.cluster_id and copy.revision <= serving.revision
+            if is_comparable and copy.name not in compared_names:
+                with suppress(EtcdFlowsError):  # then the difference stays
+                    survey.compare_with_snapshot(serving, survey.members.read_cluster_hash, copy)
+            compared_names.add(copy.name)
+        survey.record_hashes(serving)
+
+
+def _report_restore_by_hand(cluster: Cluster, inventory: Inventory, serving: DataCopy) -> Iterator[Finding]:
+    """Until the cluster has a backup of its own, ``latest`` is the snapshot that it was restored from."""
+    snapshots = [copy for copy in inventory.contained_in(inventory.containers[serving]) if copy.is_stored]
+    if any(snapshot.cluster_id == serving.cluster_id for snapshot in snapshots):
+        return
+    if origins := [snapshot for snapshot in snapshots if serving.cluster_id in snapshot.continued_by]:
+        text = f"the cluster was restored without etcd-flows, and has all data of {origins[0].description}"
+        remedy = Message("take a backup: ", Command("snapshot-backup", cluster=cluster))
+        yield Finding("warning", "backups", text, None, remedy)
+
+
+class NewBackupComparison(NamedTuple):
+    """How a new backup compares with the earlier ones.
+
+    Args:
+        missing_data: Says which snapshots have writes that it lacks, and that nobody has given up; empty if none has.
+        given_up: The snapshots with such writes that its confirmation has superseded.
+    """
+
+    missing_data: str = ""
+    given_up: tuple[DataCopy, ...] = ()
+
+
+def compare_backup_with_earlier_ones(
+    survey: CopySurvey, snapshot_id: str, read_hash: HashReader, read_cluster_revision: Callable[[], int]
+) -> NewBackupComparison:
+    """Compare a new backup with all heads in the stores.
+
+    Args:
+        read_hash: Reads the hashes of the member that was backed up.
+        read_cluster_revision: Makes a linearizable read through that member.
+    """
+    read_hash, inventory = cache(read_hash), survey.take_inventory()
+    backup = inventory.get(snapshot_id)
+    survey.read_hashes_of_newest_manifests(snapshot_id, read_hash)
+    survey.look_for_restore_by_hand(snapshot_id, read_hash)
+    if backup.cluster_revision is not None and backup.cluster_id:
+        survey.record_lower_revision(backup, read_cluster_revision)
+    survey.record_hashes(backup)
+    errors = compare_backup_pairs(survey, MAX_PAIRS_PER_BACKUP)
+
+    inventory = survey.take_inventory()
+    backup = inventory.get(snapshot_id)
+    for pair in list_uncompared_pairs(inventory, survey.stored):
+        if pair.earlier.name in errors and (pair.is_due or pair.later.name == snapshot_id):
+            emit("warning" if pair.is_due else "info", describe_uncompared_pair(pair, errors[pair.earlier.name]))
+    # The head that contains the backup is no other history: it may be changes that were stored meanwhile.
+    heads = [head for head in inventory.heads if head != inventory.containers[backup]]
+    missing_data = describe_missing_heads(heads, backup) if heads else ""
+    return NewBackupComparison(missing_data, _list_given_up_copies(survey, inventory, backup))
+
+
+def _list_given_up_copies(survey: CopySurvey, inventory: Inventory, backup: DataCopy) -> tuple[DataCopy, ...]:
+    """The copies that have counted until this backup, and whose writes it lacks."""
+    if not survey.stored.entries[backup.name].manifest.is_confirmed:
+        return ()
+    earlier_catalogs = [catalog.without_snapshots({backup.name}) for catalog in survey.catalogs]
+    earlier = list_stored_copies(earlier_catalogs).take_inventory(datetime.now(UTC))
+    names = {copy.name for copy in (*earlier.heads, *earlier.outvoted)}
+    superseded = [copy for copy in inventory.superseded if copy.name in names]
+    return tuple(copy for copy in superseded if not contains(backup, copy, Purpose.SAY_NOTHING_LOST))
+
+
+def describe_missing_heads(heads: Sequence[DataCopy], current: DataCopy | None = None) -> str:
+    """Say that the cluster lacks the writes of these copies.
+
+    Args:
+        current: The cluster's data. If it may have been restored from a copy by hand, it only may lack those writes.
+    """
+    unverified_heads = [head for head in heads if current and may_have_been_restored_from(current, head)]
+    missing_heads = [head for head in heads if head not in unverified_heads]
+    if not missing_heads:
+        return (
+            f"the cluster may lack writes that are in {describe_copies(heads)}: it was emptied or restored without "
+            "etcd-flows, and could not be verified to have them"
+        )
+    statement = f"the cluster lacks writes that are in {describe_copies(missing_heads)}"
+    if unverified_heads:
+        statement += f", and may lack writes that are in {describe_copies(unverified_heads)}"
+    causes = "it was emptied, reset or restored without etcd-flows, or some members have served on their own"
+    return f"{statement}: {causes}"
+
+
+def list_outvoted_reminders(cluster: Cluster, inventory: Inventory) -> list[Finding]:
+    """Return a warning for each outvoted copy about which the operator has not decided. Pure."""
+    findings = []
+    for copy in inventory.outvoted:
+        text = (
+            f"the majority of the members has outvoted the data of {copy.source.partition(':')[0]}, which is kept as "
+            f"{copy.name}: it is damaged, unless the others were reset and lack its writes"
+        )
+        confirmation = Message("if the cluster's data is right, confirm that: ", build_confirmation_command(cluster))
+        findings.append(_build_reminder(cluster, copy.name, text, confirmation))
+    return findings
+
+
+def list_pin_reminders(cluster: Cluster, catalogs: Sequence[Catalog]) -> list[Finding]:
+    """Return a warning for each snapshot that was pinned since it may have writes that the cluster lacks. Pure."""
+    findings = []
+    for snapshot_id, reason in sorted(_find_pins_about_data(catalogs).items()):
+        unpin = Message("if none is needed: ", Command("snapshots unpin", snapshot_id, cluster=cluster))
+        findings.append(_build_reminder(cluster, snapshot_id, f"{reason}, and is pinned as {snapshot_id}", unpin))
+    return findings
+
+
+def _find_pins_about_data(catalogs: Sequence[Catalog]) -> dict[str, str]:
+    """The reasons of the active pins that stand in for a mark, by the snapshot's id."""
+    reasons = dict[str, str]()
+    for entry in (entry for catalog in catalogs for entry in catalog.entries):
+        if any(pin.startswith(DIFFERENCE_PIN_PREFIX) for pin in entry.verification.pins):
+            reasons[entry.id] = (
+                "according to a machine whose key is not listed, a snapshot has writes that the cluster lacks"
+            )
+        for record in list_valid_records(entry.sidecars):
+            if record.is_for_uncompared_data and record.id in entry.verification.pins:
+                reasons[entry.id] = record.reason
+    return reasons
+
+
+def _build_reminder(cluster: Cluster, snapshot_id: str, text: str, ending: Message) -> Finding:
+    remedy = Message("to see which keys differ: ", build_key_comparison_command(cluster, snapshot_id), "; ", ending)
+    return Finding("warning", "backups", text, None, remedy)
+
+
+def build_key_comparison_command(cluster: Cluster | str, snapshot_name: str) -> Command:
+    """Return the command that lists the keys in which a snapshot differs from the cluster, and changes none."""
+    return Command("restore-keys", "--from", snapshot_name, "--prefix", "", cluster=cluster)
+
+
+def build_confirmation_command(cluster: Cluster) -> Command:
+    """Return the command with which the operator confirms that the cluster's data is right."""
+    return Command("snapshot-backup", "--accept", Override.CURRENT_DATA, cluster=cluster)

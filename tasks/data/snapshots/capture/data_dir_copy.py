@@ -1,0 +1,317 @@
+"""Copy the data directory of a member that can no longer be started: its database and its write-ahead log.
+
+The copy is in a private directory on the worker, so the host needs no disk space for it. The log is replayed there
+(:mod:`tasks.data.snapshots.replay`), and the resulting database is stored as a snapshot (design.md#log-replay).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
+
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.messages import NO_CLUSTER, Command, Message
+from tasks.base.next_steps import run_step
+from tasks.base.polling import poll_for
+from tasks.base.untrusted_input import UInt64, build_validated, translate_parse_errors
+from tasks.data.snapshots.capture.importing import read_file_pieces
+from tasks.data.snapshots.capture.member import SnapshotCapture, build_source_facts, manifest_members_from_config
+from tasks.data.snapshots.database.bolt_file import META_PAGES_BYTES, BoltFile, parse_meta_pages
+from tasks.data.snapshots.database.contents import DatabaseContents, read_database_auth
+from tasks.data.snapshots.replay.member_log import select_log_files, select_log_files_since
+from tasks.errors import InputError, SnapshotDamaged, SnapshotError
+from tasks.machines.etcd.members import HashKV, MemberStatus, last_error_line
+from tasks.machines.hosts.kinds import get_host_kind
+from tasks.machines.ssh.shell import Shell
+from tasks.machines.ssh.transfer import pull_file, read_file_range
+
+#: An etcd that can't use its data exits within this time, unless the database is large.
+_EXIT_SECONDS = 3.0
+
+#: Files that etcd reads when it starts; incomplete and damaged files, and copies such as ``snap.bak/db``, have other
+#: paths. A bare ``db`` is for a directory that has only a database.
+_ETCD_FILE_PATTERNS = ("wal/*.wal", "snap/*.snap", "snap/*.snap.db", "snap/db", "db")
+
+
+@dataclass(frozen=True)
+class DataDirFile:
+    """One file of a data directory."""
+
+    path: Annotated[str, Field(pattern=r"^([A-Za-z0-9_-][A-Za-z0-9._-]*/)?[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
+    bytes: UInt64
+    stamp: Annotated[str, Field(pattern=r"^[0-9]{1,12}(\.[0-9]+)?$")]  # Unix time of the last write, as text
+
+
+@dataclass(frozen=True)
+class DataDirListing:
+    """The files of a data directory."""
+
+    where: str  # for messages: `etcd-02:/var/lib/etcd`, or a path on the worker
+    host: str  # name of the host; empty for the worker
+    directory: str
+    files: tuple[DataDirFile, ...]
+
+    @property
+    def bytes(self) -> int:
+        """Size of all files."""
+        return sum(file.bytes for file in self.files)
+
+    @property
+    def last_write_time(self) -> float:
+        """Unix time of the last write to any file."""
+        return max(float(file.stamp) for file in self.files)
+
+    @property
+    def has_wal(self) -> bool:
+        """Whether there is a write-ahead log."""
+        return any(file.path.endswith(".wal") for file in self.files)
+
+    @property
+    def database_path(self) -> str:
+        """Path of the database below the directory; empty if there is none."""
+        return next((file.path for file in self.files if file.path in ("snap/db", "db")), "")
+
+    @property
+    def received_database_path(self) -> str:
+        """Path of the newest database from a leader that etcd has not renamed to ``db``; empty if there is none."""
+        return max((file.path for file in self.files if file.path.endswith(".snap.db")), default="")
+
+
+def _build_listing_script(directory: str) -> str:
+    """A script that prints size, time and path of each file that etcd reads."""
+    paths = " -o ".join(f"-path ./{shlex.quote(pattern)}" for pattern in _ETCD_FILE_PATTERNS)
+    return (
+        f"cd -- {shlex.quote(directory)}\n[ ! -d member ] || cd member\npwd\n"
+        f"find . -maxdepth 2 -type f \\( {paths} \\) -printf '%s\\t%T@\\t%P\\n' | LC_ALL=C sort -k 3\n"
+    )
+
+
+def list_remote_data_dir(shell: Shell, directory: str) -> DataDirListing:
+    """List the files of a data directory, or of its ``member``, on a host.
+
+    Raises:
+        InputError: The directory can't be read, or contains neither a database nor a log.
+    """
+    host = shell.host.name
+    output = shell.run(_build_listing_script(directory), timeout=60.0, check=False, what="checking the data directory")
+    if output.code != 0:
+        raise _unreadable_error(directory, last_error_line(output.stderr), host)
+    return _parse_listing(f"{host}:{directory}", host, output.text)
+
+
+def list_local_data_dir(directory: Path) -> DataDirListing:
+    """List the files of a data directory, or a copy of one, on this machine."""
+    try:
+        member_dir = directory / "member" if (directory / "member").is_dir() else directory
+        paths = sorted(path for pattern in _ETCD_FILE_PATTERNS for path in member_dir.glob(pattern) if path.is_file())
+        lines = [f"{path.stat().st_size}\t{path.stat().st_mtime}\t{path.relative_to(member_dir)}" for path in paths]
+    except OSError as error:
+        raise _unreadable_error(directory, error.strerror or error) from error
+    return _parse_listing(str(directory), "", "\n".join([str(member_dir), *lines]))
+
+
+def _unreadable_error(directory: str | Path, reason: object, host: str | None = None) -> InputError:
+    return InputError(
+        f"{directory} can't be read: {reason}",
+        host=host,
+        remedy="give the data directory, or its member/snap/db",
+    )
+
+
+def _parse_listing(where: str, host: str, text: str) -> DataDirListing:
+    with translate_parse_errors(host or where, f"the list of files in {where}"):
+        member_dir, *lines = text.splitlines()
+        parts = [line.split("\t", 2) for line in lines if line]
+        files = [build_validated(DataDirFile, path=path, bytes=size, stamp=stamp) for size, stamp, path in parts]
+    if any(file.path == "snap/db" for file in files):
+        files = [file for file in files if file.path != "db"]
+    listing = DataDirListing(where, host, member_dir, tuple(files))
+    if not listing.database_path and not listing.has_wal:
+        raise InputError(
+            f"{where} contains no etcd database",
+            remedy="give a data directory (with member/snap/db in it), or its member directory",
+        )
+    return listing
+
+
+def copy_data_dir(listing: DataDirListing, target: Path, shell: Shell | None) -> Path:
+    """Copy a data directory to this machine; returns the copy.
+
+    Args:
+        target: Private directory that is empty, or does not exist yet.
+        shell: A shell on the directory's host; None for this machine.
+
+    Raises:
+        SnapshotError: The data changed meanwhile: etcd is still running on it.
+    """
+    for file in listing.files:
+        _copy_file(listing, file.path, target, shell)
+    _check_unchanged(listing, shell)
+    target.chmod(0o700)
+    return target
+
+
+def copy_replayable_files(listing: DataDirListing, target: Path, shell: Shell | None) -> Path:
+    """Like :func:`copy_data_dir`, but leaves out what is of no use to a replay of the log.
+
+    That is the rest of a database whose start is destroyed, the files of the log that continue no database, and the
+    raft snapshots, of which only the names count.
+    """
+    applied_indexes = []
+    for path in filter(None, (listing.database_path, listing.received_database_path)):
+        database = _copy_database(listing, path, target, shell)
+        with contextlib.suppress(SnapshotDamaged), BoltFile(database) as file:
+            applied_indexes.append(int.from_bytes(dict(file.items(b"meta")).get(b"consistent_index", b""), "big"))
+    paths = [Path(file.path) for file in listing.files]
+    for log_path in select_log_files(paths, min(applied_indexes, default=None)):
+        _copy_file(listing, str(log_path), target, shell)
+    _check_unchanged(listing, shell)
+    target.mkdir(exist_ok=True)
+    target.chmod(0o700)
+    return target
+
+
+def copy_last_log_files(listing: DataDirListing, target: Path, shell: Shell, index: int) -> list[Path]:
+    """Copy the files of a log that have the entries from an index on; returns the copies.
+
+    etcd may run meanwhile: it only appends to its log, and each record has a checksum.
+    """
+    paths = select_log_files_since((Path(file.path) for file in listing.files), index)
+    return [_copy_file(listing, str(path), target, shell, verify=False) for path in paths]
+
+
+def _copy_database(listing: DataDirListing, path: str, target: Path, shell: Shell | None) -> Path:
+    """If the start of a host's file shows that it is no database, the copy has only that start."""
+    if shell:
+        start = read_file_range(shell, f"{listing.directory}/{path}", 0, META_PAGES_BYTES)
+        if not parse_meta_pages(start):
+            target_path = _prepare_target_path(target, path)
+            target_path.write_bytes(start)
+            return target_path
+    return _copy_file(listing, path, target, shell)
+
+
+def _copy_file(listing: DataDirListing, path: str, target: Path, shell: Shell | None, *, verify: bool = True) -> Path:
+    source, target_path = f"{listing.directory}/{path}", _prepare_target_path(target, path)
+    if shell is None:
+        shutil.copyfile(source, target_path)
+    else:
+        with target_path.open("wb") as output:
+            output.writelines(pull_file(shell, source, verify=verify))
+    return target_path
+
+
+def _prepare_target_path(target: Path, path: str) -> Path:
+    target_path = target / "member" / path
+    target_path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    return target_path
+
+
+def _check_unchanged(listing: DataDirListing, shell: Shell | None) -> None:
+    current_listing = (
+        list_local_data_dir(Path(listing.directory))
+        if shell is None
+        else list_remote_data_dir(shell, listing.directory)
+    )
+    if not set(listing.files) <= set(current_listing.files):
+        raise SnapshotError(
+            f"{listing.where} changed while it was copied: it is in use by a running etcd",
+            state="the copy is inconsistent and is not used",
+            remedy=Message("the member may be loading its data, or have recovered; run: ", Command("check-cluster"))
+            if shell
+            else "stop that etcd, then run again",
+        )
+
+
+def is_etcd_crash_looping(shell: Shell) -> bool:
+    """Whether etcd waits for its next start, exits soon, or is restarted repeatedly; false while it loads its data.
+
+    The number of restarts is not enough: it starts from 0 after :func:`stop_etcd_temporarily`.
+    """
+    kind = get_host_kind(shell.host)
+    for _ in poll_for(_EXIT_SECONDS, interval=0.2):
+        status = shell.run(kind.status_script(), what="checking etcd").text
+        with translate_parse_errors(shell.host.name):
+            active, pid, restarts = status.split()
+            has_failed = kind.has_start_failed(int(pid), int(restarts))
+        if active != "activating" or has_failed:
+            return active == "activating"
+    return False
+
+
+@contextlib.contextmanager
+def stop_etcd_temporarily(shell: Shell) -> Iterator[None]:
+    """Stop etcd on a host where it does not become ready, and start it again when the block ends.
+
+    Each restart writes to the data directory, so it can't be copied meanwhile.
+    """
+    kind = get_host_kind(shell.host)
+    try:
+        shell.run(kind.stop_script(), timeout=120.0, what="stopping etcd")
+        yield
+    finally:
+        shell.run(kind.start_script(), what="starting etcd")
+
+
+def member_status_from_database(host: Host, contents: DatabaseContents, db_bytes: int) -> MemberStatus:
+    """A member's status according to its database of ``db_bytes`` bytes alone."""
+    return MemberStatus(
+        name=host.name,
+        endpoint=host.client_url,
+        member_id="",
+        leader_id="0",
+        cluster_id="",
+        version="",
+        db_bytes=db_bytes,
+        db_in_use_bytes=db_bytes,
+        quota_bytes=None,
+        raft_index=contents.consistent_index,
+        raft_applied=contents.consistent_index,
+        raft_term=contents.term,
+        learner=False,
+        revision=contents.revision,
+        errors=contents.alarms,
+    )
+
+
+def capture_replayed_database(
+    database: Path, cluster: Cluster, listing: DataDirListing, status: MemberStatus, hashkv: HashKV | None, keys: int
+) -> SnapshotCapture:
+    """Start reading the database of a copy as a snapshot.
+
+    Args:
+        database: The database with the whole log replayed onto it, and a checksum at its end.
+        status: The member's status according to that database; without a cluster id if the snapshot is to be kept out
+            of the inventory.
+        hashkv: The hash of its newest revision.
+        keys: Number of its live keys.
+    """
+    note = f"from a copy of the data directory {listing.where}: writes that this member had not committed are missing"
+    members = manifest_members_from_config(cluster, status)
+    facts = replace(
+        build_source_facts("stream", status, status, hashkv, members, [note], keys),
+        source=listing.where,
+        # The data may be much older than the snapshot, so it must not be used as the state of that cluster at that time
+        # (:mod:`tasks.data.snapshots.catalog.recovery_target`).
+        etcd_cluster_id="",
+        origin_cluster_id=status.cluster_id,
+        written=listing.last_write_time,
+        auth=read_database_auth(database),
+    )
+    return SnapshotCapture(read_file_pieces(database), database.stat().st_size, lambda: facts)
+
+
+def unusable_data_dir_error(listing: DataDirListing, error: SnapshotError) -> SnapshotDamaged:
+    """The error for a data directory of which neither the database nor the log can be used."""
+    other_data = run_step("Use another member's data, or one of these snapshots", Command("snapshots list"))
+    salvage = run_step("If there is neither, see", Command("salvage", "--help", cluster=NO_CLUSTER))
+    title = f"the database in {listing.where} can't be used, and there is no complete write-ahead log"
+    damage = SnapshotDamaged(title, host=listing.host or None, state="nothing was changed").caused_by(error)
+    return damage.with_steps([other_data], [salvage])

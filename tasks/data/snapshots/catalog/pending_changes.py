@@ -1,0 +1,60 @@
+"""The changes that wait on this machine for a store that has failed. Whatever reads data finds them here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message
+from tasks.base.output.progress import emit
+from tasks.base.run import current_run
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores, open_repository
+from tasks.data.snapshots.catalog.run_signers import trust_signers_for_run
+from tasks.data.snapshots.catalog.segment_backlog import (
+    list_backlog_segments,
+    prepare_segment_backlog_dir,
+    upload_permitted_backlog,
+)
+from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
+from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.errors import EtcdFlowsError
+
+#: Seconds for the backlog of one store. If it was unavailable for a day, continuous-backup uploads the rest.
+_UPLOAD_SECONDS = 60.0
+
+
+@contextmanager
+def open_repository_with_pending_changes(
+    cluster: Cluster, only: str = "", signers: Sequence[str] = ()
+) -> Iterator[SnapshotRepository]:
+    """Like :func:`~tasks.data.snapshots.catalog.repository.open_repository`, as if each store had got its backlog.
+
+    This is all the data that can be restored. It must not decide what is deleted.
+
+    Args:
+        signers: Further signers whose data is trusted; by default those of the current flow run.
+    """
+    store_names, trusted_keys = [store.name for store in cluster.snapshots.stores], load_trusted_public_keys(cluster)
+    # The backlog is listed before the stores: a segment that is uploaded meanwhile is then in at least one of the two
+    # lists.
+    backlog = list_backlog_segments(prepare_segment_backlog_dir(cluster), store_names, trusted_keys)
+    with open_repository(cluster, only) as trusted_snapshots:
+        repository = trust_signers_for_run(trusted_snapshots, signers or current_run().trusted_signers)
+        catalogs = []
+        for catalog in repository.catalogs:
+            pending = [segment for segment in backlog if segment.store == catalog.store and not segment.is_untrusted]
+            segments_by_key = {segment.key: segment for segment in (*pending, *catalog.segments)}
+            catalogs.append(replace(catalog, segments=SegmentIndex(segments_by_key.values())) if pending else catalog)
+        yield replace(repository, catalogs=tuple(catalogs))
+
+
+def upload_pending_changes(cluster: Cluster) -> None:
+    """Upload the backlogs, so that other machines find the states that a restore has named. A failure only warns."""
+    with open_cluster_stores(cluster) as stores:
+        for store in stores.values():
+            try:
+                upload_permitted_backlog(cluster, store, _UPLOAD_SECONDS)
+            except EtcdFlowsError as error:
+                emit("warning", Message(f"changes still wait on this machine for store {store.name}: ", error.message))

@@ -1,0 +1,232 @@
+"""Open and read the stores of a cluster in parallel. If one fails, the others are still used."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import as_completed, wait
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.local.state_dir import cluster_state_dir
+from tasks.base.messages import Message, Options
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.missing_keys import note_missing_keys
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
+from tasks.data.snapshots.format.signing import (
+    load_signing_key,
+    load_trusted_public_keys,
+)
+from tasks.data.snapshots.stores.base import SnapshotStore, unresponsive_store_error
+from tasks.data.snapshots.stores.kinds import create_store_client
+from tasks.errors import (
+    DirectoryMissing,
+    InputError,
+    Refused,
+    StoreElsewhere,
+    StoreError,
+    join_remedies,
+    raise_if_errors,
+)
+from tasks.machines.parallel import start_in_daemon_thread
+
+T = TypeVar("T")
+
+
+def create_store_clients(cluster: Cluster) -> dict[str, SnapshotStore]:
+    """Create a client for each store of a cluster, by name. Sends no requests."""
+    state_dir = cluster_state_dir(cluster)
+    return {
+        settings.name: create_store_client(settings, cluster.name, state_dir) for settings in cluster.snapshots.stores
+    }
+
+
+@contextmanager
+def open_cluster_stores(cluster: Cluster, only: str = "") -> Iterator[dict[str, SnapshotStore]]:
+    """Open the store named ``only``, or all stores if that is empty; close them when the block ends.
+
+    Raises:
+        InputError: The cluster file has no such store, or none at all.
+    """
+    stores = select_stores(create_store_clients(cluster), only)
+    try:
+        yield stores
+    finally:
+        for store in stores.values():
+            store.close()
+
+
+@dataclass(frozen=True)
+class SnapshotRepository:
+    """The stores of a cluster, and their snapshots."""
+
+    cluster: Cluster
+    stores: Mapping[str, SnapshotStore]  # the requested stores by name, in the order of the cluster file
+    catalogs: tuple[Catalog, ...]  # the catalogs of the stores that could be read, in that order
+    failed: Mapping[str, StoreError]
+
+    def filter_by_cluster_uuid(self, uuid: str) -> SnapshotRepository:
+        """Exclude snapshots of other clusters with the same name; if none is known to be of this cluster, keep all."""
+
+        def foreign_ids(catalog: Catalog) -> set[str]:
+            return {entry.id for entry in catalog.entries if entry.manifest.cluster_uuid not in ("", uuid)}
+
+        entries = [entry for catalog in self.catalogs for entry in catalog.entries]
+        if not uuid or not any(entry.is_regular_backup and entry.manifest.cluster_uuid == uuid for entry in entries):
+            return self
+        manifests = [entry.manifest for entry in entries]
+        foreign_etcd_ids = {
+            manifest.etcd_cluster_id for manifest in manifests if manifest.cluster_uuid not in ("", uuid)
+        }
+        foreign_etcd_ids -= {manifest.etcd_cluster_id for manifest in manifests if manifest.cluster_uuid in ("", uuid)}
+
+        def without_foreign_data(catalog: Catalog) -> Catalog:
+            if foreign_etcd_ids:
+                segments = (segment for segment in catalog.segments if segment.cluster_id not in foreign_etcd_ids)
+                catalog = replace(catalog, segments=SegmentIndex(segments))
+            return catalog.without_snapshots(foreign_ids(catalog))
+
+        return replace(self, catalogs=tuple(map(without_foreign_data, self.catalogs)))
+
+    def check_any_store_readable(self) -> None:
+        """Check that at least one store could be read.
+
+        Raises:
+            StoreError, MultipleErrors: All stores failed.
+        """
+        if not self.catalogs:
+            raise_if_errors(list(self.failed.values()), "no store can be read")
+
+    @property
+    def unavailable_store_error(self) -> Refused | None:
+        """The error if a store with possibly newer data failed, or may be on another machine; else None."""
+        problems = dict(self.failed)
+        if any(catalog.entries for catalog in self.catalogs):
+            missing_names = [name for name, error in self.failed.items() if isinstance(error, DirectoryMissing)]
+            empty_names = [catalog.store for catalog in self.catalogs if _is_empty(catalog)]
+            for name in (*missing_names, *empty_names):
+                if directory := _find_directory(self.cluster, name):
+                    problems[name] = StoreElsewhere(name, directory)
+        available = [catalog for catalog in self.catalogs if catalog.store not in problems]
+        if not problems or not available:
+            return None
+        names, best = ", ".join(problems), max(available, key=newest_stored_time).store
+        remedy = Message(
+            join_remedies(problems.values()),
+            f"; if {names} is permanently lost, or new and empty, use only {best}: add ",
+            Options("--store", best),
+        )
+        title = f"store {names} is unavailable, and may have newer data"
+        return Refused(title, remedy=remedy).caused_by(*problems.values())
+
+
+def newest_stored_time(catalog: Catalog) -> float:
+    """Return the Unix time of the newest state that a store can restore; 0 if it has no regular backup."""
+    regular = (entry for entry in catalog.entries if entry.is_regular_backup)
+    return max((extend_entry_to_last_change(entry, catalog.segments).as_of for entry in regular), default=0.0)
+
+
+@contextmanager
+def open_repository(cluster: Cluster, only: str = "") -> Iterator[SnapshotRepository]:
+    """Open and read the store named ``only``, or all stores if that is empty; close them when the block ends."""
+    trusted = load_trusted_public_keys(cluster)
+    with open_cluster_stores(cluster, only) as stores:
+        yield read_repository(cluster, stores, trusted)
+
+
+def read_repository(
+    cluster: Cluster,
+    stores: Mapping[str, SnapshotStore],
+    trusted: str | None,
+    patience: float | None = None,
+    *,
+    use_cache: bool = True,
+) -> SnapshotRepository:
+    """Read the catalogs of all stores in parallel. A store that fails is listed in ``failed`` of the result.
+
+    Args:
+        patience: See :func:`run_on_stores`.
+        use_cache: See :func:`~tasks.data.snapshots.catalog.listing.read_catalog`.
+    """
+
+    def read(store: SnapshotStore) -> Catalog:
+        try:
+            catalog = read_catalog(store, cluster.name, trusted, use_cache=use_cache)
+        except DirectoryMissing:
+            _check_directory_on_this_machine(cluster, store.name)
+            raise
+        if _is_empty(catalog):
+            _check_directory_on_this_machine(cluster, store.name)
+        return catalog
+
+    catalogs, failed = run_on_stores(stores, read, patience)
+    return SnapshotRepository(cluster, stores, note_missing_keys(list(catalogs.values()), cluster.snapshots), failed)
+
+
+def run_on_stores(
+    stores: Mapping[str, SnapshotStore], work: Callable[[SnapshotStore], T], patience: float | None = None
+) -> tuple[dict[str, T], dict[str, StoreError]]:
+    """Do work in all stores in parallel; return the results and the errors, by store.
+
+    Args:
+        patience: Seconds to wait for the others once it has succeeded in one store; they then count as failed. None:
+            wait until each has responded or timed out.
+    """
+    futures = {name: start_in_daemon_thread(partial(work, store), f"store-{name}") for name, store in stores.items()}
+    for future in as_completed(futures.values()):
+        if future.exception() is None:
+            break
+    unfinished = wait(futures.values(), patience).not_done
+    results, errors = dict[str, T](), dict[str, StoreError]()
+    for name, future in futures.items():
+        if future in unfinished:
+            errors[name] = unresponsive_store_error(name)
+            continue
+        try:
+            results[name] = future.result()
+        except StoreError as error:
+            errors[name] = error
+    return results, errors
+
+
+def _find_directory(cluster: Cluster, store_name: str) -> Path | None:
+    return next((store.directory for store in cluster.snapshots.stores if store.name == store_name), None)
+
+
+def _is_empty(catalog: Catalog) -> bool:
+    return not (catalog.entries or catalog.ignored or catalog.objects or catalog.segments)
+
+
+def _check_directory_on_this_machine(cluster: Cluster, store_name: str) -> None:
+    """Check whether a store that is empty or missing here can be the real one.
+
+    Raises:
+        StoreElsewhere: It is a directory, the cluster file lists a machine that signs, and this one has no key.
+    """
+    directory = _find_directory(cluster, store_name)
+    if directory and cluster.snapshots.signing.trusted_keys and not load_signing_key(cluster):
+        raise StoreElsewhere(store_name, directory)
+
+
+def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, SnapshotStore]:
+    """Return the store named ``only``, or all stores if that is empty.
+
+    Raises:
+        InputError: There is no such store, or none at all.
+    """
+    if not stores:
+        raise InputError(
+            "no store for snapshots is configured in the cluster file",
+            remedy="add snapshots.stores",
+        )
+    if only and only not in stores:
+        raise InputError(
+            f"the cluster file has no store {only[:60]!r}; it has {', '.join(stores)}",
+            remedy=Message("use one of these with ", Options("--store")),
+        )
+    return {name: store for name, store in stores.items() if only in ("", name)}

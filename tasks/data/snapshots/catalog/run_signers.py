@@ -1,0 +1,135 @@
+"""Trust the signer of a lost machine for the data of one run (``--trust-signer``).
+
+Only code that reads data to restore asks for such a repository. Retention and all else that deletes read the stores
+with the keys of the cluster file. What that signer wrote has no recovery bundle here, so it can't supply a cluster
+file, a CA or the keys of Kubernetes; and its marks don't count for the snapshots of trusted machines.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+
+from tasks.base.messages import Command, Message, Options
+from tasks.base.run import warn_once
+from tasks.data.snapshots.catalog.listing import PARALLEL_STORE_READS
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, read_repository
+from tasks.data.snapshots.catalog.segments import MAX_SEGMENT_BYTES
+from tasks.data.snapshots.format.signing import (
+    build_untrusted_signer_error,
+    format_line_to_add,
+    format_signer_fingerprint,
+    load_trusted_public_keys,
+    parse_signer_fingerprint,
+    read_claimed_signer,
+)
+from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, SnapshotStore
+from tasks.data.snapshots.stores.kinds import create_store_client
+from tasks.errors import InputError, StoreError
+from tasks.machines.parallel import ContextThreadPool
+
+#: Most signers of ignored changes that are identified; each takes one read.
+_MAX_SEGMENT_SIGNERS = 8
+
+
+def trust_signers_for_run(repository: SnapshotRepository, signers: Sequence[str]) -> SnapshotRepository:
+    """Return the repository with the snapshots and changes of further signers.
+
+    Args:
+        signers: Their fingerprints, or their whole public keys; may be empty.
+
+    Raises:
+        InputError: One is no fingerprint, or has signed nothing in these stores.
+    """
+    cluster, fingerprints = repository.cluster, {parse_signer_fingerprint(signer) for signer in signers}
+    trusted_keys = (load_trusted_public_keys(cluster) or "").split()
+    fingerprints -= set(map(format_signer_fingerprint, trusted_keys))
+    if fingerprints and (keys := _find_public_keys(repository, fingerprints)):
+        for key in keys:
+            warn_once(
+                f"the signer {format_signer_fingerprint(key)} is trusted for the data of this run only, not for a "
+                "cluster file or a CA in its backups. To trust it permanently, and for those too, make sure that the "
+                f"key was yours, then {format_line_to_add(cluster, key)}"
+            )
+        repository = _read_again(repository, " ".join((*trusted_keys, *keys)))
+    catalogs = (_name_segment_signers(catalog, repository.stores[catalog.store]) for catalog in repository.catalogs)
+    return replace(repository, catalogs=tuple(catalogs))
+
+
+def _find_public_keys(repository: SnapshotRepository, fingerprints: set[str]) -> list[str]:
+    """The keys with these fingerprints, as ignored objects name them."""
+    claimed_keys = set[str]()
+    for catalog in repository.catalogs:
+        store = repository.stores[catalog.store]
+        manifest_keys = [ignored.key for ignored in catalog.ignored if ignored.bytes <= MAX_SMALL_OBJECT_BYTES]
+        claimed_keys.update(_read_signers(store, [*manifest_keys, *_select_segment_of_each_signer(catalog).values()]))
+    keys = sorted(key for key in claimed_keys if format_signer_fingerprint(key) in fingerprints)
+    unknown = fingerprints - set(map(format_signer_fingerprint, keys))
+    if unknown and not repository.failed:
+        raise InputError(
+            Message(Options("--trust-signer", min(unknown)), ": that signer has signed no backup in these stores"),
+            remedy=Message(Command("snapshots list").in_backticks, " shows who signed the ignored backups"),
+        )
+    return keys
+
+
+def _read_signers(store: SnapshotStore, object_keys: Iterable[str]) -> list[str]:
+    """The public key that each object names; empty for one that names none, or can't be read."""
+
+    def read(object_key: str) -> str:
+        with suppress(StoreError):
+            return read_claimed_signer(store.get(object_key, MAX_SEGMENT_BYTES)) or ""
+        return ""
+
+    with ContextThreadPool(PARALLEL_STORE_READS, thread_name_prefix="signers") as readers:
+        return list(readers.map(read, object_keys))
+
+
+def _select_segment_of_each_signer(catalog: Catalog) -> dict[str, str]:
+    """The object key of one segment for each untrusted signer, by the short name of that signer."""
+    untrusted = [ignored.segment for ignored in catalog.ignored_segments if ignored.segment.is_untrusted]
+    newest_first = sorted(untrusted, key=lambda segment: segment.ended, reverse=True)
+    return dict(list({segment.signer: segment.key for segment in newest_first}.items())[:_MAX_SEGMENT_SIGNERS])
+
+
+def _name_segment_signers(catalog: Catalog, store: SnapshotStore) -> Catalog:
+    """Say who has signed ignored changes: a machine that only recorded has left no manifest which shows that."""
+    segment_keys = _select_segment_of_each_signer(catalog)
+    public_keys = zip(segment_keys, _read_signers(store, segment_keys.values()), strict=True)
+    errors = {signer: build_untrusted_signer_error(public_key) for signer, public_key in public_keys if public_key}
+    ignored_segments = tuple(
+        replace(ignored, reason=error.message, remedy=error.remedy or "")
+        if (error := errors.get(ignored.segment.signer))
+        else ignored
+        for ignored in catalog.ignored_segments
+    )
+    return replace(catalog, ignored_segments=ignored_segments)
+
+
+def _read_again(repository: SnapshotRepository, trusted: str) -> SnapshotRepository:
+    cluster, catalogs_by_store = repository.cluster, {catalog.store: catalog for catalog in repository.catalogs}
+    with ExitStack() as stack:
+        # Without a state directory, or later runs would miss the newest snapshot that this one has seen.
+        stores = {
+            settings.name: stack.enter_context(closing(create_store_client(settings, cluster.name)))
+            for settings in cluster.snapshots.stores
+            if settings.name in catalogs_by_store
+        }
+        extended = read_repository(cluster, stores, trusted)
+    catalogs = tuple(_merge_catalogs(catalogs_by_store[catalog.store], catalog) for catalog in extended.catalogs)
+    return replace(repository, catalogs=catalogs, failed={**repository.failed, **extended.failed})
+
+
+def _merge_catalogs(trusted: Catalog, extended: Catalog) -> Catalog:
+    """The extended catalog, in which snapshots of the further signers are only data."""
+    trusted_entries = {entry.id: entry for entry in trusted.entries}
+    entries = tuple(trusted_entries.get(entry.id) or _remove_bundle(entry) for entry in extended.entries)
+    is_found = trusted.missing and any(entry.id >= trusted.missing.id for entry in entries)
+    return replace(extended, entries=entries, missing=None if is_found else trusted.missing)
+
+
+def _remove_bundle(entry: CatalogEntry) -> CatalogEntry:
+    manifest = replace(entry.manifest, bundle_sha256="", bundled_ca="", has_kubernetes_keys=False)
+    return replace(entry, manifest=manifest, bundle=False)

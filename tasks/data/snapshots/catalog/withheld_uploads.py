@@ -1,0 +1,132 @@
+"""Which stores get no new data, because the wrong people might be able to read it.
+
+That is so while the cluster file leaves the encryption open, or names a key that was retired. Such a store is still
+read and still gets marks, and its retention pauses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.encryption import ENCRYPTION_CHOICE_REMEDY
+from tasks.base.config.snapshots import SnapshotSettings
+from tasks.base.messages import Command, Message
+from tasks.base.overrides import Override
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.repository import open_cluster_stores, run_on_stores
+from tasks.data.snapshots.catalog.retired_keys import PLAIN_DATA, find_retired_keys, read_retired_keys
+from tasks.data.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys, load_recipients
+from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.errors import InputError, StoreError, UploadWithheld
+
+#: Seconds to wait for a store that does not respond, if another one has.
+_PATIENCE_SECONDS = 10.0
+
+
+def list_encryption_choice_errors(settings: SnapshotSettings) -> dict[str, UploadWithheld]:
+    """Return the errors of the stores that wait for a choice of encryption, by name. Pure."""
+    return {
+        name: UploadWithheld(
+            f"store {name} gets no new backups, since the cluster file does not say whether to encrypt them",
+            remedy=ENCRYPTION_CHOICE_REMEDY,
+        )
+        for name in settings.stores_without_encryption_choice
+    }
+
+
+def check_any_store_gets_data(settings: SnapshotSettings) -> None:
+    """Check what is known without a request: that the keys are clear, and not all stores wait for a choice.
+
+    Raises:
+        UploadWithheld: No store would get a backup.
+        InputError: The identity is invalid.
+    """
+    load_recipients(settings)
+    errors = list_encryption_choice_errors(settings)
+    if errors and len(errors) == len(settings.stores):
+        raise UploadWithheld("").caused_by(*errors.values())
+
+
+def load_upload_keys(cluster: Cluster) -> EncryptionKeys | None:
+    """Like :func:`~tasks.data.snapshots.format.age_keys.load_encryption_keys`, but recognize an outdated cluster file.
+
+    Raises:
+        UploadWithheld: Also if the identity fits no recipient, and a store shows that one of these was retired.
+    """
+    try:
+        return load_encryption_keys(cluster.snapshots)
+    except InputError as error:
+        with open_cluster_stores(cluster) as stores:
+            withheld = find_withheld_stores(cluster, stores, _PATIENCE_SECONDS)
+        if not withheld:
+            raise
+        raise UploadWithheld(
+            f"this cluster file has a key that later backups in {', '.join(withheld)} have dropped",
+            remedy=Message("get the current cluster file; only if this one is right: ", error.remedy or ""),
+        ).caused_by(error) from error
+
+
+def check_store_gets_data(cluster: Cluster, store: SnapshotStore, *, allows_retired_keys: bool = False) -> None:
+    """Check that new data may be written to a store with the encryption of this cluster file.
+
+    Raises:
+        UploadWithheld: It may not.
+        StoreUnavailable: That is unknown.
+    """
+    if error := list_encryption_choice_errors(cluster.snapshots).get(store.name):
+        raise error
+    if allows_retired_keys:
+        return
+    recipients = load_recipients(cluster.snapshots)
+    try:
+        retired_keys = read_retired_keys(store, cluster.name, load_trusted_public_keys(cluster), recipients)
+    except StoreError as error:
+        if error.transient:  # an upload might succeed, and would make a retired key the current one
+            raise
+        return  # write-only credentials can't list objects; the upload reports any other fault
+    if retired_keys:
+        raise _retired_keys_error(cluster, store.name, retired_keys)
+
+
+def find_withheld_stores(
+    cluster: Cluster, stores: Mapping[str, SnapshotStore], patience: float
+) -> dict[str, StoreError]:
+    """Do :func:`check_store_gets_data` in all stores, and return the errors by name.
+
+    Args:
+        patience: Seconds to wait for a store that does not respond.
+    """
+    _, errors = run_on_stores(stores, lambda store: check_store_gets_data(cluster, store), patience)
+    return {name: error for name, error in errors.items() if isinstance(error, UploadWithheld)}
+
+
+def list_withheld_stores(cluster: Cluster, catalogs: Iterable[Catalog]) -> dict[str, UploadWithheld]:
+    """Like :func:`find_withheld_stores`, from catalogs that were read already."""
+    settings = cluster.snapshots
+    try:
+        recipients = load_recipients(settings)
+    except UploadWithheld as error:
+        return {store.name: error for store in settings.stores}
+    except InputError:  # the check of the keys reports an invalid identity
+        return {}
+    errors = list_encryption_choice_errors(settings)
+    for catalog in catalogs:
+        if catalog.store not in errors and (retired_keys := find_retired_keys(catalog.entries, recipients)):
+            errors[catalog.store] = _retired_keys_error(cluster, catalog.store, retired_keys)
+    return errors
+
+
+def _retired_keys_error(cluster: Cluster, store_name: str, retired_keys: Collection[str]) -> UploadWithheld:
+    if PLAIN_DATA in retired_keys:
+        change = "would store plain data, and the backups there have been encrypted since"
+    else:
+        change = f"would encrypt for {', '.join(retired_keys)}, which later backups there have dropped"
+    return UploadWithheld(
+        f"store {store_name} gets no new backups, since this cluster file {change}",
+        remedy=Message(
+            "get the current cluster file; only if this one is right, run: ",
+            Command("snapshot-backup", "--accept", Override.RETIRED_KEY, cluster=cluster),
+        ),
+    )

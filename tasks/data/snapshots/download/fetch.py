@@ -1,0 +1,415 @@
+"""Fetch a stored snapshot as a plain database file, and verify all data on the way.
+
+One pass over the data compares the SHA-256 and size of the stored bytes, those of the database, and the trailer that
+etcd itself has appended. The file gets its name only if all match, and after it was written to the disk.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import hashlib
+import os
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO
+
+from tasks.base.config.ownership import is_trusted_user
+from tasks.base.local.durable import rename_durably, write_back_early
+from tasks.base.local.output_files import check_name_unused
+from tasks.base.messages import Message, Options
+from tasks.base.output.progress import ProgressMeter
+from tasks.data.snapshots.catalog.listing import PARALLEL_STORE_READS
+from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog.recovery_target import RebuiltState
+from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.data.snapshots.catalog.segment_listing import read_segment_listing
+from tasks.data.snapshots.catalog.segments import (
+    ChangeSegment,
+    SegmentContents,
+    read_segment,
+)
+from tasks.data.snapshots.database.contents import (
+    CHECKSUM_TRAILER_BYTES,
+    SECTOR_BYTES,
+    DatabaseDigest,
+    SnapshotHasher,
+    append_checksum,
+    check_local_disk_space,
+)
+from tasks.data.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, missing_age_key_remedy
+from tasks.data.snapshots.format.codec import decode_snapshot_stream
+from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.errors import (
+    ChangesUnreadable,
+    DecryptionError,
+    InputError,
+    ManifestError,
+    SnapshotDamaged,
+    SnapshotError,
+    StoreCorrupt,
+    StoreError,
+    StoreMissing,
+    StoreUnavailable,
+)
+from tasks.machines.parallel import ContextThreadPool
+
+#: Bytes to leave free on the disk, in addition to the database.
+_SPARE_DISK_BYTES = 64 << 20
+#: Stored bytes of changes to read ahead; decompressed, they need several times as much memory.
+_PREFETCH_BYTES = 8 << 20
+_OTHER_PATH_REMEDY = "give another path, or move it away"
+
+
+@dataclass(frozen=True)
+class FetchedSnapshot:
+    """A verified database file."""
+
+    path: Path
+    bytes: int
+    sha256: str
+    has_trailer: bool  # whether it ends with etcd's own SHA-256; false for a copy of `member/snap/db`
+    name: str  # the snapshot's id; `ID@REVISION` for a state other than its own
+    # Details of that other state; None for the snapshot's own, also if nothing has changed since
+    rebuilt: RebuiltState | None = None
+
+
+def download_snapshot(
+    entry: CatalogEntry,
+    store: SnapshotStore,
+    keys: DecryptionKeys | None,
+    destination: Path,
+) -> FetchedSnapshot:
+    """Fetch a snapshot, decrypted and decompressed, to a file that only its owner can read.
+
+    An interruption leaves at most a hidden ``.NAME.part``, which the next fetch overwrites. If the destination already
+    is this database, it is unchanged.
+
+    Args:
+        entry: The snapshot. If it has a recovery target, the database is rebuilt as of that revision or time.
+        keys: The keys that decrypt it; None if there are none.
+        destination: The file; its directory must exist.
+
+    Raises:
+        InputError: The destination can't be written, or has different contents.
+        StoreCorrupt: The store returned different bytes than were stored there.
+        DecryptionError: The key is wrong or missing.
+        SnapshotDamaged: The result is not the database that was captured.
+        SnapshotError: The disk is full.
+        StoreError: The store failed.
+        ChangesUnreadable: Stored changes that the recovery target needs can't be read.
+        Refused: The snapshot no longer contains the target revision.
+    """
+    manifest = entry.manifest
+    if entry.recovery_target:  # its checksum is known only afterwards
+        if not (destination.is_file() and destination.stat().st_size % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES):
+            check_name_unused(destination, _OTHER_PATH_REMEDY)
+    elif _is_already_fetched(destination, manifest.db_bytes, manifest.db_sha256, manifest.id):
+        return FetchedSnapshot(destination, manifest.db_bytes, manifest.db_sha256, manifest.has_trailer, manifest.id)
+    partial = _partial_path(destination)
+    # An interrupted fetch has left it; it is overwritten.
+    leftover_bytes = partial.stat().st_size if partial.is_file() else 0
+    try:
+        check_local_disk_space(destination.parent, manifest.db_bytes + _SPARE_DISK_BYTES - leftover_bytes)
+    except OSError as error:
+        raise InputError(
+            f"{destination.parent} can't be used: {error.strerror}", remedy="give a path in an existing directory"
+        ) from error
+    with _open_partial_file(destination) as file, ProgressMeter(f"downloading from {store.name}") as meter:
+        digest = _decode_into_file(manifest, store, keys, file, meter, hashed=not entry.recovery_target)
+        fetched = FetchedSnapshot(destination, digest.bytes, digest.sha256, digest.has_trailer, manifest.id)
+        with _translate_disk_errors(destination):
+            file.flush()
+            if entry.recovery_target:
+                fetched = _rebuild_at_target(fetched, partial, entry, entry.recovery_target, store, keys)
+            if not _is_already_fetched(destination, fetched.bytes, fetched.sha256, fetched.name):
+                rename_durably(partial, destination, replace=False)
+    return fetched
+
+
+def _rebuild_at_target(
+    fetched: FetchedSnapshot,
+    path: Path,
+    entry: CatalogEntry,
+    target: RecoveryTarget,
+    store: SnapshotStore,
+    keys: DecryptionKeys | None,
+) -> FetchedSnapshot:
+    """Rebuild the file as of the recovery target, and append a new checksum."""
+    if entry.segments:
+        *segments, last = entry.segments
+        try:
+            (last_contents,) = _read_segments(entry, (last,), store, keys)
+        except ChangesUnreadable:
+            deque(_read_segments(entry, segments, store, keys), 0)  # raises if an earlier one is unreadable too
+            raise
+        earlier_contents = _read_segments(entry, segments, store, keys)
+        rebuilt = replay_changes_to_target(path, target, earlier_contents, last_contents, entry.snapshot_time)
+    else:
+        rebuilt = truncate_to_revision(path, target.revision, entry.missing_state_remedy)
+    is_unedited = path.stat().st_size % SECTOR_BYTES == CHECKSUM_TRAILER_BYTES  # an edit removes etcd's checksum
+    digest = append_checksum(path)
+    if is_unedited:
+        _check_database_digest(entry.manifest, digest)
+    if target.is_latest and digest.sha256 == entry.manifest.db_sha256:
+        return fetched
+    name = f"{entry.id}@{rebuilt.revision}"
+    return FetchedSnapshot(fetched.path, digest.bytes, digest.sha256, True, name, rebuilt)
+
+
+def _read_segments(
+    entry: CatalogEntry, segments: Iterable[ChangeSegment], store: SnapshotStore, keys: DecryptionKeys | None
+) -> Iterator[SegmentContents]:
+    reached_revision = 0
+    for segment, get_result in prefetch_segments(segments, lambda segment: read_segment(segment, store, keys)):
+        if segment.until <= reached_revision:  # a larger one had these changes
+            continue
+        try:
+            changes = _prefetched_or_packed_segment(segment, get_result, store, keys)
+        except StoreUnavailable:
+            raise
+        except (SnapshotError, StoreError) as error:
+            before = f"{entry.id}@{segment.after}" if segment.after > entry.manifest.revision_min else entry.id
+            may_be_intact = type(error) is StoreError or isinstance(error, DecryptionError | ManifestError)
+            remedy = (error.remedy if may_be_intact else None) or Message(
+                "use another store (", Options("--store"), ")"
+            )
+            raise ChangesUnreadable(
+                f"the changes after snapshot {before} can't be used",
+                before,
+                remedy,
+                state="everything before them can be read; nothing was changed",
+            ).caused_by(error) from error
+        reached_revision = changes.until
+        yield changes
+
+
+def prefetch_segments(
+    segments: Iterable[ChangeSegment], read: Callable[[ChangeSegment], SegmentContents]
+) -> Iterator[tuple[ChangeSegment, Callable[[], SegmentContents]]]:
+    """Read small segments in parallel: those of the last hour are not packed yet, so there are many.
+
+    Yields each segment with a function that returns its changes, or raises what ``read`` has raised.
+    """
+    queue = deque[tuple[ChangeSegment, Future[SegmentContents]]]()
+    with ContextThreadPool(PARALLEL_STORE_READS, thread_name_prefix="changes") as readers:
+        for segment in segments:
+            while queue and (
+                len(queue) == PARALLEL_STORE_READS
+                or sum(queued.bytes for queued, _ in queue) + segment.bytes > _PREFETCH_BYTES
+            ):
+                first, future = queue.popleft()
+                yield first, future.result
+            queue.append((segment, readers.submit(read, segment)))
+        yield from ((queued, future.result) for queued, future in queue)
+
+
+def _prefetched_or_packed_segment(
+    segment: ChangeSegment, get_result: Callable[[], SegmentContents], store: SnapshotStore, keys: DecryptionKeys | None
+) -> SegmentContents:
+    """The result of reading a segment; if it was packed since the listing, read the pack."""
+    try:
+        return get_result()
+    except StoreMissing:
+        for candidate in read_segment_listing(store, segment.trusted).segments:
+            if (
+                candidate.lineage == segment.lineage
+                and candidate.after <= segment.after
+                and segment.until <= candidate.until
+            ):
+                return read_segment(candidate, store, keys)
+        raise
+
+
+class VerifyingSnapshotReader:
+    """Reads a snapshot's stored bytes, and counts and hashes them."""
+
+    def __init__(self, manifest: Manifest, store: SnapshotStore, meter: ProgressMeter) -> None:
+        self._manifest = manifest
+        self._store = store
+        self._meter = meter
+        self._hasher = SnapshotHasher()
+        self._read_bytes = 0
+        self._chunks = store.read(manifest.object)
+
+    def __iter__(self) -> Iterator[bytes]:
+        for chunk in self._chunks:
+            self._hasher.feed(chunk)
+            self._read_bytes += len(chunk)
+            self._meter.update(self._read_bytes, self._manifest.object_bytes)
+            yield chunk
+
+    def verify_against_manifest(self) -> DatabaseDigest:
+        """Read the rest, and compare all bytes with the manifest; returns their digest.
+
+        Raises:
+            StoreCorrupt: They differ.
+        """
+        for _ in self:
+            pass
+        manifest, digest = self._manifest, self._hasher.finish()
+        if (digest.bytes, digest.sha256) == (manifest.object_bytes, manifest.object_sha256):
+            return digest
+        damage = "truncated" if self._read_bytes < manifest.object_bytes else "longer than the original"
+        if self._read_bytes == manifest.object_bytes:
+            damage = "modified, by a failing disk or on purpose"
+        raise StoreCorrupt(
+            f"the data in {self._store.name} is {damage}: {self._read_bytes} bytes with SHA-256 "
+            f"{digest.sha256[:12]}..., expected {manifest.object_bytes} bytes with "
+            f"{manifest.object_sha256[:12]}...",
+            state="this copy of the snapshot is unusable",
+            remedy="use another snapshot, or this one from another store; verify the others in this store",
+        )
+
+
+def _decode_into_file(
+    manifest: Manifest,
+    store: SnapshotStore,
+    keys: DecryptionKeys | None,
+    file: BinaryIO,
+    meter: ProgressMeter,
+    *,
+    hashed: bool,
+) -> DatabaseDigest:
+    """Write the database to the file, and compare it with the manifest.
+
+    Args:
+        hashed: Whether to compare the database's own SHA-256 too, not only that of the stored bytes. If not, the result
+            has the SHA-256 in the manifest. A database that is changed afterwards is hashed then, and hashing takes
+            half of the time.
+    """
+    reader = VerifyingSnapshotReader(manifest, store, meter)
+    is_stored_as_it_is = (manifest.compression, manifest.encryption) == ("none", "none")  # then one hash is both
+    hasher, written_bytes = SnapshotHasher(), 0
+    helper_thread = ContextThreadPool(1, thread_name_prefix="fetch")  # takes a chunk while the next one is decoded
+    pending: Future[None] | None = None
+
+    def write(chunk: bytes) -> None:
+        with _translate_disk_errors(Path(file.name)):
+            file.write(chunk)
+            write_back_early(file, len(chunk))
+
+    def take_chunk(chunk: bytes) -> None:
+        nonlocal written_bytes, pending
+        written_bytes += len(chunk)
+        if written_bytes > manifest.db_bytes:
+            raise SnapshotDamaged(
+                f"{manifest.id} decompresses to more than the {manifest.db_bytes} bytes captured",
+                remedy=Message("use another copy (", Options("--store"), ") or another snapshot"),
+            )
+        if pending:
+            pending.result()
+        if is_stored_as_it_is or not hashed:
+            pending = helper_thread.submit(write, chunk)
+        else:
+            pending = helper_thread.submit(hasher.feed, chunk)
+            write(chunk)
+
+    try:
+        with helper_thread:
+            decode_snapshot_stream(reader, manifest.compression, manifest.encryption, keys, take_chunk)
+        if pending:
+            pending.result()
+    except SnapshotError as error:
+        reader.verify_against_manifest()  # if the stored bytes were changed, this error explains more
+        raise _decoding_error(error, manifest, store) from error
+    stored_digest = reader.verify_against_manifest()
+    if is_stored_as_it_is:
+        digest = stored_digest
+    elif hashed:
+        digest = hasher.finish()
+    else:
+        digest = DatabaseDigest(written_bytes, manifest.db_sha256, has_trailer=True, trailer_matches=True)
+    _check_database_digest(manifest, digest)
+    return digest
+
+
+def _decoding_error(error: SnapshotError, manifest: Manifest, store: SnapshotStore) -> SnapshotError:
+    """The error for stored bytes that are unchanged, but can't be decoded."""
+    state = f"the bytes in {store.name} are unchanged; no file was written"
+    if not isinstance(error, DecryptionError):
+        return SnapshotDamaged.from_cause(error, state=state, remedy="use another snapshot")
+    return DecryptionError.from_cause(error, state=state, remedy=missing_age_key_remedy(manifest.recipients))
+
+
+def _check_database_digest(manifest: Manifest, digest: DatabaseDigest) -> None:
+    problem = ""
+    if (digest.bytes, digest.sha256) != (manifest.db_bytes, manifest.db_sha256):
+        problem = (
+            f"differs from the database that was captured ({digest.bytes} bytes, expected {manifest.db_bytes}; "
+            "checksum mismatch)"
+        )
+    elif manifest.has_trailer and not digest.trailer_matches:
+        problem = "lacks the SHA-256 that etcd appends"
+    if problem:
+        raise SnapshotDamaged(
+            f"the content of snapshot {manifest.id} {problem}",
+            state="no file was written",
+            remedy="use another snapshot",
+        )
+
+
+def _is_already_fetched(destination: Path, size_bytes: int, sha256: str, name: str) -> bool:
+    """Whether the destination is this database; false if it does not exist. Raises ``InputError`` for another file."""
+    if not os.path.lexists(destination):
+        return False
+    with suppress(PermissionError):
+        if destination.is_file() and destination.stat().st_size == size_bytes:
+            with destination.open("rb") as file:
+                if hashlib.file_digest(file, "sha256").hexdigest() == sha256:
+                    destination.chmod(0o600)
+                    return True
+    raise InputError(
+        f"{destination} already exists and is not snapshot {name}", state="it is unchanged", remedy=_OTHER_PATH_REMEDY
+    )
+
+
+def _partial_path(destination: Path) -> Path:
+    return destination.with_name(f".{destination.name}.part")
+
+
+@contextmanager
+def _open_partial_file(destination: Path) -> Iterator[BinaryIO]:
+    """A hidden file next to the destination, locked by one process; removed at the end unless it was renamed."""
+    path = _partial_path(destination)
+    try:
+        try:
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        except FileExistsError:
+            descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+            if not is_trusted_user(os.fstat(descriptor).st_uid):  # its owner could read the snapshot
+                os.close(descriptor)
+                raise PermissionError(errno.EACCES, "it belongs to another user") from None
+    except OSError as error:
+        raise InputError(f"could not write {path}: {error.strerror}", remedy="give another path") from error
+    with open(path, "wb", opener=lambda *_: descriptor) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise InputError(
+                f"{path} is being written by another process", remedy="wait for it, or give another path"
+            ) from None
+        try:
+            os.fchmod(file.fileno(), 0o600)
+            file.truncate(0)
+            yield file
+        finally:
+            path.unlink(missing_ok=True)
+
+
+@contextmanager
+def _translate_disk_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SnapshotError(
+            f"could not write {path}: {error.strerror}",
+            state="no file was written",
+            remedy="check the disk, then fetch again",
+        ) from error

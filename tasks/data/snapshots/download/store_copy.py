@@ -1,0 +1,173 @@
+"""Copy snapshots from one store to another, and verify all data on the way.
+
+A copy is identical byte for byte, including the signed manifest, so it can be trusted like the original. Only what a
+trusted key signed is copied. The manifest does not show how the *target* store verified the data: that is recorded in
+a sidecar. So a copy keeps the verification level of its original.
+
+Each store has its own retention: the next prune there removes a copy that no rule keeps, unless it is pinned. Active
+pins are copied too, and so are the results of comparisons with the cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from tasks.base.messages import Command, Message
+from tasks.base.output.progress import ProgressMeter, emit
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.recovery_bundle import read_intact_bundle, recovery_bundle_key
+from tasks.data.snapshots.catalog.segments import MAX_SEGMENT_BYTES
+from tasks.data.snapshots.catalog.sidecars import (
+    COMPARISON_KINDS,
+    VERIFICATION_LEVELS,
+    VerificationLevel,
+    list_valid_records,
+    make_verification_sidecar,
+    write_sidecar,
+)
+from tasks.data.snapshots.download.fetch import VerifyingSnapshotReader
+from tasks.data.snapshots.format.manifest import manifest_from_json, manifest_key
+from tasks.data.snapshots.format.signing import SigningKey, verify_signed_json, verify_signed_object
+from tasks.data.snapshots.stores.base import SnapshotStore, collect_listing
+from tasks.errors import ManifestError, StoreConflict, StoreCorrupt, StoreMissing
+
+
+@dataclass(frozen=True)
+class CopiedSnapshot:
+    """The result of copying a snapshot to another store."""
+
+    snapshot: str
+    source: str
+    target: str
+    bytes: int
+    proof: str  # how the target verified the data; empty if it already had the snapshot
+
+    @property
+    def there_before(self) -> bool:
+        """Whether the target already had the snapshot."""
+        return not self.proof
+
+
+def find_snapshots_to_copy(source: Catalog, target: Catalog) -> list[CatalogEntry]:
+    """Return the valid snapshots of the source that the target lacks or has only damaged, oldest first."""
+    copied_ids = {entry.id for entry in target.entries if not entry.invalid_reason}
+    return [entry for entry in reversed(source.entries) if not entry.invalid_reason and entry.id not in copied_ids]
+
+
+def copy_snapshot(
+    entry: CatalogEntry,
+    source: SnapshotStore,
+    target: SnapshotStore,
+    target_catalog: Catalog,
+    key: SigningKey,
+    now: Callable[[], datetime],
+) -> CopiedSnapshot:
+    """Copy one snapshot, or repair a copy that is known to be damaged.
+
+    The manifest is written last, so an interruption leaves no incomplete snapshot.
+
+    Args:
+        target_catalog: The target's catalog.
+        key: Signs the sidecar that records the verification of the copy.
+        now: Returns the current time.
+
+    Raises:
+        StoreConflict: The target has a different snapshot with that id.
+        StoreCorrupt: The data in the source differs from its manifest, or the data in the target from what was sent.
+        ManifestError: The manifest in the source was replaced since it was listed.
+    """
+    manifest, trusted = entry.manifest, target_catalog.trusted_keys
+    existing = _find_existing_copy(entry, target_catalog)
+    if existing and not existing.invalid_reason:
+        return CopiedSnapshot(entry.id, source.name, target.name, 0, "")
+    document = source.get(manifest_key(entry.id))
+    if manifest_from_json(verify_signed_json(manifest_key(entry.id), document, trusted)) != manifest:
+        raise ManifestError(
+            f"the manifest of {entry.id} in {source.name} was replaced since it was read",
+            state="nothing was copied",
+            remedy="find out what else writes there",
+        )
+    meter = ProgressMeter(f"copying to {target.name}")
+    reader = VerifyingSnapshotReader(manifest, source, meter)
+    with meter, target.upload(manifest.object, size_hint=manifest.object_bytes) as upload:
+        for chunk in reader:
+            upload.write(chunk)
+        reader.verify_against_manifest()
+        proof = upload.commit(manifest.object_sha256)
+    if entry.bundle:
+        _copy_bundle(entry, source, target)
+    comparison_ids = [record.id for record in list_valid_records(entry.sidecars) if record.kind in COMPARISON_KINDS]
+    for mark in entry.sidecars:  # before the manifest, or retention could remove it
+        if mark.record and mark.id in (*entry.verification.pins, *comparison_ids):
+            with suppress(ManifestError):  # one that no trusted key signed stays where it is
+                signed = source.get(mark.key)
+                verify_signed_object(mark.key, signed, trusted)
+                target.put(mark.key, signed)
+    if not existing:
+        with suppress(StoreConflict):  # ids are unique, so another run has stored it in the meantime
+            target.put(manifest_key(entry.id), document, only_new=True)
+    level: VerificationLevel = max("stored", entry.level, key=VERIFICATION_LEVELS.index)
+    sidecar = make_verification_sidecar(manifest, level, now())
+    reason = f"copied from {source.name} ({entry.level}), all bytes compared"
+    write_sidecar(target, replace(sidecar, reason=reason, is_for_copy=True), key)
+    return CopiedSnapshot(entry.id, source.name, target.name, manifest.object_bytes, proof)
+
+
+def _copy_bundle(entry: CatalogEntry, source: SnapshotStore, target: SnapshotStore) -> None:
+    """Damage is only a warning: it leaves the snapshot valid, and must not keep newer ones from being copied."""
+    try:
+        bundle = read_intact_bundle(entry, source)
+    except (ManifestError, StoreCorrupt) as error:
+        emit("warning", Message(f"the bundle of {entry.id} in {source.name} is not copied: ", error.message))
+        return
+    target.put(recovery_bundle_key(entry.id), bundle)
+
+
+def copy_signed_objects(
+    source: SnapshotStore, target: SnapshotStore, folder: str, trusted: str | None, *, only_encrypted: bool = False
+) -> int:
+    """Copy the small objects below ``folder`` that the target lacks, and return how many were copied.
+
+    Objects that no trusted key signed are skipped.
+
+    Names are unique (design.md#unique-names), so an object with the same name has the same content.
+    """
+    copied = 0
+    for _ in range(2):  # continuous-backup may pack some at the same time
+        target_keys = {listed.key for listed in collect_listing(target.list(folder))}
+        for listed in collect_listing(source.list(folder)):
+            if listed.key not in target_keys and (listed.key.endswith(".age") or not only_encrypted):
+                with suppress(StoreMissing, ManifestError):
+                    data = source.get(listed.key, MAX_SEGMENT_BYTES)
+                    verify_signed_object(listed.key, data, trusted)
+                    target.put(listed.key, data)
+                    copied += 1
+    return copied
+
+
+def _find_existing_copy(entry: CatalogEntry, target_catalog: Catalog) -> CatalogEntry | None:
+    """The same snapshot in the target. Manifests of a backup to both stores differ in notes, end and proof only."""
+    existing = next((candidate for candidate in target_catalog.entries if candidate.id == entry.id), None)
+    unreadable = any(ignored.id == entry.id for ignored in target_catalog.ignored)
+    if existing is not None:
+        original = entry.manifest
+        is_same = (
+            replace(existing.manifest, proof=original.proof, finished=original.finished, notes=original.notes)
+            == original
+        )
+        if is_same:
+            return existing
+    if existing is None and not unreadable:
+        return None
+    raise StoreConflict(
+        f"store {target_catalog.store} has another manifest of {entry.id}",
+        state="nothing was copied",
+        remedy=Message(
+            "one of the two is wrong: ",
+            Command("snapshots show", entry.id).in_backticks,
+            " shows both; find out who wrote them",
+        ),
+    )

@@ -1,0 +1,295 @@
+"""The manifest of a snapshot: written last and never changed. Without it, a snapshot does not exist.
+
+Objects of a cluster in a store (rule: one manifest for each store):
+
+* ``manifests/ID.json``: the signed manifest (:mod:`tasks.data.snapshots.format.signing`).
+* ``data/ID/snapshot.db[.zst][.age]``: the bytes.
+* ``marks/ID/...json``: small signed notes added later: verifications, pins.
+* ``bundles/ID.age``: the recovery bundle, for the loss of all hosts.
+
+An id is the UTC time at which the capture started, and a random part, so ids sort by time.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Any, Literal
+
+from pydantic import Field
+
+from tasks.errors import InputError, ManifestError
+from tasks.machines.etcd.members import AuthStatus, HashKV
+from tasks.machines.hosts.json_records import JsonRecordFormat
+from tasks.machines.timelines.record import Timeline, TimelineNumber
+
+_SNAPSHOT_ID_PATTERN = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{8}")
+
+#: The note on a snapshot whose data may be damaged: etcd 3.5 does not report which member is affected.
+CORRUPT_ALARM_NOTE = "taken during a CORRUPT alarm, so it may be the damaged copy"
+SnapshotKind = Literal["scheduled", "manual", "safety", "imported", "salvaged"]
+#: The kinds of files that etcd-flows did not take from the cluster.
+IMPORTED_KINDS: tuple[SnapshotKind, ...] = ("imported", "salvaged")
+ManifestCount = Annotated[int, Field(ge=0)]
+ManifestSeconds = Annotated[float, Field(ge=0, lt=253402300800)]  # as a date: up to the year 9999
+Sha256Hex = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+
+
+@dataclass(frozen=True)
+class ManifestMember:
+    """A member at the time of the snapshot.
+
+    Args:
+        name: The member's name; empty if it has never started.
+        id: etcd's member id, in hex.
+        peer_urls: The URLs advertised to peers.
+        client_urls: The URLs advertised to clients.
+        learner: Whether it was a learner.
+    """
+
+    name: str
+    id: str
+    peer_urls: tuple[str, ...]
+    client_urls: tuple[str, ...]
+    learner: bool
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """The signed description of a snapshot in one store.
+
+    Args:
+        id: See :func:`new_snapshot_id`.
+        kind: Why the snapshot was taken. ``safety``: before a restore, or during a CORRUPT alarm; ``imported``: taken
+            by another tool; ``salvaged``: imported, and written by ``salvage`` from a damaged database.
+        cluster: The cluster's name in the cluster file.
+        cluster_uuid: Our own identity of the cluster, kept across restores; empty if not known (imported).
+        etcd_cluster_id: etcd's cluster id, in hex; changes with every restore. It is empty unless
+            :attr:`is_from_running_cluster`.
+        members: All members; empty if not known.
+        source: Name of the member it was read from, or of the file it was imported from.
+        via: ``stream`` (gRPC to the worker), ``host`` (etcdctl on the member), ``file`` (imported), ``raw`` (a copy of
+            ``member/snap/db``, which has no trailer).
+        etcd_version: The etcd version of the source member.
+        revision_min: Lower bound of the snapshot's revision.
+        revision_max: Upper bound of the snapshot's revision; equal to the lower one if it is known exactly.
+        raft_term: The source member's raft term at the capture.
+        raft_index: The source member's raft index at the capture.
+        hashkv: The source member's own hash just before the capture; None if unknown.
+        compression: The compression of the stored object.
+        encryption: The encryption of the stored object.
+        recipients: Public keys that the snapshot is encrypted for; empty if it is not encrypted.
+        db_bytes: Size of the database file, including its checksum trailer.
+        db_sha256: SHA-256 of the database file, including its checksum trailer, in hex.
+        object: Key of the data in the store.
+        object_bytes: Size of the stored object.
+        object_sha256: SHA-256 of the stored object, in hex.
+        proof: How the stored data was verified, see :meth:`tasks.data.snapshots.stores.base.ObjectUpload.commit`.
+        started: Unix time at which the capture started.
+        finished: Unix time at which the last byte was stored.
+        held_seconds: How long the member kept its read transaction open for it.
+        tool_version: The version of etcd-flows that took the snapshot.
+        run_id: The id of the run that took the snapshot.
+        requested_by: Who requested the snapshot, as stated by the caller; not authenticated.
+        reason: Why the snapshot was requested, as stated by the caller.
+        notes: Remarks for the operator ("foreign: no hash of its own").
+        written: For a snapshot of older data, the Unix time of the last write that it can contain; 0 if the data is as
+            of ``started``.
+        timeline: The source member's timeline; None if its host could not be queried.
+        alarm: Whether there was a CORRUPT alarm.
+        keys: Number of live keys just before the capture; None if unknown. See also :attr:`had_quorum`.
+        origin_cluster_id: For a copy of a data directory, which has no ``etcd_cluster_id``: the id that it had.
+        superseded_by: Number of the timeline that replaces this data, once it is committed; 0 if there is none.
+        is_confirmed: Whether the operator has confirmed that this data is right, whatever earlier snapshots have.
+        for_changes: Whether continuous-backup took it, as the start of the changes that it stores.
+        is_comparable: Whether the machine that took it can also read it, and so compare it with the backup before it
+            (:mod:`tasks.data.copies.backup_pairs`). None if nothing is to be compared, and in releases up to 0.2.0.
+        bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.data.snapshots.catalog.recovery_bundle`); empty if
+            there is none.
+        bundled_ca: Fingerprint of the CA whose key that bundle has; empty if it has none.
+        has_kubernetes_keys: Whether that bundle has the files of a control plane.
+        kubernetes_versions: With kubeadm, the versions of the API servers on the members' hosts, the oldest first;
+            several during an upgrade. Empty if unknown.
+        auth: The status of etcd's authentication just before the capture; None if unknown.
+    """
+
+    id: str
+    kind: SnapshotKind
+    cluster: str
+    cluster_uuid: str
+    etcd_cluster_id: str
+    members: tuple[ManifestMember, ...]
+    source: str
+    via: Literal["stream", "host", "file", "raw"]
+    etcd_version: str
+    revision_min: ManifestCount
+    revision_max: ManifestCount
+    raft_term: ManifestCount
+    raft_index: ManifestCount
+    hashkv: HashKV | None
+    compression: Literal["none", "zstd"]
+    encryption: Literal["none", "age"]
+    recipients: tuple[str, ...]
+    db_bytes: ManifestCount
+    db_sha256: Sha256Hex
+    object: str
+    object_bytes: ManifestCount
+    object_sha256: Sha256Hex
+    proof: str
+    started: ManifestSeconds
+    finished: ManifestSeconds
+    held_seconds: ManifestSeconds
+    tool_version: str
+    run_id: str
+    requested_by: str = ""
+    reason: str = ""
+    notes: tuple[str, ...] = ()
+    written: ManifestSeconds = 0.0
+    timeline: Timeline | None = None
+    alarm: bool = False
+    keys: ManifestCount | None = None
+    origin_cluster_id: str = ""
+    superseded_by: TimelineNumber = 0
+    is_confirmed: bool = False
+    for_changes: bool = False
+    is_comparable: bool | None = None
+    bundle_sha256: str = ""
+    bundled_ca: str = ""
+    has_kubernetes_keys: bool = False
+    kubernetes_versions: tuple[str, ...] = ()
+    auth: AuthStatus | None = None
+
+    @property
+    def started_at(self) -> datetime:
+        """When the capture started, UTC."""
+        return datetime.fromtimestamp(self.started, UTC)
+
+    @property
+    def is_of_older_data(self) -> bool:
+        """Whether the data may be older than the capture: that of a file, a directory or a leaderless member."""
+        return bool(self.written)
+
+    @property
+    def data_time(self) -> float:
+        """The Unix time of the data: that of its last write if it is older, otherwise the start of the capture."""
+        return self.written if self.is_of_older_data else self.started
+
+    @property
+    def had_quorum(self) -> bool:
+        """Whether the source member is known to have had a quorum, and so all writes of its cluster.
+
+        A running member's keys are counted with a linearizable read, which succeeds only then. Those of older data are
+        counted in the database.
+        """
+        return self.keys is not None and not self.is_of_older_data
+
+    @property
+    def is_from_running_cluster(self) -> bool:
+        """Whether this is the state of a running cluster at the time of the capture, which changes can continue."""
+        return bool(self.etcd_cluster_id)
+
+    @property
+    def data_cluster_id(self) -> str:
+        """The id in etcd of the cluster that wrote the data, also for a copy of a directory; empty if it is unknown."""
+        timeline_id = self.timeline.etcd_id if self.timeline else ""
+        return self.etcd_cluster_id or self.origin_cluster_id or timeline_id
+
+    @property
+    def has_trailer(self) -> bool:
+        """Whether the database ends with etcd's checksum; a copy of ``member/snap/db`` does not."""
+        return self.via != "raw"
+
+    @property
+    def has_bundle(self) -> bool:
+        """Whether a recovery bundle was stored with the snapshot."""
+        return bool(self.bundle_sha256)
+
+
+_MANIFEST_FORMAT = JsonRecordFormat("etcd-flows-snapshot/1", Manifest, strict=True)
+
+
+def new_snapshot_id(now: datetime) -> str:
+    """Create a snapshot id from the time and a random part: ``20261124T143000Z-6f3a9c1e``."""
+    return f"{now.astimezone(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}"
+
+
+def parse_snapshot_id_time(snapshot_id: str) -> datetime:
+    """Return the UTC time in a snapshot id, which is when the capture started."""
+    return datetime.strptime(snapshot_id[:16], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
+
+
+def is_snapshot_id(text: str) -> bool:
+    """Whether the text is a snapshot's id."""
+    with suppress(ValueError):  # not a date, such as the 30th of February
+        return _SNAPSHOT_ID_PATTERN.fullmatch(text) is not None and bool(datetime.fromisoformat(text[:16]))
+    return False
+
+
+def shorten_snapshot_id(snapshot_id: str) -> str:
+    """Return the random end of an id, ``4f2a9c1e``, by which people name a snapshot; ``@REVISION`` stays after it.
+
+    Any other name, such as that of a file, is returned as it is.
+    """
+    if not is_snapshot_id(snapshot_id.partition("@")[0]):
+        return snapshot_id
+    return snapshot_id.partition("-")[2]
+
+
+def is_name_of_snapshot(name: str, snapshot_id: str) -> bool:
+    """Whether a name is this id, its random end, or its start. It may be the name of other snapshots, too."""
+    return bool(name) and (name == shorten_snapshot_id(snapshot_id) or snapshot_id.startswith(name))
+
+
+def check_name_unambiguous(name: str, ids: Sequence[str]) -> None:
+    """Check that at most one id has matched a name.
+
+    Raises:
+        InputError: Several have.
+    """
+    if len(ids) > 1:
+        raise InputError(
+            f"{name!r} matches {len(ids)} snapshots: {', '.join(ids[:4])}{', ...' if len(ids) > 4 else ''}",
+            remedy="give the complete id",
+        )
+
+
+def manifest_key(snapshot_id: str) -> str:
+    """Return the key of a snapshot's manifest: ``manifests/ID.json``."""
+    return f"manifests/{snapshot_id}.json"
+
+
+def snapshot_data_key(snapshot_id: str, compression: str, encryption: str) -> str:
+    """Return the key of a snapshot's data: ``data/ID/snapshot.db[.zst][.age]``."""
+    suffix = {"zstd": ".zst"}.get(compression, "") + (".age" if encryption == "age" else "")
+    return f"data/{snapshot_id}/snapshot.db{suffix}"
+
+
+def manifest_to_json(manifest: Manifest) -> dict[str, Any]:
+    """Convert a manifest to the JSON data that is signed and stored."""
+    return _MANIFEST_FORMAT.to_data(manifest)
+
+
+def manifest_from_json(data: Any) -> Manifest:
+    """Read the result of :func:`manifest_to_json`; keys that a newer version has added are ignored.
+
+    Raises:
+        ManifestError: The data is not a manifest, or has a format that this version does not know.
+    """
+    try:
+        manifest = _MANIFEST_FORMAT.from_data(data)
+        if not is_snapshot_id(manifest.id):
+            raise ValueError(f"{manifest.id[:60]!r} is not a snapshot id")
+        if manifest.object != snapshot_data_key(manifest.id, manifest.compression, manifest.encryption):
+            raise ValueError(f"it refers to the data of another snapshot, {manifest.object[:100]!r}")
+        if manifest.revision_min > manifest.revision_max:
+            raise ValueError(f"revisions from {manifest.revision_min} to {manifest.revision_max}")
+    except ValueError as error:
+        raise ManifestError(
+            f"the manifest is damaged, or of another version of etcd-flows: {str(error)[:200]}",
+            remedy="use another snapshot, or the version that wrote it",
+        ) from None
+    return manifest

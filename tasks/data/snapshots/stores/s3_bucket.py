@@ -1,0 +1,346 @@
+"""Requests to a bucket on an S3 server. boto3 is imported for the first request: that takes a quarter of a second."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import os
+import random
+import re
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any
+from urllib.parse import quote, urlencode, urlsplit
+
+from tasks.base.config.secrets import resolve_secret
+from tasks.base.config.snapshots import S3Settings
+from tasks.base.contact import Contact
+from tasks.data.snapshots.stores.connections import find_ca_bundle
+from tasks.data.snapshots.stores.s3_errors import parse_s3_error_response, translate_s3_errors
+from tasks.errors import StoreConflict, StoreCorrupt, StoreUnavailable
+
+_REQUEST_ATTEMPTS = 6  # with waits of up to 1, 2, 4, 8, 16 s (botocore's standard mode); about 15 s on average
+_CONNECT_TIMEOUT = 5.0
+_READ_TIMEOUT = 60.0  # seconds without a byte
+#: S3 and the services that issue credentials, as botocore's list of endpoints calls them.
+_USED_SERVICES = frozenset({"s3", "sts", "sso", "portal.sso", "oidc"})
+_MAX_CONNECTIONS = 16  # maximum kept open: three parts of each of several uploads, or the catalog's parallel reads
+#: The key under which a response with lifecycle rules has its XML: boto3 drops all elements of Google's rules.
+RAW_BODY = "RawBody"
+
+
+def read_s3_credentials(settings: S3Settings) -> dict[str, str]:
+    """Resolve the store's credentials into keyword arguments for boto3.
+
+    Returns:
+        Empty if none are configured; boto3 then finds them in the environment, a profile or the instance role.
+
+    Raises:
+        InputError: A secret is not available.
+    """
+    references = {
+        "aws_access_key_id": settings.access_key,
+        "aws_secret_access_key": settings.secret_key,
+        "aws_session_token": settings.session_token,
+    }
+    return {name: resolve_secret(reference).reveal() for name, reference in references.items() if reference}
+
+
+def make_s3_client(settings: S3Settings, credentials: dict[str, str]) -> Any:
+    """Create a client, which threads may share. Sends no request.
+
+    Args:
+        credentials: See :func:`read_s3_credentials`.
+
+    Raises:
+        StoreError: The CA file can't be used.
+        botocore.exceptions.BotoCoreError: The profile does not exist, or the region is invalid.
+    """
+    import boto3.session
+    import botocore.session
+    from botocore.config import Config
+
+    botocore_session = botocore.session.Session(profile=settings.profile)
+    botocore_session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_s3_timestamp)
+    _forget_other_services(botocore_session)
+    session = boto3.session.Session(botocore_session=botocore_session, region_name=settings.region)
+    uses_tls = settings.endpoint is None or settings.endpoint.startswith("https")
+    config = Config(
+        signature_version="s3v4",
+        connect_timeout=_CONNECT_TIMEOUT,
+        read_timeout=_READ_TIMEOUT,
+        max_pool_connections=_MAX_CONNECTIONS,
+        tcp_keepalive=True,
+        retries={"mode": "standard", "total_max_attempts": _REQUEST_ATTEMPTS},
+        # See design.md#s3-requests, and _replace_checksums_by_md5.
+        request_checksum_calculation="when_required",
+        response_checksum_validation="when_required",
+        # With TLS a checksum of the payload is enough; without TLS the payload has to be signed.
+        s3={"addressing_style": "path" if settings.path_style else "virtual", "payload_signing_enabled": not uses_tls},
+        user_agent_extra="etcd-flows",
+    )
+    # botocore reads AWS_CA_BUNDLE itself.
+    ca = None if settings.ca is None and os.environ.get("AWS_CA_BUNDLE") else find_ca_bundle(settings.ca)
+    client = session.client("s3", endpoint_url=settings.endpoint, verify=ca, config=config, **credentials)
+    client.meta.events.register("before-sign.s3", _replace_checksums_by_md5)
+    client.meta.events.register("after-call.s3.GetBucketLifecycleConfiguration", _keep_raw_body)
+    return client
+
+
+def _keep_raw_body(http_response: Any, parsed: dict[str, Any], **_event: Any) -> None:
+    parsed[RAW_BODY] = http_response.content
+
+
+def _replace_checksums_by_md5(request: Any, **_event: Any) -> None:
+    """Send Content-MD5 where boto3 insists on a newer checksum, as it does for locks: every server accepts MD5."""
+    checksum_headers = [name for name in request.headers if re.match(r"(?i)x-amz-(sdk-)?checksum-", name)]
+    for name in checksum_headers:
+        del request.headers[name]
+    if checksum_headers and request.data and "Content-MD5" not in request.headers:
+        request.headers["Content-MD5"] = encode_checksum_header(md5_digest(request.data))
+
+
+def _forget_other_services(session: Any) -> None:
+    """Drop the endpoints of some 300 other AWS services, which botocore would keep in memory: 4 MB."""
+    for partition in session.get_component("data_loader").load_data("endpoints")["partitions"]:
+        services = partition["services"]
+        for name in services.keys() - _USED_SERVICES:
+            del services[name]
+
+
+def parse_s3_timestamp(value: Any) -> datetime:
+    """Parse a time in a response. botocore's own parser takes two seconds for a listing of 10,000 objects."""
+    from botocore.utils import parse_timestamp
+
+    if isinstance(value, str) and value.endswith("Z") and value[:2] == "20":
+        with suppress(ValueError):
+            return datetime.fromisoformat(value)
+    timestamp: datetime = parse_timestamp(value)
+    return timestamp
+
+
+@dataclass
+class S3Bucket:
+    """Sends requests to one bucket. Thread-safe."""
+
+    store: str
+    settings: S3Settings
+    folder: str  # the cluster's name; names in the bucket are PREFIX + FOLDER/ + KEY
+    _cached_client: Any = None
+    _credentials_hash: int = 0  # hash of the client's credentials
+    _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
+    _contact: Contact = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        self._contact = Contact(self.store)
+
+    @property
+    def key_prefix(self) -> str:
+        """The prefix of every key in the bucket; ends with a slash."""
+        return f"{self.settings.prefix}{self.folder}/"
+
+    @property
+    def where(self) -> str:
+        """URL of the store, for messages."""
+        return f"s3://{self.settings.bucket}/{self.key_prefix.rstrip('/')}"
+
+    @property
+    def is_amazon(self) -> bool:
+        """Whether the server is Amazon's, through any kind of endpoint: VPC, FIPS, dual-stack."""
+        return ".amazonaws." in (urlsplit(self._get_client().meta.endpoint_url).hostname or "")
+
+    @contextmanager
+    def translate_errors(self, action: str) -> Iterator[None]:
+        """Turn boto3's exceptions into a :class:`tasks.errors.StoreError` that names this bucket."""
+        bucket, region = self.settings.bucket, self.settings.region
+        endpoint = self.settings.endpoint or f"AWS ({region})"
+        with (
+            self._contact.watch(lambda error: isinstance(error, StoreUnavailable)),
+            translate_s3_errors(dict(store=self.store, bucket=bucket, endpoint=endpoint, region=region), action),
+        ):
+            yield
+
+    def check_credentials(self) -> None:
+        """Sign a request without sending it, which fails if there are no credentials."""
+        with self.translate_errors(f"write to {self.where}"):
+            self._get_client().generate_presigned_url("head_bucket", {"Bucket": self.settings.bucket})
+
+    def call(self, operation: str, **params: Any) -> dict[str, Any]:
+        """Send a request for this bucket and return the response; botocore retries temporary errors.
+
+        A rejected request is repeated if the credentials have changed: temporary ones expire during a run.
+
+        Args:
+            operation: The operation as boto3 calls it (``put_object``).
+        """
+        from botocore.exceptions import ClientError
+
+        client = self._get_client()
+        try:
+            response: dict[str, Any] = getattr(client, operation)(Bucket=self.settings.bucket, **params)
+            return response
+        except ClientError as error:
+            error_response = parse_s3_error_response(error)
+            if (
+                not error_response
+                or error_response.status not in (400, 401, 403)
+                or self._get_client(rejected_client=client) is client
+            ):
+                raise
+        return self.call(operation, **params)
+
+    def call_on_object(self, operation: str, key: str, action: str, **params: Any) -> dict[str, Any]:
+        """Send a request for one of the store's objects and return the response.
+
+        Args:
+            action: The operation, as in "can't DOING KEY".
+        """
+        with self.translate_errors(f"{action} {key}"):
+            return self.call(operation, Key=self.full_key(key), **params)
+
+    def copy(self, source: dict[str, str], key: str, params: dict[str, Any]) -> None:
+        """Copy an object, or a version of one, to a key of the store: on the server, and in parts if it is large."""
+        self._get_client().copy(source, self.settings.bucket, self.full_key(key), ExtraArgs=params)
+
+    def head(self, key: str) -> dict[str, Any] | None:
+        """Return the response to HeadObject, or None if the object does not exist."""
+        from botocore.exceptions import ClientError
+
+        with self.translate_errors(f"check {key}"):
+            try:
+                return self.call("head_object", Key=self.full_key(key))
+            except ClientError as error:
+                response = parse_s3_error_response(error)
+                if response is None or response.status == 404:
+                    return None
+                # A response to HEAD has no body, so it gives no reason. A listing with the same credentials does.
+                self.call("list_objects_v2", Prefix=self.full_key(key), MaxKeys=1)
+                raise
+
+    def full_key(self, key: str) -> str:
+        """Return an object's name in the bucket: the key with the store's prefix."""
+        return f"{self.key_prefix}{key}"
+
+    def new_object_params(self, *, data: bool) -> dict[str, Any]:
+        """Return the request parameters for a new object: content type, encryption, storage class, tags and lock.
+
+        Args:
+            data: Whether the object is a snapshot's data; only that gets the storage class and the tags.
+        """
+        settings = self.settings
+        params: dict[str, Any] = {"ContentType": "application/octet-stream" if data else "application/json"}
+        if settings.server_side_encryption != "none":
+            params["ServerSideEncryption"] = settings.server_side_encryption
+        if settings.kms_key:
+            params["SSEKMSKeyId"] = settings.kms_key
+        if data and settings.storage_class:
+            params["StorageClass"] = settings.storage_class
+        if data and settings.tags:
+            params["Tagging"] = urlencode(settings.tags, quote_via=quote)  # only AWS decodes + as a space
+        if settings.lock != "none":
+            params["ObjectLockMode"] = settings.lock.upper()
+            params["ObjectLockRetainUntilDate"] = self.object_lock_expiry()
+        return params
+
+    def object_lock_expiry(self) -> datetime:
+        """Return when the lock of an object that is completed now will expire, in UTC."""
+        return datetime.now(UTC).replace(microsecond=0) + self.settings.lock_for
+
+    def close(self) -> None:
+        """Close the connections."""
+        with self._lock:
+            client, self._cached_client = self._cached_client, None
+        if client is not None:
+            client.close()
+
+    def _get_client(self, rejected_client: Any = None) -> Any:
+        """The client; a new one if the server rejected this one and the credentials have changed since."""
+        with self._lock:
+            if self._cached_client is None or self._cached_client is rejected_client:
+                credentials = read_s3_credentials(self.settings)
+                credentials_hash = hash(frozenset(credentials.items()))
+                if self._cached_client is None or credentials_hash != self._credentials_hash:
+                    self._cached_client, self._credentials_hash = (
+                        make_s3_client(self.settings, credentials),
+                        credentials_hash,
+                    )
+            return self._cached_client
+
+
+def md5_digest(data: bytes) -> bytes:
+    """Return the binary MD5 of the data, for Content-MD5 and ETags."""
+    return hashlib.md5(data, usedforsecurity=False).digest()
+
+
+def encode_checksum_header(digest: bytes) -> str:
+    """Encode a binary checksum in Base64, as Content-MD5 requires."""
+    return base64.b64encode(digest).decode()
+
+
+S3_READ_CHUNK_BYTES = 1 << 20
+_READ_ATTEMPTS = 6  # in a row, without receiving a byte
+_FIRST_WAIT = 0.5  # seconds; doubled each time
+
+
+def read_s3_object(bucket: S3Bucket, key: str, start: int = 0, version: str = "") -> Iterator[bytes]:
+    """Yield an object's content in chunks, from byte offset ``start`` on. Interrupted reads are resumed.
+
+    ``If-Match`` makes sure that a resumed read continues with the same object.
+
+    Args:
+        version: Version id; empty for the current version.
+
+    Raises:
+        StoreMissing: The object does not exist.
+        StoreCorrupt: The object was replaced while it was read.
+        StoreUnavailable: Several attempts in a row received no data.
+    """
+    position, etag, failures = start, "", 0
+    while True:
+        try:
+            with bucket.translate_errors(f"read {key}"):
+                response = _request_remaining_bytes(bucket, key, position, etag, version)
+                if response is None:
+                    return
+                etag = response["ETag"]
+                with closing(response["Body"]) as body:
+                    for chunk in body.iter_chunks(S3_READ_CHUNK_BYTES):
+                        position += len(chunk)
+                        failures = 0
+                        yield chunk
+            return
+        except StoreConflict as error:
+            raise StoreCorrupt(
+                f"store {bucket.store}: {key} was replaced while it was read",
+                state="the incomplete data was discarded",
+                remedy="find out what else writes to the bucket, then run again",
+            ) from error
+        except StoreUnavailable:
+            failures += 1
+            if failures == _READ_ATTEMPTS:
+                raise
+            time.sleep(_FIRST_WAIT * 2 ** (failures - 1) * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
+
+
+def _request_remaining_bytes(
+    bucket: S3Bucket, key: str, position: int, etag: str, version: str
+) -> dict[str, Any] | None:
+    """Request the rest of an object; None if nothing is left."""
+    from botocore.exceptions import ClientError
+
+    params = {"IfMatch": etag} if etag else {}
+    if version:
+        params["VersionId"] = version
+    if position:
+        params["Range"] = f"bytes={position}-"
+    try:
+        return bucket.call("get_object", Key=bucket.full_key(key), **params)
+    except ClientError as error:
+        response = parse_s3_error_response(error)
+        if position and response is not None and response.status == 416:
+            return None
+        raise

@@ -1,0 +1,217 @@
+"""Whether all members have the same data."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.commands import build_member_command
+from tasks.base.findings import Finding
+from tasks.base.local.durable import remove_durably
+from tasks.base.local.state_dir import cluster_state_dir, write_file_atomically
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.run import task
+from tasks.data.cluster.hashes import (
+    HashesByMember,
+    build_deep_check_command,
+    find_diverged_members,
+    get_compaction_hashes,
+    get_full_hashes,
+    has_equal_hashes,
+)
+from tasks.data.cluster.state import ClusterState
+from tasks.data.copies.common_revision import search_common_revision
+from tasks.data.copies.host_copies import read_running_members
+from tasks.errors import EtcdFlowsError, PkiError
+from tasks.health.advice.data import COMPARE_KEYS
+from tasks.health.advice.evidence import DataDifference, DataSide
+from tasks.health.checks.inspection import HealthInspection
+from tasks.machines.etcd.members import HashKV, cluster_with_running_settings, count_voters, may_hash_all_data
+
+#: File in the state directory. While it exists, each check is a full one, so that none reports a false recovery.
+_DIFFERENCE_NOTE = "members-differ"
+
+
+class DataCheck(NamedTuple):
+    """Findings about the members' data, and how it differs, if it does."""
+
+    findings: list[Finding]
+    difference: DataDifference | None = None
+
+    @property
+    def do_members_agree(self) -> bool:
+        """Whether any member that serves can stand for the cluster."""
+        return all(finding.level in ("ok", "skipped") for finding in self.findings)
+
+
+class _MemberComparison(NamedTuple):
+    """The findings, and the hashes if they differ."""
+
+    findings: list[Finding]
+    different_hashes: HashesByMember | None = None
+
+
+@task("compare-data")
+def assess_data(inspection: HealthInspection, *, deep: bool) -> DataCheck:
+    """Compare the members' data.
+
+    etcd may not notice a difference: the first member of kubeadm, if emptied, starts with the ids that it had before,
+    and then follows the leader with other data.
+
+    Args:
+        deep: Compare all of it, even if that stalls the clients of a large database.
+    """
+    # A member that does not serve is rebuilt only from members that agree.
+    member_to_rebuild = inspection.evidence.member_to_rebuild
+    needs_answer = bool(member_to_rebuild) and member_to_rebuild not in inspection.views
+    findings, hashes = _compare_data(inspection, deep=deep, needs_answer=needs_answer)
+    if hashes is None:
+        return DataCheck(findings)
+    sides = _find_sides(inspection.state, hashes) if inspection.state else []
+    return DataCheck(findings, DataDifference(findings[0], tuple(sides)))
+
+
+def _find_sides(state: ClusterState, hashes: HashesByMember) -> list[DataSide]:
+    """Group the members by their hashes. Where the histories have parted takes many more, so only for small data."""
+    members = replace(read_running_members(state.cluster, state, state.views), are_hashes_required=False)
+    revisions = {name: members.statuses.get(name, state.statuses[name]).revision for name in hashes}
+    names_by_hash = dict[HashKV, list[str]]()
+    for name in sorted(hashes, key=lambda name: (-revisions[name], name)):
+        names_by_hash.setdefault(hashes[name], []).append(name)
+
+    def find_common_revision(name: str, other_name: str) -> int:
+        if not {name, other_name} <= members.statuses.keys():
+            return 0
+        read_hash, read_other_hash = partial(members.read_hash, name), partial(members.read_hash, other_name)
+        return search_common_revision(read_hash, read_other_hash, min(revisions[name], revisions[other_name])) or 0
+
+    sides = []
+    for names in names_by_hash.values():
+        other_names = [others[0] for others in names_by_hash.values() if others != names]
+        common_revision = max(find_common_revision(names[0], other_name) for other_name in other_names)
+        sides.append(DataSide(tuple(names), revisions[names[0]], common_revision))
+    return sides
+
+
+def _compare_data(inspection: HealthInspection, *, deep: bool, needs_answer: bool) -> _MemberComparison:
+    """Compare the hashes of the members' keys at one revision. There is no finding if fewer than two serve.
+
+    Members that serve as another cluster are left out: they may lack that revision, and have advice of their own.
+
+    Args:
+        needs_answer: Whether the advice depends on it, so that full hashes are needed if there are no others.
+    """
+    names = inspection.state.serving_members if inspection.state else tuple(inspection.views)
+    if len(names) < 2:
+        return _MemberComparison([])
+    cluster = inspection.cluster
+    if inspection.state:
+        cluster = cluster_with_running_settings(cluster, inspection.facts)
+    members = [cluster.member(name) for name in names]
+    statuses = {name: inspection.views[name].status for name in names}
+    db_bytes = max(status.db_bytes for status in statuses.values())
+    different_compaction_hashes = None
+    try:
+        if not may_hash_all_data(db_bytes, is_required=deep or _have_members_differed(cluster)):
+            compaction_hashes = get_compaction_hashes(members)
+            if len(set(compaction_hashes.values())) > 1:  # a member's data is to be replaced if it still differs
+                different_compaction_hashes = compaction_hashes
+            elif len(compaction_hashes) == len(names) or not needs_answer:
+                return _MemberComparison(_describe_compaction_check(inspection, names, compaction_hashes))
+        hashes = get_full_hashes(members, statuses) or different_compaction_hashes
+    except EtcdFlowsError as error:
+        finding = Finding("warning", "data", Message("not compared: ", error.message), error.host, error.remedy or "")
+        return _MemberComparison([finding])
+    if hashes is None:
+        text = "not compared: a compaction came in between in each attempt"
+        return _MemberComparison([Finding("warning", "data", text, None, build_deep_check_command(cluster))])
+    if not may_hash_all_data(db_bytes):
+        _note_whether_members_differ(cluster, hashes)
+    if has_equal_hashes(hashes):
+        text = f"all members have the same data at revision {hashes[names[0]].revision}"
+        return _MemberComparison([Finding("ok", "data", text)])
+    return _MemberComparison([_describe_difference(inspection, hashes)], hashes)
+
+
+def _have_members_differed(cluster: Cluster) -> bool:
+    """Whether the last full comparison on this machine has found a difference, which may be after the compaction."""
+    with suppress(OSError, PkiError):
+        return (cluster_state_dir(cluster) / _DIFFERENCE_NOTE).exists()
+    return False
+
+
+def _note_whether_members_differ(cluster: Cluster, hashes: HashesByMember) -> None:
+    with suppress(OSError, PkiError):  # a check also works without a state directory
+        path = cluster_state_dir(cluster) / _DIFFERENCE_NOTE
+        if has_equal_hashes(hashes):
+            remove_durably(path)
+        else:
+            write_file_atomically(path, b"", 0o600)
+
+
+def _describe_compaction_check(
+    inspection: HealthInspection, names: Sequence[str], hashes: HashesByMember
+) -> list[Finding]:
+    """Say what the equal hashes of the last compaction show, and what they don't."""
+    deep_check = build_deep_check_command(inspection.cluster)
+    if lacking_names := [name for name in names if name not in hashes]:
+        text = (
+            f"not compared: no hash of a compaction is known for {', '.join(lacking_names)}, as after a restart, and "
+            "a full hash of a database of this size would stall clients"
+        )
+        return [Finding("warning", "data", text, None, deep_check)]
+    revision = hashes[names[0]].revision
+    return [
+        Finding("ok", "data", f"all members had the same data at their last compaction, at revision {revision}"),
+        Finding(
+            "skipped", "data", f"compared only up to the last compaction, at revision {revision}", None, deep_check
+        ),
+    ]
+
+
+def _describe_difference(inspection: HealthInspection, hashes: HashesByMember) -> Finding:
+    cluster = inspection.cluster
+    if _are_separate_clusters(inspection, hashes):  # none of them is outvoted
+        text = f"{', '.join(hashes)} are not one cluster, and each may have writes that the others lack"
+        joining = (
+            "stop clients from writing, and store the data of each (`etcdctl snapshot save`). Then choose the cluster "
+            "to keep, and add the others to it without data (`etcdctl member add`); or give each its own cluster file"
+        )
+        return Finding("error", "data", text, None, joining)
+    names = find_diverged_members(hashes, count_voters(inspection.views[min(hashes)].members))
+    if not names:
+        text = "the members have different data, without a majority"
+        return Finding("error", "data", text, None, _format_no_majority_remedy(inspection))
+    if cluster.hosts:
+        remedy: Wording = build_member_command(cluster, "replace-member", names[0])
+    else:
+        endpoint_option = f"--endpoints={cluster.member(names[0]).client_url}"
+        command = Command("etcdctl", "--", "snapshot", "save", "odd.db", endpoint_option, cluster=cluster)
+        remedy = Message(
+            "store its data: ",
+            command,
+            ". Then remove it (`etcdctl member remove`), clear the alarm if there is one (`etcdctl alarm disarm`), "
+            "and add it again without data",
+        )
+    return Finding("error", "data", f"the data on {', '.join(names)} differs from the majority", names[0], remedy)
+
+
+def _are_separate_clusters(inspection: HealthInspection, hashes: HashesByMember) -> bool:
+    """Whether cluster ids differ, or one member id has different data, as after starts with etcd's defaults."""
+    statuses = {name: inspection.views[name].status for name in hashes}
+    member_ids = {status.member_id for status in statuses.values()}
+    ids_with_hashes = {(status.member_id, hashes[name]) for name, status in statuses.items()}
+    return len({status.cluster_id for status in statuses.values()}) > 1 or len(ids_with_hashes) > len(member_ids)
+
+
+def _format_no_majority_remedy(inspection: HealthInspection) -> str:
+    if inspection.state:  # the advice offers the data of each member
+        return COMPARE_KEYS
+    return (
+        f"{COMPARE_KEYS}. Store the data of each (`etcdctl snapshot save`). Then remove those with wrong data, one by "
+        "one, clear the alarm if there is one (`etcdctl alarm disarm`), and add them again without data"
+    )

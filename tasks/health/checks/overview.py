@@ -1,0 +1,134 @@
+"""Keeping a cluster's line on the overview page current: after each check, and after each change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.findings import Finding
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.artifacts import format_artifact
+from tasks.base.output.blocks import Block, Notes
+from tasks.base.output.next_steps import render_steps
+from tasks.base.output.overview_line import LinePart, LineSubject
+from tasks.base.output.promises import Promise, summarize_promises
+from tasks.base.run import current_run, task
+from tasks.data.snapshots.catalog.choices import build_snapshot_list
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.errors import EtcdFlowsError, to_single_line
+from tasks.health.advice.evidence import NewestBackup
+from tasks.health.advice.model import Advice
+from tasks.health.advice.newest_backup import summarize_backups
+from tasks.health.checks.backups import assess_stores
+from tasks.health.checks.inspection import HealthInspection, inspect_health
+from tasks.health.checks.promises import judge_stores
+from tasks.health.checks.summary import find_backup_figures
+from tasks.health.checks.verdict import Verdict
+
+#: Runs all checks; their list is in the file of check-cluster.
+ClusterJudge = Callable[[HealthInspection], Verdict]
+
+
+@task("update-overview")
+def update_overview(cluster: Cluster, judge_cluster: ClusterJudge) -> None:
+    """Check again what this run has changed, and publish it. What can't be read is shown there, and raises no error."""
+    if "members" in current_run().changed:
+        observed = datetime.now(UTC)
+        try:
+            publish_member_overview(judge_cluster(inspect_health(cluster)), observed)
+        except EtcdFlowsError as error:
+            publish_unknown_state(cluster, error, observed)
+    publish_backup_overview(cluster)
+
+
+def publish_member_overview(verdict: Verdict, observed: datetime) -> None:
+    """Publish the state of the members, with the advice and the other problems.
+
+    Args:
+        observed: When the run started to read it; the overview page keeps what another run has read later.
+    """
+    advice = None if verdict.advice.is_healthy else verdict.advice
+    attention = [*verdict.advice.details, *_describe_findings(verdict.select_news(verdict.member_findings))]
+    cluster, promises = verdict.inspection.cluster, verdict.member_promises
+    _publish_part(cluster, "members", observed, verdict.member_health, attention, promises=promises, advice=advice)
+
+
+def publish_unknown_state(cluster: Cluster, error: EtcdFlowsError, observed: datetime) -> None:
+    """Publish why the state of the members could not be read."""
+    _publish_part(cluster, "members", observed, "unknown", [error.message])
+
+
+def announce_change(cluster: Cluster, flow: str) -> None:
+    """On the overview page, replace the advice with the run that changes the cluster; it stays after a kill."""
+    current_run().changed.add("members")
+    note = Message(f"{flow} has started. If that run has ended, run: ", Command("check-cluster", cluster=cluster))
+    _publish_part(cluster, "members", datetime.now(UTC), "being changed", [note])
+
+
+def publish_backup_overview(cluster: Cluster) -> None:
+    """Read the stores; update the list of snapshots, and the backups on the overview page, if there is a UI."""
+    if not current_run().has_ui:
+        return
+    now = datetime.now(UTC)
+    stores = assess_stores(cluster, *_read_and_publish_snapshots(cluster, now))
+    latest, drill = find_backup_figures(stores.catalogs)
+    # Times, not ages: the overview page is read long after it was written.
+    cells = {"last drill": f"{drill.ended_at:%b %d %R}" if drill else "never"}
+    if latest:  # with continuous-backup, later than the last snapshot
+        cells["last backup"] = f"{datetime.fromtimestamp(latest.as_of, UTC):%b %d %R}"
+    promises = judge_stores(stores)
+    attention = _describe_findings(finding for finding in stores.findings if finding.level in ("error", "warning"))
+    _publish_part(cluster, "backups", now, summarize_promises(promises), attention, promises=promises, cells=cells)
+
+
+def _read_and_publish_snapshots(cluster: Cluster, now: datetime) -> tuple[NewestBackup | None, Sequence[Catalog]]:
+    """The newest backup and the catalogs. This is the one place that updates the list of snapshots in Prefect's UI."""
+    if not cluster.snapshots.stores:
+        return None, ()
+    try:
+        with open_repository(cluster) as repository:
+            if repository.catalogs:  # without any, the previous list is the best there is
+                current_run().publish_snapshots(build_snapshot_list(repository, now))
+            return summarize_backups(repository), repository.catalogs
+    except EtcdFlowsError as error:
+        return NewestBackup(problems=(error,), stores_missing=True), ()
+
+
+def _describe_findings(findings: Iterable[Finding]) -> list[Wording]:
+    return [
+        Message(finding.summary, "; what to do: ", finding.remedy) if finding.remedy else finding.summary
+        for finding in findings
+    ]
+
+
+def _publish_part(
+    cluster: Cluster,
+    subject: LineSubject,
+    observed: datetime,
+    state: str,
+    attention: Iterable[Wording],
+    *,
+    promises: Sequence[Promise] = (),
+    cells: Mapping[str, str] | None = None,
+    advice: Advice | None = None,
+) -> None:
+    run = current_run()
+    if not run.has_ui:
+        return
+    blocks: list[Block] = [Notes([to_single_line(line) for line in attention])]
+    if advice:
+        blocks += render_steps(advice.steps, advice.alternatives, indent=0)
+    part = LinePart(
+        cluster=cluster.name,
+        subject=subject,
+        run=run.id,
+        observed=observed,
+        state=state,
+        attention=format_artifact(blocks).strip(),
+        cells=dict(cells or {}),
+        headline=run.format_message(advice.headline) if advice else "",
+        promises=tuple((promise.name, promise.state) for promise in promises),
+    )
+    run.publish_line(part)

@@ -1,0 +1,78 @@
+"""Whether raft has the members of the member list. With etcd 3.6, it can keep a removed one (design.md#voters)."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import NamedTuple
+
+from tasks.base.findings import Finding
+from tasks.base.messages import Message, Wording
+from tasks.base.output.units import plural
+from tasks.base.run import task
+from tasks.errors import EtcdFlowsError
+from tasks.health.advice.evidence import Membership
+from tasks.health.checks.inspection import HealthInspection
+from tasks.machines.etcd.connect import connect_member
+from tasks.machines.etcd.members import cluster_with_running_settings
+from tasks.machines.etcd.raft_status import HttpNotServed, read_raft_member_ids
+
+#: Seconds between two readings; a member applies a change to raft and to its member list in much less.
+_REREAD_PAUSE_SECONDS = 1.0
+
+
+class VoterCheck(NamedTuple):
+    """The finding about raft's voters, and those voters if they are wrong."""
+
+    findings: list[Finding]
+    wrong_voters: Membership | None = None
+
+
+@task("compare-voters")
+def assess_voters(inspection: HealthInspection) -> VoterCheck:
+    """Compare the leader's raft with the member list; the other members do not report theirs."""
+    leader_name = _find_leader(inspection)
+    if leader_name is None:
+        return VoterCheck([_not_compared_finding("no leader responds")])
+    try:
+        first, last = _read_memberships(inspection, leader_name)
+    except HttpNotServed as error:  # that is the member's setup, and nothing to repair
+        return VoterCheck([replace(_not_compared_finding(error.message, leader_name), level="skipped")])
+    except EtcdFlowsError as error:
+        return VoterCheck([_not_compared_finding(error.message, leader_name, error.remedy or "")])
+    finding = voters_finding(first, last)
+    return VoterCheck([finding], last if finding.level == "error" else None)
+
+
+def _find_leader(inspection: HealthInspection) -> str | None:
+    """Members that serve as another cluster are left out: they have advice of their own."""
+    names = inspection.state.serving_members if inspection.state else inspection.views
+    return next((name for name in names if inspection.views[name].status.is_leader), None)
+
+
+def _read_memberships(inspection: HealthInspection, leader_name: str) -> tuple[Membership, Membership]:
+    """Return two readings; the first one twice if it shows no difference."""
+    leader = cluster_with_running_settings(inspection.cluster, inspection.facts).member(leader_name)
+    first = Membership(inspection.views[leader_name].members, read_raft_member_ids(leader))
+    if first.is_consistent:
+        return first, first
+    time.sleep(_REREAD_PAUSE_SECONDS)
+    with connect_member(leader) as connection:
+        entries = connection.list_members()
+    return first, Membership(entries, read_raft_member_ids(leader))
+
+
+def voters_finding(first: Membership, last: Membership) -> Finding:
+    """Judge two readings. Pure. A difference counts only if both have it: members may have changed in between."""
+    if last.is_consistent:
+        return Finding("ok", "voters", f"raft has the {plural(len(last.entries), 'member')} of the member list")
+    if not last.raft_ids:
+        return _not_compared_finding("the leader has changed", remedy="run this again")
+    if first != last:
+        return _not_compared_finding("the members are changing", remedy="run this again")
+    return Finding("error", "voters", last.difference)
+
+
+def _not_compared_finding(reason: Wording, member_name: str | None = None, remedy: Wording = "") -> Finding:
+    text = Message("raft's voters were not compared with the member list: ", reason)
+    return Finding("warning", "voters", text, member_name, remedy)

@@ -1,8 +1,0 @@
-"""Names of the files that etcd-flows keeps in a data directory; :mod:`tasks.timelines.record` explains them."""
-
-#: The record of a data directory that etcd has used, and of one that a restore has only prepared.
-TIMELINE_RECORD_FILE, PREPARED_RECORD_FILE = "timeline.json", "prepared.json"
-#: Permits one start without data, for members that join and for new clusters.
-START_EMPTY_MARKER = "start-empty"
-#: Marks the data of a replaced member: it is used only if the operator names it.
-REPLACED_MARKER = "replaced"

@@ -1,0 +1,138 @@
+"""One SSH connection per host, kept until the process ends.
+
+A connection is opened when it is first needed, under its host's lock; only then are Fabric and paramiko imported. All
+threads share it, one operation at a time (MaxSessions 1 is enough). It is replaced when it has dropped, or has moved so
+much data that SSH would exchange new keys (paramiko has lost transports during that, at 512 MiB).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from tasks.base.config.cluster import Host
+from tasks.base.config.secrets import SecretRef, resolve_secret
+from tasks.base.contact import forget_contacts, get_contact
+from tasks.machines.ssh.errors import is_transient_host_error
+
+if TYPE_CHECKING:
+    from tasks.machines.ssh.connection import VerifiedConnection
+    from tasks.machines.ssh.openssh import OpenSshConnection
+
+    SshConnection = VerifiedConnection | OpenSshConnection
+
+RECONNECT_AFTER_BYTES = 256 * 1024 * 1024  # bytes
+
+
+def create_ssh_connection(host: Host) -> SshConnection:
+    """Return a connection that is not open yet: OpenSSH's for a host with an alias, otherwise Fabric's."""
+    if host.ssh.alias:
+        from tasks.machines.ssh.openssh import OpenSshConnection
+
+        return OpenSshConnection(host.name, host.ssh)
+    from tasks.machines.ssh.connection import VerifiedConnection, build_ssh_login
+
+    return VerifiedConnection(build_ssh_login(host))
+
+
+@dataclass
+class PooledConnection:
+    """The connection and sudo password of one host; to be used only while holding the lock."""
+
+    lock: threading.RLock = field(default_factory=threading.RLock)
+    link: SshConnection | None = None
+    bytes_transferred: int = 0
+    is_slow: bool | None = None  # see tasks.machines.ssh.link_speed; None until it is measured
+    sudo_password: bytes | None = field(default=None, repr=False)
+
+    def ensure_connected(self, host: Host) -> SshConnection:
+        """The open connection; opens one if there is none."""
+        if self.link is not None and (not self.link.is_alive or self.bytes_transferred > RECONNECT_AFTER_BYTES):
+            self.disconnect()
+        if self.link is None:
+            link = create_ssh_connection(host)
+            try:
+                with watch_host(host):
+                    link.open()
+            except BaseException:
+                link.close()
+                raise
+            self.link = link
+            self.bytes_transferred = 0
+        return self.link
+
+    def disconnect(self) -> None:
+        """Close the connection; the next operation opens another."""
+        link, self.link = self.link, None
+        if link is not None:
+            link.close()
+
+    def get_sudo_password(self, reference: SecretRef) -> bytes:
+        """The sudo password, resolved once per process."""
+        if self.sudo_password is None:
+            self.sudo_password = resolve_secret(reference).reveal().encode()
+        return self.sudo_password
+
+
+_connections: dict[Hashable, PooledConnection] = {}
+_connections_lock = threading.RLock()
+#: Number of flows and published tasks that are running in this process.
+_user_count = 0
+
+
+def _pool_key(host: Host) -> Hashable:
+    # Members of a demo share one machine and the same SSH settings: each gets its own lock.
+    return ("ssh", host.ssh) if host.connection == "ssh" else ("local", host.name, host.paths.prefix)
+
+
+def watch_host(host: Host) -> contextlib.AbstractContextManager[None]:
+    """Record whether the host responds to what the block sends; see :class:`tasks.base.contact.Contact`."""
+    return get_contact(_pool_key(host), host.name).watch(is_transient_host_error)
+
+
+@contextlib.contextmanager
+def reserve_connection(host: Host) -> Iterator[PooledConnection]:
+    """Reserve the host's connection for one operation; other threads wait until the block ends."""
+    with _connections_lock:
+        connection = _connections.setdefault(_pool_key(host), PooledConnection())
+    with connection.lock:
+        yield connection
+
+
+@contextlib.contextmanager
+def keep_connections_open() -> Iterator[None]:
+    """Protect the block from :func:`close_unused_connections`: users run our flows and tasks in parallel threads."""
+    global _user_count
+    with _connections_lock:
+        _user_count += 1
+    try:
+        yield
+    finally:
+        with _connections_lock:
+            _user_count -= 1
+
+
+def close_unused_connections() -> None:
+    """Close all connections, unless a thread is inside :func:`keep_connections_open`."""
+    with _connections_lock:
+        if not _user_count:
+            close_all_connections()
+
+
+def close_all_connections() -> None:
+    """Close all connections and discard all secrets; running operations are interrupted after five seconds each."""
+    with _connections_lock:
+        connections = list(_connections.values())
+        _connections.clear()
+    forget_contacts()
+    for connection in connections:
+        is_locked = connection.lock.acquire(timeout=5.0)
+        try:
+            connection.sudo_password = None
+            connection.disconnect()
+        finally:
+            if is_locked:
+                connection.lock.release()

@@ -1,0 +1,1 @@
+"""What a user does: one package for each kind of change, and the steps that they share."""

@@ -1,0 +1,345 @@
+"""A restore drill: start a member from a stored snapshot, compare its data, read, write, and publish the result.
+
+A drill needs only the store and the key (design.md#drills). It takes as long as the part of a restore that depends on
+the snapshot.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.release import ReleaseSpec
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.artifacts import publish_blocks
+from tasks.base.output.blocks import Notes, Table
+from tasks.base.output.events import publish_error, publish_event, publish_fault
+from tasks.base.output.progress import emit, report_phase
+from tasks.base.output.units import format_duration, format_size, format_time
+from tasks.base.run import task
+from tasks.data.copies.latest import find_snapshot
+from tasks.data.snapshots.catalog.drills import DrillRecord
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.recovery_target import find_recovery_windows
+from tasks.data.snapshots.catalog.repository import SnapshotRepository
+from tasks.data.snapshots.catalog.sidecars import VerifiedContents, make_failed_drill_sidecar, write_sidecar
+from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.format.age_keys import DecryptionKeys
+from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.verify.integrity import (
+    VerificationResult,
+    describe_manifest_mismatch,
+    manifest_at_revision,
+    record_verification,
+)
+from tasks.data.snapshots.verify.temporary_member import (
+    MEMBER_DISK_OVERHEAD_BYTES,
+    EtcdutlSnapshotStatus,
+    inspect_temporary_member,
+    local_scratch_directory,
+    restore_temporary_data_dir,
+    run_temporary_member,
+    verify_database_pages,
+)
+from tasks.errors import (
+    DecryptionError,
+    EtcdFlowsError,
+    InputError,
+    PkiError,
+    SnapshotDamaged,
+    StoreCorrupt,
+    StoreError,
+)
+from tasks.machines.etcd.client import EtcdClient
+from tasks.machines.releases.etcd_tools import LocalEtcdBinaries, ensure_local_etcd_binaries, release_for_snapshot
+from tasks.operations.monitoring.flow_metrics import run_result_metrics
+from tasks.operations.monitoring.publishing import publish_metrics
+
+#: Maximum number of keys to read with their values, starting with the first.
+DRILL_SAMPLE_KEYS = 1000
+#: Maximum bytes of these keys and values, approximately.
+_SAMPLE_BYTES = 64 << 20
+_TEST_KEY = b"etcd-flows/drill"
+
+
+@dataclass(frozen=True)
+class DrillOutcome(VerificationResult):
+    """The result of a drill.
+
+    Args:
+        keys_read: Number of keys that were read with their values; None if the member did not start.
+        phases: Name and seconds of each phase, in order.
+        kubernetes_keys: What was verified about the stored keys of Kubernetes; empty if there are none.
+    """
+
+    keys_read: int | None
+    phases: tuple[tuple[str, float], ...]
+    kubernetes_keys: str = ""
+
+
+class Drill:
+    """One restore of a stored snapshot in a scratch directory. Its methods are the steps, in order.
+
+    They run in a ``with`` block, at whose end the member is stopped and the directory is removed. A step raises
+    ``StoreCorrupt`` or ``SnapshotDamaged`` if the snapshot is damaged; other errors say nothing about the snapshot.
+
+    Args:
+        release: The source of etcd's programs; those of the snapshot's minor version are used.
+        scratch_parent: Directory with space for two copies of the database; None for the system's temporary directory.
+    """
+
+    _scratch_dir: Path
+    _binaries: LocalEtcdBinaries
+    _status: EtcdutlSnapshotStatus
+    _client: EtcdClient
+
+    def __init__(
+        self,
+        entry: CatalogEntry,
+        store: SnapshotStore,
+        keys: DecryptionKeys | None,
+        release: ReleaseSpec,
+        scratch_parent: Path | None = None,
+    ) -> None:
+        self._entry = entry
+        self._store = store
+        self._keys = keys
+        self._release = release
+        self._scratch_parent = scratch_parent
+        self._manifest = entry.manifest
+        self._resources = ExitStack()
+        self._timings: list[tuple[str, float]] = []
+        self._contents: VerifiedContents | None = None
+        self._keys_read: int | None = None
+
+    def __enter__(self) -> Self:
+        needed_bytes = 2 * self._manifest.db_bytes + MEMBER_DISK_OVERHEAD_BYTES
+        scratch = local_scratch_directory(self._scratch_parent, needed=needed_bytes)
+        self._scratch_dir = self._resources.enter_context(scratch)
+        return self
+
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._resources.__exit__(error_type, error, traceback)
+
+    @property
+    def database(self) -> Path:
+        """The decrypted snapshot, once it is downloaded."""
+        return self._scratch_dir / "snapshot.db"
+
+    def download(self) -> None:
+        """Fetch etcd's programs and the snapshot; for a point in time, also apply the stored changes to it."""
+        with self._timed("fetch etcd's programs"):
+            self._binaries = ensure_local_etcd_binaries(
+                release_for_snapshot(self._release, self._manifest.etcd_version)
+            )
+        with self._timed("fetch and decrypt the snapshot"):
+            rebuilt = download_snapshot(self._entry, self._store, self._keys, self.database).rebuilt
+        if rebuilt:
+            self._manifest = manifest_at_revision(self._manifest, rebuilt.revision)
+
+    def restore(self) -> None:
+        """Check all pages of the database, and create a data directory from it."""
+        database, data_dir = self.database, self._scratch_dir / "member"
+        with self._timed("check all pages"):
+            self._status = verify_database_pages(database, self._binaries)
+        with self._timed("restore"):
+            restore_temporary_data_dir(
+                database, self._binaries, data_dir, skip_hash_check=not self._manifest.has_trailer
+            )
+
+    def start_member(self) -> None:
+        """Start a temporary member on the restored data."""
+        with self._timed("start"):
+            member = run_temporary_member(self._scratch_dir / "member", self._binaries)
+            self._client = self._resources.enter_context(member)
+
+    def verify_data(self) -> None:
+        """Compare the member's revision and hash with the manifest, read some keys, and write one."""
+        manifest = self._manifest
+        with self._timed("compare, read, write"):
+            hash_revision = manifest.hashkv.revision if manifest.hashkv else 0
+            inspection = inspect_temporary_member(self._client, self._status, hash_revision)
+            sample_size = min(DRILL_SAMPLE_KEYS, inspection.keys * _SAMPLE_BYTES // max(1, manifest.db_bytes))
+            self._keys_read = len(self._client.get_prefix(b"", limit=max(1, sample_size)))
+            _check_member_accepts_writes(self._client, str(inspection.revision).encode())
+        self._contents = inspection.contents
+        if mismatch := describe_manifest_mismatch(manifest, inspection):
+            raise SnapshotDamaged(mismatch, remedy="use another snapshot")
+
+    def outcome(self, damage: StoreCorrupt | SnapshotDamaged | None = None) -> DrillOutcome:
+        """The result of the drill; ``damage`` is the error that has ended it, if any."""
+        problem = ""
+        remedy: Wording = ""
+        if damage:
+            problem = str(damage.message)
+            remedy = "take a new backup now and run a drill with it; for a restore, "
+            remedy += damage.remedy or "use another snapshot"
+        return DrillOutcome(
+            snapshot=self._entry.id,
+            store=self._entry.store,
+            level="stored" if isinstance(damage, StoreCorrupt) else "restored",
+            damage=problem,
+            remedy=remedy,
+            contents=self._contents,
+            seconds=sum(seconds for _, seconds in self._timings),
+            keys_read=self._keys_read,
+            phases=tuple(self._timings),
+        )
+
+    @contextmanager
+    def _timed(self, phase_name: str) -> Iterator[None]:
+        started = time.monotonic()
+        with report_phase(phase_name):
+            yield
+        self._timings.append((phase_name, time.monotonic() - started))
+
+
+def _check_member_accepts_writes(client: EtcdClient, value: bytes) -> None:
+    client.put(_TEST_KEY, value)
+    stored = client.get(_TEST_KEY)
+    if stored is None or stored.value != value:
+        raise SnapshotDamaged(
+            "a member restored from this snapshot does not return a key that was just written",
+            remedy="use another snapshot",
+        )
+
+
+def choose_drill_state(repository: SnapshotRepository, selector: str) -> CatalogEntry:
+    """Find the snapshot or the point in time to restore, and announce it.
+
+    Args:
+        selector: The state to restore, as ``--snapshot`` takes it. ``random`` is a random point in time; the newest
+            snapshot if there is none.
+    """
+    if selector == "random":
+        selector = _random_selector(repository.catalogs)
+    entry = find_snapshot(repository.catalogs, selector)
+    name = f"{entry.id}, the state at {entry.recovery_target}," if entry.recovery_target else entry.id
+    emit("info", f"restoring {name} from {entry.store} ({format_size(entry.manifest.db_bytes)})")
+    return entry
+
+
+def _random_selector(catalogs: Iterable[Catalog]) -> str:
+    now = datetime.now(UTC).timestamp()  # the recorder's clock may be ahead
+    windows = [(start, min(end, now)) for catalog in catalogs for start, end in find_recovery_windows(catalog)]
+    windows = [(start, end) for start, end in windows if end - start > 2]
+    if not windows:
+        return "latest"
+    start, end = random.choice(windows)  # noqa: S311 - nothing depends on it
+    # The time is given in whole seconds, as in the option. Rounded down, the time must still be after the first
+    # snapshot.
+    return f"at {format_time(random.uniform(start + 1, end))}"  # noqa: S311
+
+
+@task("record-result")
+def record_drill(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> bool:
+    """Store the signed result of a drill, and return whether that was possible.
+
+    Otherwise only warn: this machine's credentials may be meant only to read.
+    """
+    try:
+        _write_drill_records(repository, entry, outcome)
+    except (InputError, PkiError, StoreError) as error:
+        emit("warning", Message("not recorded: ", error.message))
+        return False
+    return True
+
+
+def _write_drill_records(repository: SnapshotRepository, entry: CatalogEntry, outcome: DrillOutcome) -> None:
+    signing_key = ensure_signing_key(repository.cluster)
+    store, now = repository.stores[entry.store], datetime.now(UTC)
+    if entry.recovery_target and outcome.damage and outcome.level != "stored":  # the snapshot itself may be valid
+        write_sidecar(store, make_failed_drill_sidecar(entry.manifest, now, outcome.damage), signing_key)
+        return
+    # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
+    for level in dict.fromkeys(("restored", outcome.level)):
+        result = replace(outcome, level=level)
+        record_verification(entry, store, result, signing_key, datetime.now(UTC))
+
+
+@contextmanager
+def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> Iterator[None]:
+    """Record an error that ends the block as a failed drill, for check-cluster on any machine.
+
+    It says nothing about the snapshot, which stays valid. A drill that lacks a key or a store has not started,
+    as on a colleague's machine; check-cluster reports that once the scheduled drill is overdue.
+    """
+    try:
+        yield
+    except (InputError, DecryptionError, StoreError):
+        raise
+    except EtcdFlowsError as error:
+        with suppress(EtcdFlowsError):  # the first error matters more
+            sidecar = make_failed_drill_sidecar(entry.manifest, datetime.now(UTC), str(error.message))
+            write_sidecar(repository.stores[entry.store], sidecar, ensure_signing_key(repository.cluster))
+        raise
+
+
+def build_drills_table(records: Iterable[DrillRecord], title: str = "") -> Table:
+    """One row per drill, in the given order."""
+    rows = [
+        (
+            f"{record.ended_at:%Y-%m-%d %H:%M}",
+            record.snapshot_id,
+            format_size(record.db_bytes),
+            format_duration(record.seconds),
+            Message("FAILED: ", record.problem) if record.problem else "passed",
+        )
+        for record in records
+    ]
+    return Table.of(("when (UTC)", "snapshot", "size", "took", "result"), rows, title=title)
+
+
+#: Maximum rows in the artifact with the history of drills.
+_MAX_HISTORY_ROWS = 100
+
+
+@contextmanager
+def publish_drill_errors(cluster: Cluster) -> Iterator[None]:
+    """Publish an error that ends the block as a failed drill."""
+    try:
+        yield
+    except EtcdFlowsError as error:
+        publish_error("drill.failed", cluster, error)
+        publish_metrics(cluster, run_result_metrics("drill", datetime.now(UTC), None))
+        raise
+
+
+@task("publish-result")
+def publish_drill_result(
+    cluster: Cluster, entry: CatalogEntry, outcome: DrillOutcome, earlier_drills: Sequence[DrillRecord]
+) -> Wording:
+    """Publish a drill that has a result. Returns why its metrics could not be written; empty if they were."""
+    now = datetime.now(UTC)
+    metrics_error = publish_metrics(
+        cluster, run_result_metrics("drill", now, None if outcome.damage else outcome.seconds)
+    )
+
+    history = [
+        DrillRecord(now, outcome.snapshot, entry.manifest.db_bytes, outcome.seconds, outcome.damage),
+        *earlier_drills,
+    ]
+    rto_seconds = cluster.drill.rto_seconds
+    notes = [] if rto_seconds is None else [f"target: {format_duration(rto_seconds)}"]
+    blocks = (build_drills_table(history[:_MAX_HISTORY_ROWS]), Notes(notes))
+    publish_blocks("drills", cluster.name, blocks, f"Restore drills of {cluster.name}")
+
+    payload = {"snapshot": outcome.snapshot, "seconds": round(outcome.seconds, 1)}
+    if outcome.damage:
+        why = Message(f"snapshot {outcome.snapshot} can't be restored: ", outcome.damage)
+        next_step = Command("check-cluster", cluster=cluster)
+        publish_fault("drill.failed", cluster.name, why, next_step, cause=outcome.snapshot, details=payload)
+    else:
+        publish_event("drill.completed", cluster.name, payload)
+    return metrics_error

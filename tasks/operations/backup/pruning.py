@@ -1,0 +1,301 @@
+"""Apply retention to the stores of a cluster: review them, and remove old snapshots.
+
+The rules and the plan are in :mod:`tasks.data.copies.retention` and :mod:`tasks.operations.backup.snapshot_removal`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from textwrap import shorten
+
+from tasks.base.config.cluster import Cluster, Host
+from tasks.base.messages import Command, Message, Options, Wording, join_messages
+from tasks.base.output.artifacts import publish_blocks
+from tasks.base.output.blocks import Table
+from tasks.base.output.progress import emit
+from tasks.base.output.units import format_age, format_size, format_time
+from tasks.base.run import task
+from tasks.base.untrusted_input import translate_parse_errors
+from tasks.data.cluster.facts import read_recorded_timelines
+from tasks.data.copies.mass_removal import keep_all_but_named
+from tasks.data.copies.retention_rules import RetentionDecision
+from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog.missing_keys import note_missing_keys
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.withheld_uploads import list_withheld_stores
+from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.phase import apply_store_plan, is_transient_store_error
+from tasks.errors import EtcdFlowsError, InputError, Refused, raise_if_errors
+from tasks.machines.parallel import collect_results, in_thread, run_on_hosts
+from tasks.machines.plans.model import Plan
+from tasks.machines.plans.render import publish_plan
+from tasks.machines.ssh.shell import open_shell
+from tasks.machines.timelines.record import Timeline
+from tasks.operations.backup.snapshot_removal import (
+    MAX_CAPTURE_DURATION,
+    RetentionReview,
+    find_valid_copies_of_damaged,
+    has_recent_scheduled_backup,
+    plan_prune,
+    resolve_snapshot_names,
+    review_retention,
+)
+
+#: Maximum rows of a table of snapshots; ``--json`` has all.
+MAX_TABLE_ROWS = 200
+#: Maximum characters for what is wrong with a snapshot; ``snapshots show`` prints all of it.
+_MAX_NOTE_LENGTH = 60
+_VERDICT_LABELS = {"keep": "keep", "remove": "remove", "later": "locked"}
+
+_read_catalog = task("read-catalog", retry_if=is_transient_store_error)(read_catalog)
+_review_retention = task("review-store", retry_if=is_transient_store_error)(review_retention)
+
+
+@dataclass(frozen=True)
+class PruneReview:
+    """What retention removes from the stores.
+
+    Args:
+        store_reviews: The reviews of the stores that could be read.
+        errors: The errors of the other stores, by name.
+        is_left_to_schedule: Whether the plan must not be applied, since the next scheduled backup removes snapshots.
+    """
+
+    plan: Plan
+    store_reviews: tuple[RetentionReview, ...]
+    errors: Mapping[str, EtcdFlowsError]
+    reviewed_at: datetime
+    is_left_to_schedule: bool = False
+
+
+@task("review-retention")
+def review_stores(
+    cluster: Cluster,
+    stores: Mapping[str, SnapshotStore],
+    named_ids: Collection[str] = (),
+    *,
+    is_manual: bool = False,
+    allows_mass_removal: bool = False,
+    known_catalogs: Sequence[Catalog] = (),
+) -> PruneReview:
+    """Read all stores in parallel, decide which snapshots to keep, and publish the decisions as artifacts.
+
+    Args:
+        named_ids: Snapshots to remove although no rule removes them.
+        is_manual: Whether this follows anything else than a scheduled backup, perhaps with an old cluster file. If
+            there are scheduled backups, only those remove snapshots.
+        allows_mass_removal: Whether the operator has accepted that most of a store is removed.
+        known_catalogs: Those that this run has just read. They are enough to find that there is nothing to remove.
+
+    Raises:
+        InputError, Refused: A named snapshot does not exist, or must be kept.
+    """
+    clocks = _read_host_clocks(cluster.hosts)
+    now = choose_retention_time(datetime.now(UTC), clocks.values())
+    read_timelines = partial(read_recorded_timelines, cluster, [cluster.host(name) for name in clocks])
+    decide = partial(_review_catalogs, cluster, stores, now, named_ids, allows_mass_removal=allows_mass_removal)
+    catalogs, errors = _read_catalogs(cluster, stores, known_catalogs, use_cache=not named_ids)
+    store_reviews, errors = decide(catalogs, errors, read_timelines() if named_ids else ())
+    is_left_to_schedule = is_manual and any(has_recent_scheduled_backup(review) for review in store_reviews)
+    if not named_ids and not is_left_to_schedule and plan_prune(cluster.name, store_reviews).steps:
+        # Nothing is removed on the word of a cache, or of an earlier listing: what is kept has to be there now.
+        store_reviews, errors = decide(*_read_catalogs(cluster, stores, use_cache=False), read_timelines())
+    paused = list_withheld_stores(cluster, (review.catalog for review in store_reviews))
+    for name in paused.keys() & {review.store for review in store_reviews}:
+        emit("warning", Message(f"{name}: retention is paused: ", paused[name].message))
+    for name, error in errors.items():
+        emit("warning", Message(f"{name}: ", error.message))
+
+    if is_left_to_schedule:
+        prune_command = Command("prune-snapshots", cluster=cluster)
+        emit(
+            "detail",
+            Message("old snapshots are removed by the next scheduled backup, or by ", prune_command.in_backticks),
+        )
+    plan = plan_prune(cluster.name, store_reviews)
+    _publish_decisions(plan, store_reviews)
+    return PruneReview(plan, store_reviews, errors, now, is_left_to_schedule)
+
+
+def _read_catalogs(
+    cluster: Cluster, stores: Mapping[str, SnapshotStore], known_catalogs: Sequence[Catalog] = (), *, use_cache: bool
+) -> tuple[dict[str, Catalog], dict[str, EtcdFlowsError]]:
+    """Return the catalogs, and the errors of the stores that can't be read; both by the store's name."""
+    trusted_keys = load_trusted_public_keys(cluster)
+    known = {catalog.store: catalog for catalog in known_catalogs if use_cache}
+    catalogs, errors = collect_results(
+        {
+            name: _read_catalog.submit(store, cluster.name, trusted_keys, use_cache=use_cache)
+            for name, store in stores.items()
+            if name not in known
+        }
+    )
+    ordered = [known.get(name) or catalogs[name] for name in stores if name not in errors]
+    return {catalog.store: catalog for catalog in note_missing_keys(ordered, cluster.snapshots)}, errors
+
+
+def _review_catalogs(
+    cluster: Cluster,
+    stores: Mapping[str, SnapshotStore],
+    now: datetime,
+    named_ids: Collection[str],
+    catalogs: Mapping[str, Catalog],
+    read_errors: Mapping[str, EtcdFlowsError],
+    timelines: Collection[Timeline],
+    *,
+    allows_mass_removal: bool,
+) -> tuple[tuple[RetentionReview, ...], dict[str, EtcdFlowsError]]:
+    """Return the reviews, and the errors of all stores that have none; see :func:`review_stores`."""
+    ids_to_remove = _select_named_copies(catalogs, named_ids)
+    reviews_by_store, review_errors = collect_results(
+        {
+            name: _review_retention.submit(
+                stores[name],
+                catalog,
+                cluster.snapshots.get_store_retention(name),
+                now,
+                ids_to_remove[name],
+                [other for other in catalogs.values() if other is not catalog],
+                changes=cluster.snapshots.continuous,
+                allows_mass_removal=allows_mass_removal,
+                timelines=timelines,
+            )
+            for name, catalog in catalogs.items()
+        }
+    )
+    errors = {**read_errors, **review_errors}
+    raise_if_errors([error for error in errors.values() if isinstance(error, (Refused, InputError))])
+    for name in list_withheld_stores(cluster, catalogs.values()).keys() & reviews_by_store.keys():
+        decisions = keep_all_but_named(reviews_by_store[name].decisions, ids_to_remove[name])
+        reviews_by_store[name] = RetentionReview(catalogs[name], decisions, {}, now)
+    return tuple(reviews_by_store.values()), errors
+
+
+def _read_host_clocks(hosts: Sequence[Host]) -> dict[str, datetime]:
+    """The current time on each host that responds, by its name."""
+
+    def read_clock(host: Host) -> datetime:
+        with open_shell(host) as shell, translate_parse_errors(host.name):
+            return datetime.fromtimestamp(int(shell.run("date +%s", what="reading the clock").text), UTC)
+
+    clocks, _ = run_on_hosts(hosts, in_thread(read_clock))
+    return clocks
+
+
+def choose_retention_time(local_time: datetime, host_times: Iterable[datetime]) -> datetime:
+    """The time from which ages count: that of the hosts if this machine's clock is a day or more ahead of all of them.
+
+    Otherwise, snapshots would expire early, also where they are too few to stop retention. Smaller differences do not
+    matter to rules that count in days.
+    """
+    host_time = max(host_times, default=local_time)
+    lead = local_time - host_time
+    if lead < timedelta(days=1):
+        return local_time
+    emit("warning", f"this machine's clock is {format_age(lead.total_seconds())} ahead of all hosts: correct it")
+    return host_time
+
+
+def _select_named_copies(catalogs: Mapping[str, Catalog], names: Collection[str]) -> dict[str, list[str]]:
+    """The named snapshots to remove, by store. The valid copies of a snapshot that is damaged elsewhere are kept."""
+    named_ids = resolve_snapshot_names(catalogs.values(), names) if names else []
+    valid_copies = find_valid_copies_of_damaged(catalogs.values(), named_ids)
+    for store_name, snapshot_id in sorted(valid_copies):
+        emit(
+            "info",
+            Message(
+                f"only the invalid copies of {snapshot_id} are removed; to remove the valid one, add ",
+                Options("--store", store_name),
+            ),
+        )
+    return {
+        store_name: [snapshot_id for snapshot_id in named_ids if (store_name, snapshot_id) not in valid_copies]
+        for store_name in catalogs
+    }
+
+
+def _publish_decisions(plan: Plan, store_reviews: Iterable[RetentionReview]) -> None:
+    for note in plan.notes:
+        emit("info", note)
+    publish_plan(plan, "store")
+    for review in store_reviews:
+        table = Table.of(RETENTION_HEADINGS, format_retention_rows(review))
+        publish_blocks(f"retention-{review.store}", plan.cluster, [table], f"Retention in {review.store}")
+
+
+#: The columns of :func:`format_retention_rows`.
+RETENTION_HEADINGS = ("", "snapshot", "taken", "size", "why")
+
+
+def format_retention_rows(review: RetentionReview, removed_ids: Collection[str] = ()) -> list[tuple[Wording, ...]]:
+    """What happens to each snapshot of a store, newest first; at most :data:`MAX_TABLE_ROWS` rows."""
+    return [
+        (
+            "removed" if decision.id in removed_ids else _VERDICT_LABELS[decision.verdict],
+            decision.id,
+            format_time(decision.candidate.taken_at),
+            format_size(review.snapshot_bytes(decision.id)),
+            _explain_decision(decision),
+        )
+        for decision in review.decisions.all[:MAX_TABLE_ROWS]
+    ]
+
+
+def _explain_decision(decision: RetentionDecision) -> Wording:
+    candidate = decision.candidate
+    if candidate.invalid_reason and decision.verdict == "keep" and not candidate.pinned:
+        return Message(
+            "only ",
+            Options("--remove"),
+            f" removes it: {shorten(candidate.invalid_reason, _MAX_NOTE_LENGTH, placeholder=' ...')}",
+        )
+    lock_note = f"; locked until {decision.until:%Y-%m-%d %H:%M} UTC" if decision.until else ""
+    return join_messages(", ", decision.reasons) + lock_note
+
+
+@task("sweep-store", "sweep {store.name}", is_transient_store_error)
+def _abort_old_uploads(store: SnapshotStore, now: datetime) -> tuple[str, ...]:
+    return store.sweep(now - MAX_CAPTURE_DURATION)
+
+
+def sweep_store(store: SnapshotStore, now: datetime) -> tuple[str, ...]:
+    """Remove the uploads that are older than any capture may take, and return their names. An error is a warning."""
+    try:
+        return _abort_old_uploads(store, now)
+    except EtcdFlowsError as error:
+        emit("warning", Message("interrupted uploads could not be removed: ", error.message))
+        return ()
+
+
+@dataclass(frozen=True)
+class PruneOutcome:
+    """What was removed from the stores; all mappings are by the store's name.
+
+    Args:
+        removed: Ids of snapshots, or ``changes``.
+        swept: Interrupted uploads.
+        errors: The errors of the stores that could not be read or changed.
+    """
+
+    removed: Mapping[str, Sequence[str]]
+    swept: Mapping[str, Sequence[str]]
+    errors: Mapping[str, EtcdFlowsError]
+
+
+def remove_old_snapshots(cluster: Cluster, stores: Mapping[str, SnapshotStore], review: PruneReview) -> PruneOutcome:
+    """Apply the plan of a review, then remove interrupted uploads. If a store fails, the others continue."""
+    results = apply_store_plan(cluster, review.plan, stores)
+    errors = {**review.errors, **results.errors}
+    swept = {name: sweep_store(store, review.reviewed_at) for name, store in stores.items() if name not in errors}
+    return PruneOutcome(results.changed, swept, errors)
+
+
+def apply_retention(cluster: Cluster, stores: Mapping[str, SnapshotStore]) -> None:
+    """Remove old snapshots after another flow has stored one, unless scheduled backups do that."""
+    review = review_stores(cluster, stores, is_manual=True)
+    if not review.is_left_to_schedule:
+        remove_old_snapshots(cluster, stores, review)

@@ -1,0 +1,144 @@
+"""What a backup does around its phases: it ranks the members, locks the cluster, and publishes its result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
+from types import TracebackType
+from typing import NamedTuple, Self
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
+from tasks.base.messages import Command, Message, Wording, join_messages
+from tasks.base.output.events import publish_error, publish_event, publish_fault
+from tasks.base.output.progress import report_phase
+from tasks.base.polling import poll_for
+from tasks.base.run import task
+from tasks.data.cluster.facts import read_current_timeline
+from tasks.data.cluster.locking import capture_lock
+from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_keys
+from tasks.data.snapshots.catalog.withheld_uploads import check_any_store_gets_data
+from tasks.data.snapshots.format.signing import check_signing_secret
+from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
+from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members
+from tasks.machines.etcd.ranking import find_members_with_other_writes
+from tasks.operations.backup.phases import Backup
+from tasks.operations.monitoring.flow_metrics import run_result_metrics
+from tasks.operations.monitoring.publishing import publish_metrics
+
+#: For so long, members that name different leaders may only be in an election.
+_ELECTION_SECONDS = 3
+
+_read_timeline = task("read-timeline")(read_current_timeline)
+
+
+def check_backup_needs(cluster: Cluster) -> None:
+    """Check that this machine can take a regular backup.
+
+    Raises:
+        EtcdFlowsError: A key is missing or unusable, or no store can be written.
+    """
+    check_signing_secret(cluster)
+    check_any_store_gets_data(cluster.snapshots)
+    check_snapshot_keys(cluster)
+    check_any_store_writable(cluster)
+
+
+@contextmanager
+def backup_lock(backup: Backup) -> Iterator[None]:
+    """Keep other backups and restores from running, and set the backup's ``lock`` and ``timeline``.
+
+    The capture releases the lock on the hosts as soon as one store has the snapshot. A second lock, on this machine,
+    lasts until the block ends. A backup also runs if either can't be acquired, as long as no other run holds it.
+
+    Raises:
+        LockHeld: Another run holds one of the locks; nothing was read or written.
+    """
+    with ExitStack() as locks:
+        with suppress(InputError):  # the state directory can't be written
+            locks.enter_context(hold_local_command_lock(cluster_state_dir(backup.cluster), "snapshot-backup"))
+        backup.lock = locks.enter_context(capture_lock(backup.cluster, "snapshot-backup"))
+        backup.timeline = _read_timeline(backup.cluster, backup.lock)
+        yield
+
+
+class PublishedBackup(NamedTuple):
+    """How long a backup took, in seconds, and why its metrics could not be written (empty if they were)."""
+
+    seconds: float
+    metrics_error: Wording
+
+
+class BackupPublisher:
+    """Publishes the events and metrics of a backup: the error that ends the ``with`` block, or the result.
+
+    Args:
+        plan_only: Whether the run only shows its plan; then an error is not a failed backup.
+    """
+
+    def __init__(self, cluster: Cluster, *, plan_only: bool = False) -> None:
+        self._cluster = cluster
+        self._plan_only = plan_only
+        self._started = time.monotonic()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: TracebackType | None) -> None:
+        cluster = self._cluster
+        if isinstance(error, LockHeld):
+            publish_event("snapshot.skipped", cluster.name, {"why": error.message})
+        elif isinstance(error, EtcdFlowsError) and not self._plan_only:
+            store_names = sorted(store.name for store in cluster.snapshots.stores)
+            publish_error("snapshot.failed", cluster, error, {"failed": store_names})
+            publish_metrics(cluster, run_result_metrics("backup", datetime.now(UTC), None))
+
+    def publish_result(self, backup: Backup) -> PublishedBackup:
+        """Publish a backup that at least one store has."""
+        seconds = time.monotonic() - self._started
+        return PublishedBackup(seconds, _publish_result(backup, seconds))
+
+
+@task("publish-result")
+def _publish_result(backup: Backup, seconds: float) -> Wording:
+    cluster, manifest = backup.cluster, backup.snapshot.manifest
+    metrics = run_result_metrics("backup", datetime.now(UTC), None if backup.has_failed else seconds)
+    metrics_error = publish_metrics(cluster, metrics, stores=backup.stores)
+    payload = {
+        "snapshot": manifest.id,
+        "stores": sorted(backup.snapshot.manifests),
+        "failed": sorted(backup.snapshot.failed),
+        "failed_afterwards": backup.later_failures,
+        "revision": manifest.revision_max,
+        "bytes": manifest.db_bytes,
+        "seconds": round(seconds, 1),
+    }
+    if backup.has_failed:
+        store_errors = backup.snapshot.failed
+        reasons = [Message(f"{name} lacks it: ", error.message) for name, error in store_errors.items()]
+        why = Message(
+            f"snapshot {manifest.id} is stored, but ", join_messages("; ", [*reasons, *backup.later_failures])
+        )
+        next_step = join_remedies(store_errors.values()) or Command("check-cluster", cluster=cluster)
+        cause = " ".join(sorted(store_errors))
+        publish_fault("snapshot.failed", cluster.name, why, next_step, cause=cause, details=payload)
+    else:
+        publish_event("snapshot.completed", cluster.name, payload)
+    return metrics_error
+
+
+@task("rank-members")
+@report_phase("check the members")
+def rank_members(cluster: Cluster) -> ReachableMembers:
+    """Find the members that a snapshot can be read from, best first.
+
+    Raises:
+        SnapshotError: No member can be read.
+    """
+    for _ in poll_for(_ELECTION_SECONDS, interval=1):
+        members = find_reachable_members(cluster)
+        if not find_members_with_other_writes(members.statuses):
+            break
+    return members

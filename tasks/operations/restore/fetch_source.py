@@ -1,0 +1,350 @@
+"""The snapshot of a restore: finding it in the cluster's stores, or reading it from a file.
+
+It is verified on the worker before any host is changed.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from itertools import chain
+from pathlib import Path
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Command, Message, Options
+from tasks.base.output.progress import emit
+from tasks.base.output.units import format_size, format_time
+from tasks.base.overrides import Override
+from tasks.base.run import current_run
+from tasks.data.copies.latest import find_latest_stored_state, find_snapshot, list_unusable_newer_data
+from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.snapshots.capture.importing import read_file_pieces, verify_database_file
+from tasks.data.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.newer_data import newer_data_errors
+from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.catalog.repository import (
+    SnapshotRepository,
+    open_cluster_stores,
+)
+from tasks.data.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
+from tasks.data.snapshots.database.contents import check_local_disk_space, read_database_contents
+from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
+from tasks.data.snapshots.download.fetch import FetchedSnapshot, download_snapshot
+from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.format.manifest import ManifestMember
+from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.verify.temporary_member import (
+    verify_database_pages,
+)
+from tasks.errors import (
+    ChangesUnreadable,
+    EtcdFlowsError,
+    InputError,
+    Refused,
+    SnapshotDamaged,
+    SnapshotError,
+    StoreCorrupt,
+    join_remedies,
+)
+from tasks.machines.install.download import fetch_worker_tools
+from tasks.machines.parallel import ContextThreadPool
+from tasks.operations.restore.model import SnapshotChoice
+from tasks.operations.restore.source import OtherCopies, RestoreSource
+
+
+def check_store_configured(cluster: Cluster, choice: SnapshotChoice) -> None:
+    """Check that the cluster file has the store that is needed, before any host is contacted.
+
+    Raises:
+        InputError: It has no such store, or none at all.
+    """
+    if choice.snapshot or choice.store:
+        with open_cluster_stores(cluster, choice.store):
+            pass
+
+
+def fetch_source(
+    cluster: Cluster,
+    choice: SnapshotChoice,
+    accept: Collection[str],
+    scratch: Path,
+    uuid: str = "",
+    *,
+    marks_damage: bool = True,
+) -> RestoreSource:
+    """Find and fetch a snapshot, and check it against its manifest and etcd's own checksum.
+
+    Args:
+        accept: The safety checks that the operator overrides.
+        uuid: Identity of the cluster; empty if no host knows it.
+        marks_damage: Whether a damaged copy is marked in its store, as verify-snapshots does; never by a plan.
+
+    Raises:
+        InputError: There is no such snapshot.
+        Refused: It is not trusted or valid, a store may have a newer one, or the state at that time is not known.
+        SnapshotError, StoreCorrupt: It is damaged in all stores; the error names the backup before it.
+    """
+    if choice.file:
+        path = Path(choice.file)
+        source_file = path if is_packed_file(path) else _copy_named_file(path, scratch)  # unpacking copies it, too
+        plain_file = unpack_snapshot_file(source_file, scratch, cluster).replace(scratch / path.name)
+        return add_store_contents(cluster, read_source_file(cluster, plain_file))
+    with open_repository_with_pending_changes(cluster, choice.store) as repository:
+        repository.check_any_store_readable()
+        repository, entry = _select_snapshot(repository, choice, accept, uuid)
+        return _fetch_any_copy(repository, entry, choice, scratch, marks_damage=marks_damage)
+
+
+def _copy_named_file(path: Path, scratch: Path) -> Path:
+    """The operator's file may be replaced while the restore runs, so a private copy is verified and used."""
+    target, pieces = scratch / path.name, read_file_pieces(path)
+    first_piece = next(pieces, b"")  # raises if it can't be read
+    try:
+        status = path.stat()
+        check_local_disk_space(scratch, status.st_size)
+        with target.open("wb") as file:
+            file.writelines(chain([first_piece], pieces))
+        os.utime(target, (status.st_atime, status.st_mtime))
+    except OSError as error:
+        remedy = f"free up disk space in {scratch.parent}, then run again"
+        raise SnapshotError(f"could not copy {path} to {scratch}: {error.strerror}", remedy=remedy) from error
+    return target
+
+
+def _fetch_any_copy(
+    repository: SnapshotRepository, entry: CatalogEntry, choice: SnapshotChoice, scratch: Path, *, marks_damage: bool
+) -> RestoreSource:
+    """Fetch a snapshot; if it is damaged, from the next store that has it. If none has, name the data before it."""
+    catalogs = repository.catalogs
+    while True:
+        try:
+            return _fetch_copy(repository, entry, scratch, choice.option)
+        except (SnapshotDamaged, StoreCorrupt) as error:
+            if marks_damage and isinstance(error, StoreCorrupt):  # other damage may be in the changes after it
+                _mark_as_damaged(repository, entry, error)
+            catalogs = tuple(catalog for catalog in catalogs if catalog.store != entry.store)
+            if other_copy := _find_other_copy(catalogs, entry):
+                emit("warning", Message(f"skipped: {entry.name} in {entry.store}: ", error.message))
+                entry = other_copy
+                (scratch / f"{entry.id}.db").unlink(missing_ok=True)
+                continue
+            _add_fallback(error, repository, entry, choice.option)
+            raise
+
+
+def _mark_as_damaged(repository: SnapshotRepository, entry: CatalogEntry, error: StoreCorrupt) -> None:
+    """Let every machine know, so that no advice offers that copy again, and no report says that it keeps writes."""
+    if current_run().is_plan_only:
+        return
+    mark = make_verification_sidecar(entry.manifest, "stored", datetime.now(UTC), failure=str(error.message))
+    try:
+        write_sidecar(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
+    except EtcdFlowsError as store_error:
+        emit("warning", Message(f"{entry.id} could not be marked as damaged in {entry.store}: ", store_error.message))
+
+
+def _add_fallback(error: EtcdFlowsError, repository: SnapshotRepository, entry: CatalogEntry, option: str) -> None:
+    """Name the last state before the damaged data in the error's remedy."""
+    fallback = find_fallback(error, repository.filter_by_cluster_uuid(entry.manifest.cluster_uuid).catalogs, entry)
+    if isinstance(error, ChangesUnreadable):
+        before = Options(option, fallback)
+        error.remedy = Message(error.other, "; or restore the last state before these changes: ", before)
+    elif fallback:
+        error.remedy = Message("restore the backup before it: ", Options(option, fallback))
+    else:
+        error.remedy = Message("there is no earlier backup; to list all snapshots: ", Command("snapshots list"))
+
+
+def _find_other_copy(catalogs: Sequence[Catalog], entry: CatalogEntry) -> CatalogEntry | None:
+    """The same state in these stores; None if they lack it, or if it is known only by its time."""
+    if entry.recovery_target and not entry.recovery_target.revision:
+        return None
+    try:
+        return find_snapshot(catalogs, entry.name) if catalogs else None
+    except (InputError, Refused):
+        return None
+
+
+def find_fallback(error: EtcdFlowsError, catalogs: Sequence[Catalog], entry: CatalogEntry) -> str:
+    """Return the name of the newest state before an entry's that does not need its damaged part; empty for none.
+
+    Args:
+        error: Why the entry could not be read.
+        catalogs: The catalogs, with only the snapshots of its cluster.
+    """
+    if isinstance(error, ChangesUnreadable):
+        return error.before
+    earlier_catalogs = [
+        catalog.without_snapshots({other.id for other in catalog.entries if other.taken_at >= entry.taken_at})
+        for catalog in catalogs
+    ]
+    stored = list_stored_copies(earlier_catalogs)
+    heads = stored.take_inventory(datetime.now(UTC)).heads
+    if not heads:
+        return ""
+    earlier = stored.entries[heads[0].name]
+    if earlier.segment_chain and earlier.manifest.revision_max < entry.revision < earlier.revision:
+        return f"{earlier.id}@{entry.revision}"
+    return earlier.name
+
+
+def _check_time_is_known(entry: CatalogEntry, fetched: FetchedSnapshot, option: str) -> None:
+    """Refuse a time for which only an earlier state is known; the operator can name that one."""
+    target, rebuilt = entry.recovery_target, fetched.rebuilt
+    if target and not target.revision and rebuilt and rebuilt.was_recorder_behind:
+        known_until = format_time(rebuilt.time)
+        raise Refused(
+            f"the state at {target} is only known approximately: continuous-backup was not up to date then, so the "
+            f"changes after {known_until} have no recorded time",
+            state="nothing was changed",
+            remedy=Message(
+                f"to restore the state at {known_until}: ",
+                Options(option, fetched.name),
+                "; or specify a later revision: ",
+                Command("history", "--prefix", "").in_backticks,
+                " lists those of all keys",
+            ),
+        )
+
+
+def _fetch_copy(repository: SnapshotRepository, entry: CatalogEntry, scratch: Path, option: str) -> RestoreSource:
+    cluster = repository.cluster
+    emit("info", f"fetching {entry.id} ({format_size(entry.manifest.db_bytes)}) from {entry.store}")
+    store, target = repository.stores[entry.store], scratch / f"{entry.id}.db"
+    fetched = download_snapshot(entry, store, load_decryption_keys(cluster.snapshots), target)
+    _check_time_is_known(entry, fetched, option)
+    path = fetched.path
+    with ContextThreadPool(1) as pool:  # in parallel, on two cores
+        page_check = pool.submit(verify_database_pages, path, fetch_worker_tools(cluster))
+        contents = read_database_contents(path)
+    manifest = entry.manifest
+    others = _describe_stores(repository.filter_by_cluster_uuid(manifest.cluster_uuid))
+    rebuilt_time = fetched.rebuilt.time if fetched.rebuilt else 0.0
+    notes = (*_note_outvoted(repository, entry), *describe_rebuilt_state(entry, fetched.rebuilt), *_access_notes(entry))
+    return RestoreSource(
+        name=fetched.name,
+        path=path,
+        bytes=fetched.bytes,
+        sha256=fetched.sha256,
+        has_checksum=fetched.has_trailer,
+        revision=page_check.result().revision,
+        contents=contents,
+        taken_at=rebuilt_time or entry.as_of,
+        version=manifest.etcd_version,
+        cluster=manifest.cluster,
+        uuid=manifest.cluster_uuid,
+        timeline=_find_timeline_number(repository, entry),
+        kubernetes_versions=manifest.kubernetes_versions,
+        notes=notes,
+        others=replace(others, members=others.members or manifest.members),
+    )
+
+
+def _find_timeline_number(repository: SnapshotRepository, entry: CatalogEntry) -> int:
+    """The number of a snapshot's timeline; 0 if it is unknown. Without SSH, only other backups show it."""
+    if entry.manifest.timeline:
+        return entry.manifest.timeline.number
+    copy = list_stored_copies(repository.catalogs).take_inventory(datetime.now(UTC)).find(entry.id)
+    return copy.timeline if copy else 0
+
+
+def _select_snapshot(
+    repository: SnapshotRepository, choice: SnapshotChoice, accept: Collection[str], uuid: str
+) -> tuple[SnapshotRepository, CatalogEntry]:
+    """Find the chosen snapshot; also returns the part of the repository that was searched.
+
+    Raises:
+        Refused: The snapshot is chosen by time, and a store may have a newer one.
+    """
+    selector = choice.snapshot or "latest"
+    is_by_time = selector == "latest" or choice.is_point_in_time
+    if (store_error := repository.unavailable_store_error) and is_by_time and Override.OLDER_DATA not in accept:
+        newer_data = list_unusable_newer_data(repository.filter_by_cluster_uuid(uuid).catalogs)
+        remedy = join_remedies([store_error, *newer_data])
+        store_error.remedy = Message(remedy, "; or accept that: ", Options("--accept", Override.OLDER_DATA))
+        raise store_error.caused_by(*store_error.causes, *newer_data)
+    for name, error in repository.failed.items():
+        emit("warning", Message(f"store {name} is unavailable: ", error.message))
+    if is_by_time:  # an id may be from before the cluster was re-created
+        repository = repository.filter_by_cluster_uuid(uuid)
+    if selector != "latest":
+        return repository, find_snapshot(repository.catalogs, selector)
+    entry = find_latest_stored_state(repository.catalogs, is_data_lost=choice.is_data_lost, option=choice.option)
+    newer_data = newer_data_errors(repository.catalogs, entry)
+    if newer_data and Override.OLDER_DATA not in accept:
+        use_older = Options(choice.option, entry.name)
+        remedy = Message(join_remedies(newer_data), "; to restore the older state: ", use_older)
+        raise Refused("", remedy=remedy).caused_by(*newer_data)
+    for skipped, reason in find_skipped_newer_snapshots(repository.catalogs, entry):
+        emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
+    return repository, entry
+
+
+def _note_outvoted(repository: SnapshotRepository, entry: CatalogEntry) -> tuple[str, ...]:
+    """A note if the snapshot is probably damaged: once all members have it, no check shows that any more."""
+    stored_copies = list_stored_copies(repository.catalogs).copies
+    outvoted = [copy for copy in stored_copies if copy.name == entry.id and copy.is_outvoted]
+    return tuple(f"{copy.name} was {copy.difference.explanation}" for copy in outvoted if copy.difference)
+
+
+def _access_notes(entry: CatalogEntry) -> tuple[str, ...]:
+    """A note if users and roles may be older than the keys: watches don't report changes to them."""
+    if not entry.segments:
+        return ()
+    return (
+        f"users, roles and the authentication setting are as of snapshot {entry.id}; later changes to them are missing",
+    )
+
+
+def add_store_contents(cluster: Cluster, source: RestoreSource) -> RestoreSource:
+    """Add what the stores have to data that is not from them. They are optional, but their newest revision counts."""
+    if not cluster.snapshots.stores:
+        return source
+    try:
+        with open_repository_with_pending_changes(cluster) as repository:
+            repository.check_any_store_readable()
+            others = _describe_stores(repository)
+    except EtcdFlowsError as error:
+        emit("warning", Message("the stores can't be searched for newer data: ", error.message))
+        others = OtherCopies(unread_stores=tuple(store.name for store in cluster.snapshots.stores))
+    return replace(source, others=others)
+
+
+def _describe_stores(repository: SnapshotRepository) -> OtherCopies:
+    members = tuple[ManifestMember, ...]()
+    with suppress(InputError, Refused):  # there may be no regular backup, or it is unclear which is the latest
+        members = find_latest_stored_state(repository.catalogs).manifest.members
+    catalogs = tuple(repository.catalogs)
+    read_stores = {catalog.store for catalog in catalogs}
+    unread_stores = tuple(store.name for store in repository.cluster.snapshots.stores if store.name not in read_stores)
+    return OtherCopies(
+        catalogs, unread_stores, members, tuple(list_unusable_newer_data(catalogs)), owner=repository.cluster
+    )
+
+
+def read_source_file(cluster: Cluster, path: Path) -> RestoreSource:
+    """Verify a database file on this machine, and describe it by what it contains.
+
+    Raises:
+        InputError: It can't be read, or is no database.
+        SnapshotError: It is damaged.
+    """
+    tools = fetch_worker_tools(cluster)
+    with ContextThreadPool(1) as pool:  # both read the whole file, in parallel on two cores
+        page_check = pool.submit(verify_database_pages, path, tools)
+        digest = verify_database_file(path)
+        contents = read_database_contents(path)
+    return RestoreSource(
+        name=f"file:{path.name}",
+        path=path,
+        bytes=digest.bytes,
+        sha256=digest.sha256,
+        has_checksum=digest.has_trailer,
+        revision=page_check.result().revision,
+        contents=contents,
+        taken_at=path.stat().st_mtime,
+    )

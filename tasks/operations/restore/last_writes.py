@@ -1,0 +1,162 @@
+"""The last writes before a crash: they are in a member's log, but it did not know yet that they were committed.
+
+etcd acknowledges a write once a majority has logged it, and records the commit only later. Raft would commit these
+entries if that member were elected, so a restore applies them, too (design.md#last-writes). Copies are compared, chosen
+and stored without them. Of the logs that continue the restored data, the longest is applied, without changes of
+members, unless:
+
+* another copy of that cluster has a later committed revision or entry, as if the member was cut off;
+* another log has other entries there, so that at most one of the two was committed;
+* the log has a gap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message
+from tasks.base.output.progress import emit
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.snapshots.database.bolt_file import BoltFile
+from tasks.data.snapshots.database.contents import append_checksum, read_database_contents
+from tasks.data.snapshots.replay.log_tail import LogTail, read_logged_writes
+from tasks.data.snapshots.replay.scratch_member import replay_log
+from tasks.data.snapshots.replay.selection import Replay
+from tasks.data.snapshots.verify.temporary_member import TemporaryMemberFailed
+from tasks.errors import SnapshotDamaged
+from tasks.machines.install.actions import is_test_write
+from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
+from tasks.machines.timelines.previous_copies import LoggedWrites, LogObstacle
+from tasks.operations.restore.source import RestoreSource
+
+
+class LogPosition(NamedTuple):
+    """The last entry that some data includes."""
+
+    last_index: int
+    term: int
+
+
+class TailObstacle(NamedTuple):
+    """Why a log is not applied, and the name of the copy that stands against it, if there is one."""
+
+    kind: LogObstacle
+    name: str = ""
+
+
+def find_later_copy(data: DataCopy, copies: Iterable[DataCopy]) -> DataCopy | None:
+    """Return a copy of the same etcd cluster that has committed more than this data; None if there is none. Pure."""
+    other_copies = [copy for copy in copies if copy.cluster_id == data.cluster_id and copy.name != data.name]
+    # The revision comes first: a restore by hand may keep the cluster's id, and start a new log.
+    later_copies = [
+        copy for copy in other_copies if (copy.revision, copy.raft_index) > (data.revision, data.raft_index)
+    ]
+    return max(later_copies, key=lambda copy: (copy.revision, copy.raft_index), default=None)
+
+
+def find_obstacle(tail: LogTail, position: LogPosition, all_tails: Iterable[LogTail]) -> TailObstacle | None:
+    """Return why a log can't be applied to data at a position, according to the logs; None if it can. Pure."""
+    if not tail.applied_index:
+        return TailObstacle("no-database")
+    entries = tail.log.entries
+    last_entry = entries.get(position.last_index)
+    if tail.applied_index != position.last_index and (last_entry is None or last_entry.term != position.term):
+        return TailObstacle("other-data")
+    if not tail.log.has_all_entries_after(position.last_index):
+        return TailObstacle("gap")
+    for other in all_tails:
+        for index, entry in other.log.entries.items():
+            # Terms never decrease along a log, so an entry of an earlier term was replaced before it was committed.
+            may_be_committed = index > position.last_index and entry.term >= position.term
+            if may_be_committed and index in entries and entries[index].term != entry.term:
+                return TailObstacle("other-entries", other.where)
+    return None
+
+
+def list_logged_writes(tail: LogTail, position: LogPosition, obstacle: TailObstacle | None) -> list[LoggedWrites]:
+    """Return the writes of clients in a log that data at a position may lack, as one item; none if there are none.
+
+    Raises:
+        SnapshotError: The copy of the log can't be read.
+    """
+    entries, first_index = tail.log.entries, (tail.applied_index or position.last_index) + 1
+    indexes = [
+        index
+        for index in sorted(entries)
+        if index >= first_index and (index > position.last_index or entries[index].term != position.term)
+    ]
+    changes_by_index = {
+        index: changes
+        for index, changes in read_logged_writes(tail.log, indexes).items()
+        if not is_test_write(change.key for change in changes)
+    }
+    if not changes_by_index:
+        return []
+    if max(changes_by_index) <= position.last_index:
+        obstacle = TailObstacle("overtaken")
+    writes = LoggedWrites(
+        tail.where,
+        entries=frozenset((index, entries[index].term) for index in changes_by_index),
+        changes=tuple(dict.fromkeys(change for changes in changes_by_index.values() for change in changes)),
+    )
+    return [replace(writes, obstacle=obstacle.kind, obstacle_name=obstacle.name) if obstacle else writes]
+
+
+def get_log_position(source: RestoreSource) -> LogPosition:
+    """Return the last entry of the source's database; stored changes do not advance it."""
+    return LogPosition(source.contents.consistent_index, source.contents.term)
+
+
+def apply_last_writes(
+    cluster: Cluster, source: RestoreSource, tails: Sequence[LogTail], obstacle: TailObstacle | None, scratch: Path
+) -> tuple[RestoreSource, list[LoggedWrites]]:
+    """Apply the end of a log to a copy of the source, by the rules in the module's docstring.
+
+    Args:
+        tails: The tails of all logs of the source's etcd cluster that could be read.
+        obstacle: What the other copies hold against all of them; None for nothing.
+
+    Returns:
+        The source with these writes; and the writes of each log, applied or not.
+
+    Raises:
+        SnapshotError: This machine lacks disk space or memory.
+    """
+    position = get_log_position(source)
+    obstacles = dict[str, TailObstacle | None]()
+    for tail in tails:
+        if obstacle and tail.applied_index:
+            obstacles[tail.where] = obstacle
+        else:
+            obstacles[tail.where] = find_obstacle(tail, position, tails)
+
+    applicable_tails = [tail for tail in tails if obstacles[tail.where] is None]
+    longest = max(applicable_tails, key=lambda tail: (tail.log.last_index, tail.where == source.name), default=None)
+    if longest and list_logged_writes(longest, position, None):
+        try:
+            source = _replay_tail(cluster, source, longest, scratch / "with-last-writes.db")
+        except (TemporaryMemberFailed, SnapshotDamaged) as error:  # such an entry may be what has crashed the members
+            emit("warning", Message(f"the end of the log in {longest.where} can't be applied: ", error.message))
+            obstacles[longest.where] = TailObstacle("replay-failed")
+    logged = list[LoggedWrites]()
+    for tail in tails:
+        if obstacles[tail.where] or tail is longest:
+            logged += list_logged_writes(tail, position, obstacles[tail.where])
+    return source, logged
+
+
+def _replay_tail(cluster: Cluster, source: RestoreSource, tail: LogTail, target: Path) -> RestoreSource:
+    with BoltFile(source.path) as file:
+        members = dict(file.items(b"members"))
+    log = tail.log
+    indexes = range(source.contents.consistent_index + 1, log.last_index + 1)
+    replay = Replay(log, indexes, log.entries[log.last_index].term, members, is_complete=True)
+    binaries = ensure_local_etcd_binaries(release_for_snapshot(cluster.release, source.version))
+    replay_log(replay, source.path, target, binaries)
+    contents = read_database_contents(target)
+    digest = append_checksum(target)
+    return replace(source, path=target, bytes=digest.bytes, sha256=digest.sha256, contents=contents)

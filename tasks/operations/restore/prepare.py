@@ -1,0 +1,226 @@
+"""Preparing a restore on the worker: fetch the data, check it, write the file for the hosts, define the timeline."""
+
+from __future__ import annotations
+
+import secrets
+import time
+import uuid
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Literal
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.config.current_cluster import use_cluster
+from tasks.base.overrides import Override
+from tasks.base.run import task
+from tasks.data.cluster.data_dir_reader import DataDirCopy
+from tasks.data.cluster.fencing import members_outside_cluster_file
+from tasks.data.cluster.inspect import refresh_state
+from tasks.data.cluster.member_status import get_member_statuses, hosts_with_running_member
+from tasks.data.cluster.state import ClusterState
+from tasks.data.copies.restored_data import RestoredState, compare_named_source
+from tasks.data.kubernetes.api_server import find_api_servers
+from tasks.errors import EtcdFlowsError
+from tasks.machines.etcd.connect import connect_member
+from tasks.machines.etcd.connection import REQUEST_TIMEOUT_SECONDS
+from tasks.machines.hosts.facts import HostFacts
+from tasks.machines.install.binaries import resolve_etcd_version
+from tasks.machines.install.identity import find_cluster_uuid
+from tasks.machines.pki.authority import load_ca_without_key
+from tasks.machines.releases.etcd_tools import release_for_snapshot
+from tasks.machines.releases.etcd_versions import version_features
+from tasks.machines.timelines import rules
+from tasks.machines.timelines.host_timelines import known_timeline_numbers
+from tasks.machines.timelines.previous_copies import DataComparison, UnreadCopy, UnreadReason
+from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline, new_timeline_number
+from tasks.operations.restore.auth import check_auth_stays_enabled
+from tasks.operations.restore.checks import check_source_allowed
+from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, restored_quota_notes, snapshot_contents_notes
+from tasks.operations.restore.encryption import check_api_servers_can_decrypt
+from tasks.operations.restore.fetch_source import fetch_source
+from tasks.operations.restore.hooks import select_hooks
+from tasks.operations.restore.model import Restore, RestoredData, RestoreRequest
+from tasks.operations.restore.previous_auth import find_previous_auth, find_serving_auth
+from tasks.operations.restore.revision_bump import compute_revision_bump
+from tasks.operations.restore.select_source import compare_approved_source, select_restore_source
+from tasks.operations.restore.snapshot_file import SnapshotFile, prepare_snapshot_file
+from tasks.operations.restore.source import RestoreSource
+
+
+@task("fetch-snapshot")
+def fetch_restore_source(state: ClusterState, request: RestoreRequest, scratch: Path) -> RestoreSource:
+    """Find the data to restore, on the members or in the stores, and fetch it into the scratch directory.
+
+    Raises:
+        InputError: There is no such data.
+        Refused: The operator has to name the source.
+        SnapshotError: The data can't be read.
+    """
+    choice = request.source_to_fetch
+    source = select_restore_source(state, choice, request.accept, scratch)
+    if choice.is_explicit and not request.choice.is_explicit:
+        return compare_approved_source(state, source, scratch)
+    return source
+
+
+@task("fetch-snapshot")
+def fetch_source_of(owner: Cluster, request: RestoreRequest, scratch: Path) -> RestoreSource:
+    """Fetch the snapshot for a new cluster from the stores of its owner, which may be the same cluster.
+
+    A damaged one is marked as such, except by a plan, or for a clone.
+
+    Raises:
+        InputError: There is no such snapshot.
+        SnapshotError: It is damaged.
+    """
+    with use_cluster(owner):  # errors about the stores name commands for their cluster
+        choice = replace(request.choice, is_data_lost=True)
+        return fetch_source(owner, choice, request.accept, scratch, marks_damage=not request.clone)
+
+
+@task("prepare-restore")
+def prepare_restore(state: ClusterState, source: RestoreSource, request: RestoreRequest, scratch: Path) -> Restore:
+    """Check the data, write the file that all members get, and define the new timeline. No host is changed.
+
+    Raises:
+        Refused: The data does not belong to this cluster, is incompatible with its etcd version, would turn its
+            authentication off, or is encrypted with a key that its API servers lack.
+        SnapshotError: There is not enough disk space on the worker.
+    """
+    release = release_for_snapshot(state.cluster.release, source.version)
+    cluster = resolve_etcd_version(state.cluster, state.facts, release.version)
+    state = replace(state, cluster=replace(cluster, restore=select_hooks(cluster, request)))
+    check_source_allowed(state, source, request)
+    previous_auth = None if request.clone else find_previous_auth(state, source, scratch)
+    check_auth_stays_enabled(previous_auth, source, request.accept, request.choice.option)
+
+    comparison = DataComparison() if request.clone else _compare_source(state, source, request, scratch)
+    members = _select_members(state, request)
+    names = [host.name for host in members.hosts if host.name not in state.lost_hosts]  # its user may have been deleted
+    file = prepare_snapshot_file(cluster, source, request.leases, scratch, names=names)
+    if not request.creates_cluster and Override.OLD_ENCRYPTION_KEY not in request.accept:
+        check_api_servers_can_decrypt(state, source, file.path)
+
+    statuses = get_member_statuses(cluster, state.facts, state.lost_hosts)
+    members_revision = max((status.revision for status in statuses.values()), default=0)
+    bump = 0
+    if version_features(cluster.release.version).bump_revision and not request.clone:
+        newest_revision = max(source.others.newest_stored_revision, members_revision)
+        bump = compute_revision_bump(file.revision, newest_revision, time.time() - source.taken_at)
+
+    data = RestoredData(
+        timeline=_define_timeline(state, members, source, file, bump, request),
+        source=source,
+        sha256=file.sha256,
+        bytes=file.bytes,
+        has_checksum=file.has_checksum,
+        revision=file.revision,
+        keys=file.keys,
+        revision_bump=bump,
+        revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[request.leases],
+        compacted=file.compacted,
+        lost_hosts=state.lost_hosts,
+        creates_cluster=request.creates_cluster,
+    )
+    has_api_servers = bool(find_api_servers(cluster, state.facts))
+    starts_kubernetes = has_api_servers and (request.creates_cluster or Override.NO_HOOKS not in request.accept)
+    contents_notes = snapshot_contents_notes(cluster, data, previous_auth, starts_kubernetes=starts_kubernetes)
+    return Restore(
+        state,
+        request,
+        data,
+        file.path,
+        authority=load_ca_without_key(cluster),
+        source_notes=(*source.notes, *contents_notes, *restored_quota_notes(cluster, data)),
+        source_comparison=comparison,
+        current_keys=_count_current_keys(state),
+        planned_at=time.time(),
+        previous_auth=previous_auth,
+    )
+
+
+def _count_current_keys(state: ClusterState) -> int | None:
+    """Ask one member that serves. The number is only shown, so there is no retry, and no restore fails for it."""
+    for host in hosts_with_running_member(state.cluster, state.facts):
+        if host.name in state.serving_members:
+            with suppress(EtcdFlowsError), connect_member(host) as connection:
+                return connection.count_keys(timeout=REQUEST_TIMEOUT_SECONDS)
+            break
+    return None
+
+
+def refresh_restore(restore: Restore, facts: Mapping[str, HostFacts]) -> Restore:
+    """The same restore for the hosts as they are now: with the facts that were read under the lock.
+
+    Raises:
+        Refused: Authentication was enabled since the plan was made, and the restore would turn it off.
+    """
+    state, request = refresh_state(restore.state, facts), restore.request
+    check_auth_stays_enabled(find_serving_auth(state), restore.data.source, request.accept, request.choice.option)
+    return replace(restore, state=state, authority=load_ca_without_key(restore.cluster))
+
+
+def _select_members(state: ClusterState, request: RestoreRequest) -> Cluster:
+    """The members of the restored cluster: lost hosts stay members, unless a majority is lost."""
+    if rules.has_split_brain_risk(state.observed) and not request.creates_cluster:
+        return state.cluster.with_only_hosts(state.facts)
+    return state.cluster
+
+
+def _compare_source(
+    state: ClusterState, source: RestoreSource, request: RestoreRequest, scratch: Path
+) -> DataComparison:
+    """Compare the data with the other copies, unless that was done to choose it."""
+    others, restored = source.others, RestoredState(source.name, source.revision, source.path)
+    source_dir = source.unstored if isinstance(source.unstored, DataDirCopy) else None
+    comparison = others.comparison or compare_named_source(state, restored, others.catalogs, source_dir, scratch)
+    if request.creates_cluster:  # what its hosts lack says nothing about members on other machines
+        names = [member.name for member in others.members if member.name] or ["the previous members"]
+        are_reinstalled = others.members and not members_outside_cluster_file(state.cluster, others.members)
+        reason: UnreadReason = "no-data" if are_reinstalled and not request.clone else "not-read"
+        comparison = replace(comparison, required_hosts=(), unread=tuple(UnreadCopy(name, reason) for name in names))
+    unread_stores = [UnreadCopy(name, "store") for name in others.unread_stores]
+    unread_stores += dict.fromkeys(UnreadCopy(error.store, "unusable") for error in others.unusable_data)
+    unread_logs = list(others.unread_logs)
+    if others.logged is None:  # only a leader tells a member that its last entries are committed
+        copies = [copy for copy in comparison.compared if copy.host and copy.host not in state.views]
+        unread_logs += [UnreadCopy(copy.name, "log-not-read") for copy in copies if copy.name != source.name]
+    return replace(
+        comparison.updated_with((), [*unread_logs, *unread_stores]),
+        # A restore of the newest data is rolled back if there are later writes.
+        has_later_writes=bool(state.views) and request.choice.is_explicit,
+        logged=others.logged or (),
+    )
+
+
+def _define_timeline(
+    state: ClusterState,
+    members: Cluster,
+    source: RestoreSource,
+    file: SnapshotFile,
+    revision_bump: int,
+    request: RestoreRequest,
+) -> Timeline:
+    known_numbers = {*known_timeline_numbers(state.facts.values()), source.timeline}
+    cluster_uuid = "" if request.clone else find_cluster_uuid(state.cluster, state.facts) or source.uuid
+    return new_timeline(
+        members,
+        new_timeline_number(datetime.now(UTC), known_numbers),
+        cluster_uuid or str(uuid.uuid4()),
+        secrets.token_hex(8),
+        TimelineSource(_source_kind(source), source.name.removeprefix("file:"), source.timeline, source.revision),
+        first_revision=file.revision + revision_bump if revision_bump else 0,
+        revoked_ttl=REVOKED_TTL_BY_LEASE_OPTION[request.leases],
+        clone=request.clone,
+        requested_by=request.requested_by,
+        reason=request.reason,
+    )
+
+
+def _source_kind(source: RestoreSource) -> Literal["snapshot", "file", "directory"]:
+    if source.is_file:
+        return "file"
+    return "directory" if ":" in source.name or "/" in source.name else "snapshot"

@@ -1,0 +1,305 @@
+"""The previous data of a restore: which of it is stored, and when.
+
+No restore touches the previous data directories. So they are stored once clients can write again, with all that the
+members have accepted until they were stopped. A restore of the newest data reads only those whose hashes it could not
+compare before. The exception is a member whose open files were deleted or replaced: it has its data only until it is
+stopped, and is asked for a snapshot first.
+
+Each host gets a note about its directory before the commit, which stays until that is done. So if the restore is
+interrupted, check-cluster reports it, and bootstrap-cluster or the next restore does the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from tasks.base.config.cluster import Host
+from tasks.base.messages import Command, Message
+from tasks.base.output.progress import emit
+from tasks.base.overrides import Override
+from tasks.data.cluster.data_dir_reader import DataDirReader, restore_scratch_dir
+from tasks.data.cluster.needs import check_any_store_accepts_objects
+from tasks.data.cluster.safety_snapshot import (
+    not_stored_error,
+    plan_final_backup,
+    store_or_save_snapshot,
+    warn_if_not_required,
+)
+from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
+from tasks.data.snapshots.capture.data_dir_copy import list_remote_data_dir
+from tasks.data.snapshots.capture.tasks import SavedSnapshot
+from tasks.data.snapshots.capture.upload import build_backup_request, open_upload_target
+from tasks.data.snapshots.format.manifest import SnapshotKind
+from tasks.data.snapshots.verify.temporary_member import MEMBER_DISK_OVERHEAD_BYTES
+from tasks.errors import EtcdFlowsError, InputError, PkiError, StoreError, raise_if_errors
+from tasks.health.advice.evidence import Evidence
+from tasks.machines.hosts.facts import DataDir, HostFacts
+from tasks.machines.install.actions import WriteConfig
+from tasks.machines.install.host_steps import unstored_data_path
+from tasks.machines.install.identity import timeline_to_sign
+from tasks.machines.plans.model import Outcome, Phase, RunContext, Stage, Step, StoredDataDir
+from tasks.machines.plans.phases import ClusterPhase, build_steps_task
+from tasks.machines.ssh.shell import FileWrite, open_shell
+from tasks.machines.timelines.host_timelines import get_data_dir_timeline
+from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison, UnreadCopy
+from tasks.operations.restore.auth import find_auth_loss
+from tasks.operations.restore.contents import list_revoked_leases
+from tasks.operations.restore.hooks import pending_hook_names
+from tasks.operations.restore.loss import Loss, RestoredOrigin, compute_loss
+from tasks.operations.restore.model import Restore
+from tasks.operations.restore.previous_snapshots import (
+    PREVIOUS_DATA_REASON,
+    PreviousDataDir,
+    Replacement,
+    describe_interrupted_replacement,
+    group_equal_members,
+    list_kubernetes_versions,
+    store_previous_data_dirs,
+)
+
+_PREVIOUS_DATA_TASK = "store-previous-data"
+
+
+def list_unstored_data_dirs(state: ClusterState) -> list[PreviousDataDir]:
+    """Return the directories that a committed restore has replaced, and has not stored yet. Pure."""
+    if not state.cluster.snapshots.stores:
+        return []
+    unmanaged, unstored = unmanaged_timeline_number(state.facts.values()), []
+    for name, facts in state.facts.items():
+        noted_paths = facts.file(unstored_data_path(state.cluster.host(name))).text.splitlines()
+        for directory in facts.data_dir.all:
+            is_served = directory.path == facts.data_dir.path and name in state.views
+            # A member that is rebuilt gets all its directories marked as replaced, but only the one in use is stored.
+            number = data_dir_timeline_number(replace(directory, replaced=False), facts, unmanaged)
+            # If the other hosts were reset after the commit, the directory's timeline is the current one again.
+            is_replaced = number != state.current_timeline_number or _was_switched_from(facts, directory, number)
+            if directory.path in noted_paths and not is_served and is_replaced:
+                unstored.append(PreviousDataDir(name, directory.path))
+    return unstored
+
+
+def _was_switched_from(facts: HostFacts, directory: DataDir, number: int) -> bool:
+    """Whether a host has left a directory of this timeline, and has run a later one."""
+    timelines = [get_data_dir_timeline(other) for other in facts.data_dir.all if not other.prepared]
+    has_later_timeline = any(timeline and timeline.number > number for timeline in timelines)
+    return has_later_timeline and directory.path != facts.data_dir.path
+
+
+def add_unfinished_restore(evidence: Evidence) -> Evidence:
+    """Add what an interrupted restore has left to do: hooks to run, and data to store. Pure."""
+    state = evidence.state
+    host_names = tuple(dict.fromkeys(directory.host for directory in list_unstored_data_dirs(state)))
+    hook_names = tuple(pending_hook_names(state.facts, state.cluster))
+    return replace(evidence, pending_hooks=hook_names, hosts_with_unstored_data=host_names)
+
+
+def _must_be_stored(restore: Restore, name: str) -> bool:
+    """If the data is named, all previous data is stored, since the members may accept writes until they are stopped."""
+    request = restore.request
+    may_differ = request.choice.is_explicit or name in restore.comparison.open_names
+    return may_differ and Override.NO_SAFETY_SNAPSHOT not in request.accept
+
+
+def list_data_dirs_to_store(restore: Restore) -> list[PreviousDataDir]:
+    """Return what a restore stores: directories in use that may have other writes, and those left by others. Pure."""
+    state = restore.state
+    directories = list_unstored_data_dirs(state)
+    for name, state_file in restore.previous_state_files.items():
+        in_use = state.facts[name].data_dir.in_use
+        directory = PreviousDataDir(name, state_file.data_dir)
+        if _must_be_stored(restore, directory.name) and in_use and not in_use.prepared and in_use.has_data:
+            directories.append(directory)
+    return sorted(set(directories)) if state.cluster.snapshots.stores else []
+
+
+def list_running_members_to_store(restore: Restore) -> list[ComparedCopy]:
+    """Return the data of the running members that has to be stored, before or after the restore. Pure."""
+    return [copy for copy in restore.comparison.compared if copy.is_running and _must_be_stored(restore, copy.name)]
+
+
+def list_members_without_files(restore: Restore) -> list[ComparedCopy]:
+    """Return those of :func:`list_running_members_to_store` whose open files were deleted or replaced. Pure."""
+    facts = restore.state.facts
+    return [copy for copy in list_running_members_to_store(restore) if not facts[copy.host].data_dir.is_open]
+
+
+def compute_planned_loss(restore: Restore) -> Loss:
+    """Return what a restore will lose, with the paths that the directories have before it. Pure."""
+    names = {directory.name for directory in list_data_dirs_to_store(restore)}
+    names |= {copy.name for copy in list_members_without_files(restore)}
+    names |= {name for name, new_name in restore.moved_dirs.items() if new_name in names}
+    origin, state = _describe_origin(restore, restore.data.source.name, ""), restore.state
+    has_open_files = any(state.facts[name].data_dir.is_open for name in state.views)
+    return compute_loss(origin, restore.source_comparison, names, has_open_files=has_open_files)
+
+
+def compute_final_loss(restore: Restore, outcome: Outcome) -> Loss:
+    """Return what a restore has lost, according to what it has read and stored. Pure."""
+    name = restore.data.source.name
+    origin = _describe_origin(restore, restore.moved_dirs.get(name, name), outcome.source_snapshot)
+    return compute_loss(origin, outcome.comparison or add_member_snapshots(restore.comparison, outcome))
+
+
+def _describe_origin(restore: Restore, name: str, snapshot_id: str) -> RestoredOrigin:
+    source = restore.data.source
+    is_in_own_stores = source.is_stored and source.cluster == restore.cluster.name
+    return RestoredOrigin(
+        name,
+        snapshot=source.name if is_in_own_stores else snapshot_id,
+        time=None if source.is_file else source.taken_at,  # the date of a file may be that of a copy
+        dropped_leases=list_revoked_leases(source.contents, restore.data.revoked_ttl),
+        auth_loss=find_auth_loss(restore.previous_auth, source),
+    )
+
+
+def add_member_snapshots(comparison: DataComparison, outcome: Outcome) -> DataComparison:
+    """Return a comparison with the snapshots of the members that were stored before they were stopped. Pure."""
+    stored_copies = [
+        replace(copy, snapshot=stored.snapshot, revision=max(copy.revision, stored.revision))
+        for copy in comparison.compared
+        if copy.is_running and (stored := outcome.stored_data_dirs.get(copy.host))
+    ]
+    return comparison.updated_with(stored_copies)
+
+
+def check_previous_data_can_be_stored(restore: Restore, context: RunContext) -> None:
+    """Write a small object to a store, and check that this machine has space for the directories that it will read.
+
+    Raises:
+        Refused: One of the two has failed.
+    """
+    cluster, directories = restore.cluster, list_data_dirs_to_store(restore)
+    current_paths = {new_name: name.partition(":")[2] for name, new_name in restore.moved_dirs.items()}
+    try:
+        check_any_store_accepts_objects(cluster)
+        sizes = [
+            _measure_data_dir(cluster.host(first.host), current_paths.get(first.name, first.path))
+            for first, *_ in group_equal_members(directories, restore.comparison)
+        ]
+        # All copies, and one more for the temporary member.
+        with restore_scratch_dir(cluster, sum(sizes) + max(sizes, default=0) + MEMBER_DISK_OVERHEAD_BYTES):
+            pass
+    except EtcdFlowsError as error:
+        raise not_stored_error(error) from error
+
+
+def _measure_data_dir(host: Host, path: str) -> int:
+    with suppress(InputError), open_shell(host) as shell:  # one without data needs no space
+        return list_remote_data_dir(shell, path).bytes
+    return 0
+
+
+def store_members_without_files(restore: Restore, context: RunContext) -> None:
+    """Take a snapshot of each member of :func:`list_members_without_files`; of equal members, only one.
+
+    Raises:
+        Refused: That has failed.
+    """
+    state, stored_by_group = restore.state, dict[str, StoredDataDir]()
+    for copy in sorted(list_members_without_files(restore), key=lambda copy: -copy.revision):
+        group = copy.equal_group or copy.name
+        if group not in stored_by_group:
+            timeline = timeline_to_sign(state.cluster, state.facts, state.find_timeline(copy.timeline))
+            member, number = state.cluster.with_only_hosts([copy.host]), restore.data.timeline_number
+            try:
+                snapshot = store_or_save_snapshot(member, timeline, PREVIOUS_DATA_REASON, superseded_by=number)
+            except EtcdFlowsError as error:
+                raise not_stored_error(error) from error
+            if isinstance(snapshot, SavedSnapshot):
+                stored_by_group[group] = StoredDataDir(str(snapshot.path), revision=snapshot.facts.revision_min)
+            else:
+                stored_by_group[group] = StoredDataDir(snapshot.id, revision=snapshot.revision_min)
+        context.outcome.stored_data_dirs[copy.host] = stored_by_group[group]
+
+
+def store_source(restore: Restore, context: RunContext) -> None:
+    """Store the member's data that is restored, as it was read.
+
+    If that fails, only warn: the restore changes no existing directory, and gives the data to every host.
+    """
+    state, source, number = restore.state, restore.data.source, restore.data.timeline_number
+    cluster, versions, reason = state.cluster, list_kubernetes_versions(state), "the data that was restored"
+    try:
+        if isinstance(source.unstored, SavedSnapshot):
+            timeline = timeline_to_sign(cluster, state.facts, state.find_timeline(source.timeline))
+            request = replace(build_backup_request(cluster, timeline, "safety", reason), superseded_by=number)
+            with open_upload_target(cluster, versions) as target:
+                context.outcome.source_snapshot = source.unstored.store(request, target)
+        elif source.unstored:
+            kind: SnapshotKind = "safety" if source.unstored.has_whole_log else "imported"
+            with restore_scratch_dir(cluster) as scratch:
+                reader = DataDirReader(cluster, state.facts, scratch, reason, kubernetes_versions=versions)
+                context.outcome.source_snapshot = reader.store_as_snapshot(source.unstored, kind, superseded_by=number)
+    except (StoreError, InputError, PkiError) as error:
+        emit("warning", Message("the data is restored without being stored as a snapshot first: ", error.message))
+
+
+def plan_note(state: ClusterState, host: Host, directories: Collection[PreviousDataDir]) -> Step | None:
+    """Plan to note on a host which of its directories are to be stored; None if its note says that already."""
+    paths = [directory.path for directory in directories if directory.host == host.name]
+    if paths == state.facts[host.name].file(unstored_data_path(host)).text.splitlines():
+        return None
+    summary = f"note that {', '.join(paths) or 'nothing'} is to be stored after the restore"
+    return _plan_note_write(host, paths, summary)
+
+
+def _plan_note_write(host: Host, paths: Sequence[str], summary: str) -> Step:
+    note = FileWrite(unstored_data_path(host), "".join(f"{path}\n" for path in paths).encode(), 0o644)
+    return Step(host.name, "note", summary, WriteConfig((), (note,)))
+
+
+def plan_previous_data_storage(
+    state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, accept: Collection[str]
+) -> ClusterPhase:
+    """Plan to store each directory that no other copy contains, and to clear the notes.
+
+    The outcome gets the comparison of the restored data with these directories, even if the phase fails.
+
+    Args:
+        accept: With ``no-safety-snapshot``, they may stay only on the hosts if they can't be stored.
+    """
+    summary = "store the previous data directories as snapshots; of those with the same writes, only one"
+    steps = (Step("", _PREVIOUS_DATA_TASK, summary),) if directories else ()
+    work = partial(_store_and_clear_notes, state, directories, replacement, accept)
+    return ClusterPhase(_PREVIOUS_DATA_TASK, "store the previous data", steps, work)
+
+
+def plan_rest_of_interrupted_restore(state: ClusterState, accept: Collection[str]) -> list[Phase | Stage]:
+    """Plan what a restore does after its members serve, if it has not got that far."""
+    directories = list_unstored_data_dirs(state)
+    if not directories:
+        return []
+    replacement = describe_interrupted_replacement(state, directories)
+    return [
+        plan_previous_data_storage(state, directories, replacement, accept),
+        plan_final_backup(state, "the restore"),
+    ]
+
+
+def _store_and_clear_notes(
+    state: ClusterState,
+    directories: Sequence[PreviousDataDir],
+    replacement: Replacement,
+    accept: Collection[str],
+    context: RunContext,
+) -> None:
+    outcome = context.outcome
+    reachable = [directory for directory in directories if directory.host not in outcome.lost_hosts]
+    unreachable = [UnreadCopy(directory.name, "unreachable") for directory in directories if directory not in reachable]
+    earlier_comparison = add_member_snapshots(replacement.comparison, outcome).updated_with((), unreachable)
+    outcome.comparison, errors = store_previous_data_dirs(state, reachable, replacement, earlier_comparison)
+    try:
+        raise_if_errors(errors)
+    except EtcdFlowsError as error:
+        if not warn_if_not_required("the previous data", error, accept, stays_on_host=True):
+            waiver = Command("bootstrap-cluster", "--accept", Override.NO_SAFETY_SNAPSHOT, cluster=state.cluster)
+            error.state = "the members serve the restored data; the previous data stays on the hosts"
+            error.remedy = Message(error.remedy or "run it again", "; only if that data is not needed: ", waiver)
+            raise
+    for host in map(context.lock.host, dict.fromkeys(directory.host for directory in reachable)):
+        step = _plan_note_write(host, (), "remove the note about its previous data")
+        write_note = build_steps_task("write-note", f"write note {host.name}", host, [step], context)
+        write_note()

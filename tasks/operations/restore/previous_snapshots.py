@@ -1,0 +1,415 @@
+"""Reading the previous data directories after a restore, and storing each history in them once.
+
+Only hashes show that one directory has the data of another. Members that serve together may still differ, for example
+after some of them were reset to images, and equal or lower revisions don't show it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from functools import cached_property, partial
+from pathlib import Path
+from typing import NamedTuple
+
+from tasks.base.config.cluster import Host
+from tasks.base.messages import NO_CLUSTER, Command, Message
+from tasks.base.output.progress import emit
+from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader, restore_scratch_dir
+from tasks.data.cluster.state import ClusterState
+from tasks.data.copies.common_revision import CommonRevision
+from tasks.data.copies.containment import Containment, Purpose, contains
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
+from tasks.data.copies.host_copies import (
+    describe_members,
+    describe_read_data_dir,
+    explain_unreadable_dir,
+)
+from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.restored_data import (
+    RestoredState,
+    SourceComparer,
+    has_backup_data,
+    open_source_comparer,
+    to_compared_copy,
+)
+from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
+from tasks.data.kubernetes.api_server import find_api_servers
+from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
+from tasks.machines.hosts.facts import DataDir
+from tasks.machines.hosts.static_pods import sort_kubernetes_versions
+from tasks.machines.parallel import in_thread, run_on_hosts
+from tasks.machines.ssh.shell import open_shell
+from tasks.machines.timelines.host_timelines import get_data_dir_timeline
+from tasks.machines.timelines.previous_copies import (
+    ComparedCopy,
+    DataComparison,
+    LoggedWrites,
+    ServedBackup,
+    UnreadCopy,
+    UnreadReason,
+)
+from tasks.machines.timelines.record import Timeline, timeline_start_time
+from tasks.operations.restore.last_writes import LogPosition, TailObstacle, list_logged_writes
+from tasks.operations.restore.verification import read_database_revision
+
+PREVIOUS_DATA_REASON = "before a restore"
+
+
+class PreviousDataDir(NamedTuple):
+    """A directory that a member has used until a restore."""
+
+    host: str
+    path: str
+
+    @property
+    def name(self) -> str:
+        """``HOST:PATH``."""
+        return f"{self.host}:{self.path}"
+
+
+@dataclass(frozen=True)
+class Replacement:
+    """The restore that has replaced directories.
+
+    Args:
+        timeline_number: The number of the timeline that it has created.
+        comparison: The comparison of its data with the other copies, as far as they were compared before it.
+        was_interrupted: Whether another run has made that comparison, so that its result is unknown.
+        read_dirs: The directories that were copied to this machine before it.
+    """
+
+    timeline_number: int
+    source: RestoredState
+    comparison: DataComparison
+    was_interrupted: bool = False
+    read_dirs: tuple[DataDirCopy, ...] = ()
+
+
+class ReadPreviousData(NamedTuple):
+    """The comparison of the restored data with the previous data, and why some of that is not read or not stored."""
+
+    comparison: DataComparison
+    errors: list[EtcdFlowsError]
+
+
+class _ReadMember(NamedTuple):
+    """A directory that was copied to this machine.
+
+    Args:
+        followers: The members that had equal data before the restore, and have got at most as far.
+    """
+
+    copy: DataCopy
+    read_dir: DataDirCopy
+    followers: tuple[ComparedCopy, ...]
+
+
+def describe_interrupted_replacement(state: ClusterState, directories: Sequence[PreviousDataDir]) -> Replacement:
+    """Describe the restore of the current timeline, which has not stored these directories. Pure."""
+    timeline = state.find_timeline(state.current_timeline_number)
+    source = RestoredState(timeline.source.name, timeline.source.revision) if timeline else RestoredState("", 0)
+    noted_hosts = {directory.host for directory in directories}
+    unread = [UnreadCopy(directory.name, "not-read") for directory in directories]
+    other_names = [host.name for host in state.cluster.hosts if host.name not in noted_hosts]
+    unread += [UnreadCopy(name, _explain_missing_note(state, name)) for name in other_names]
+    previous_timelines = filter(None, (_find_timeline(state, directory) for directory in directories))
+    previous_number = max((previous.number for previous in previous_timelines), default=0)
+    tolerated_failures = state.cluster.tolerated_failures
+    comparison = DataComparison(unread=tuple(unread), timeline=previous_number, tolerated_failures=tolerated_failures)
+    return Replacement(state.current_timeline_number, source, comparison, was_interrupted=True)
+
+
+def _explain_missing_note(state: ClusterState, name: str) -> UnreadReason:
+    """Why the run that finishes a restore does not read the previous data of a host that has no note about it."""
+    if name not in state.facts:
+        return "unreachable"
+    directories = [directory for directory in state.facts[name].data_dir.all if directory.has_data]
+    previous = [directory for directory in directories if not _is_of_current_timeline(state, directory)]
+    if not previous:
+        return "no-data"
+    # A host that was reset lacks the restored data, or has got it by being rebuilt.
+    has_restored_data = len(previous) < len(directories)
+    return "not-read" if has_restored_data and not all(directory.replaced for directory in previous) else "outdated"
+
+
+def _is_of_current_timeline(state: ClusterState, directory: DataDir) -> bool:
+    timeline = get_data_dir_timeline(directory)
+    return timeline is not None and timeline.number == state.current_timeline_number
+
+
+def list_kubernetes_versions(state: ClusterState) -> tuple[str, ...]:
+    """Return the versions of the API servers on the members' hosts, for a manifest; none unless all are known. Pure."""
+    versions = [pod.version for pod in find_api_servers(state.cluster, state.facts).values() if pod.version]
+    return sort_kubernetes_versions(versions) if len(versions) == len(state.cluster.hosts) else ()
+
+
+def group_equal_members(
+    directories: Iterable[PreviousDataDir], comparison: DataComparison
+) -> list[list[PreviousDataDir]]:
+    """Group the directories of members that were equal before the restore; each other one is alone. Pure.
+
+    Such members have applied the same log since, so the one that got furthest has the data of the others.
+    """
+    groups = dict[str, list[PreviousDataDir]]()
+    for directory in directories:
+        copy = comparison.find(directory.name)
+        is_in_step = copy is not None and copy.equal_group and not copy.snapshot  # or its files may not be its data
+        groups.setdefault(f"like {copy.equal_group}" if copy and is_in_step else directory.name, []).append(directory)
+    return list(groups.values())
+
+
+def store_previous_data_dirs(
+    state: ClusterState, directories: Sequence[PreviousDataDir], replacement: Replacement, comparison: DataComparison
+) -> ReadPreviousData:
+    """Read the directories, and store each whose data is in no other one, and in no snapshot of this restore.
+
+    If a host, a store or this machine fails, the rest is still done. A damaged directory is only reported.
+
+    Args:
+        comparison: What was known before the members were stopped.
+    """
+    try:
+        with restore_scratch_dir(state.cluster) as scratch:
+            return _PreviousDataRun(state, replacement, comparison, scratch).read_and_store(directories)
+    except EtcdFlowsError as error:
+        return ReadPreviousData(comparison, [error])
+
+
+@dataclass
+class _PreviousDataRun:
+    """What one run has learned about the previous data so far."""
+
+    state: ClusterState
+    replacement: Replacement
+    earlier: DataComparison
+    scratch: Path
+    compared: list[ComparedCopy] = field(default_factory=list)
+    unread: list[UnreadCopy] = field(default_factory=list)
+    logged: list[LoggedWrites] = field(default_factory=list)
+    errors: list[EtcdFlowsError] = field(default_factory=list)
+
+    @cached_property
+    def reader(self) -> DataDirReader:
+        cluster, facts, versions = self.state.cluster, self.state.facts, list_kubernetes_versions(self.state)
+        return DataDirReader(cluster, facts, self.scratch, PREVIOUS_DATA_REASON, self.replacement.read_dirs, versions)
+
+    @cached_property
+    def stored(self) -> StoredCopies:
+        """If no store can be read, the attempt to store a directory reports that."""
+        with open_repository(self.state.cluster) as repository:
+            return list_stored_copies(repository.catalogs)
+
+    def read_and_store(self, directories: Sequence[PreviousDataDir]) -> ReadPreviousData:
+        groups = group_equal_members(directories, self.earlier)
+        members = [member for member in map(self._read_furthest, groups) if member]
+        backups = self.earlier.backups
+        with open_source_comparer(self.state, self.replacement.source, self.stored, self.scratch) as comparer:
+            if self.replacement.was_interrupted:
+                backups = self._compare_earlier_snapshots(comparer)
+            remaining = sorted(members, key=lambda member: _rank_newest_first(member.copy))
+            while remaining:
+                history, backups = self._compare_and_store(remaining, comparer, backups)
+                remaining = [member for member in remaining if member not in history]
+        # One member that has served shows what the cluster has accepted until it was stopped.
+        read_hosts = {member.copy.host for member in members if member.read_dir.has_whole_log}
+        comparison = replace(
+            self.earlier.updated_with(self.compared, self.unread),
+            has_later_writes=self.earlier.has_later_writes and read_hosts.isdisjoint(self.state.serving_members),
+            backups=backups,
+            logged=(*self.earlier.logged, *self.logged),
+        )
+        return ReadPreviousData(comparison, self.errors)
+
+    def _read_furthest(self, group: Sequence[PreviousDataDir]) -> _ReadMember | None:
+        """Copy the directory of the member that got furthest, or of the next one if that has a problem."""
+        revisions = self._read_revisions(group) if len(group) > 1 else {}
+        candidates = sorted(group, key=lambda directory: -revisions.get(directory, math.inf))
+        best_member = None
+        for position, directory in enumerate(candidates):
+            read_dir = self._copy(directory)
+            if read_dir is None:
+                continue
+            copy = self._describe(directory, read_dir)
+            followers = [
+                replace(follower, revision=min(copy.revision, max(follower.revision, revisions.get(other, 0))))
+                for other in candidates[position + 1 :]
+                if (follower := self.earlier.find(other.name))
+            ]
+            if best_member is None or copy.revision >= best_member.copy.revision:
+                best_member = _ReadMember(copy, read_dir, tuple(followers))
+            if read_dir.has_whole_log and copy.revision >= max(revisions.values(), default=0):
+                break
+        if best_member is None:
+            self._note_unstored_members(group)
+        return best_member
+
+    def _note_unstored_members(self, group: Sequence[PreviousDataDir]) -> None:
+        """Damage is no failure of the restore, unless a member has still had its data until the restore stopped it."""
+        damaged_names = {copy.name for copy in self.unread}
+        for directory in group:
+            copy = self.earlier.find(directory.name)
+            if copy and copy.is_running and not copy.snapshot and copy.name in damaged_names:
+                remedy = Message("if that data is needed, see ", Command("salvage", "--help", cluster=NO_CLUSTER))
+                self.errors.append(SnapshotDamaged(f"{directory.path} can't be read", host=copy.host, remedy=remedy))
+
+    def _list_stored_followers(self, members: Sequence[_ReadMember]) -> list[ComparedCopy]:
+        """The members that were stored before the stop, and were equal to one of these, which has got further."""
+        read_names, followers = {member.copy.name for member in members}, list[ComparedCopy]()
+        groups = {copy.equal_group for copy in self.earlier.compared if copy.name in read_names} - {""}
+        for copy in self.earlier.compared:
+            is_contained = copy.equal_group in groups and copy.revision <= members[0].copy.revision
+            if copy.snapshot and is_contained and copy.name not in read_names:
+                followers.append(copy)
+        return followers
+
+    def _read_revisions(self, group: Sequence[PreviousDataDir]) -> dict[PreviousDataDir, int]:
+        """Read the revisions of the directories; those that can't be read are left out."""
+        paths = {directory.host: directory.path for directory in group}
+
+        def read_revision(host: Host) -> int:
+            with open_shell(host) as shell:
+                return read_database_revision(shell, f"{paths[host.name]}/member/snap/db")
+
+        revisions, _ = run_on_hosts(self.state.cluster.with_only_hosts(paths).hosts, in_thread(read_revision))
+        return {directory: revisions[directory.host] for directory in group if directory.host in revisions}
+
+    def _copy(self, directory: PreviousDataDir) -> DataDirCopy | None:
+        """Copy a directory to this machine.
+
+        The result is None if it can't be read, or if its member was stored before it was stopped, and it has nothing
+        later.
+        """
+        host, earlier_copy = self.state.cluster.host(directory.host), self.earlier.find(directory.name)
+        stored_revision = earlier_copy.revision if earlier_copy and earlier_copy.snapshot else 0
+        try:
+            read_dir = self.reader.copy_and_inspect(host, directory.path, _find_timeline(self.state, directory))
+        except (InputError, SnapshotDamaged) as error:
+            if not stored_revision:
+                warning = Message(f"its previous data can't be read, and stays in {directory.path}: ", error.message)
+                emit("warning", warning, host=host.name)
+                problem = explain_unreadable_dir(self.state.facts[host.name], directory.path)
+                self.unread.append(UnreadCopy(directory.name, problem))
+            return None
+        except EtcdFlowsError as error:
+            self.errors.append(error)
+            return None
+        if read_dir.status.revision <= stored_revision:
+            return None
+        if read_dir.problem:
+            self.unread.append(UnreadCopy(directory.name, read_dir.problem))
+        return read_dir
+
+    def _describe(self, directory: PreviousDataDir, read_dir: DataDirCopy) -> DataCopy:
+        state = self.state
+        members = describe_members(state, state.statuses, state.views, 0.0)
+        number = read_dir.timeline.number if read_dir.timeline else state.member(directory.host).runs
+        difference = members[directory.host].difference if directory.host in members else None
+        return replace(describe_read_data_dir(read_dir, number), difference=difference)
+
+    def _compare_earlier_snapshots(self, comparer: SourceComparer) -> tuple[ServedBackup, ...]:
+        """Repeat what the interrupted run has compared; returns the newest backups from before it."""
+        inventory = _take_earlier_inventory(self.stored, self.replacement.timeline_number)
+        self.compared += comparer.compare_heads([*inventory.heads, *inventory.outvoted], inventory, self.stored)
+        return tuple(ServedBackup(backup.name, backup.revision) for backup in inventory.newest_backups)
+
+    def _compare_and_store(
+        self, members: Sequence[_ReadMember], comparer: SourceComparer, backups: Sequence[ServedBackup]
+    ) -> tuple[list[_ReadMember], tuple[ServedBackup, ...]]:
+        """Compare the first member with the others, the restored data and the backups, and store it.
+
+        Returns:
+            The members that it contains, itself first; and the backups, with those of them that have their writes.
+        """
+        newest, history = members[0].copy, [members[0]]
+        inventory = self.stored.take_inventory(datetime.now(UTC), [newest])
+        with open_hash_reader(partial(self.reader.serve, members[0].read_dir), newest.hash) as read_hash:
+            for member in members[1:]:
+                if contains(add_hashes_for(newest, read_hash, member.copy), member.copy, Purpose.SKIP_STORING):
+                    history.append(member)
+            common = _find_common_revision(newest, read_hash, comparer, inventory, self.earlier.find(newest.name))
+            updated_backups = []
+            for backup in backups:
+                backup_copy = inventory.find(backup.name)
+                is_held = backup_copy and has_backup_data(inventory.get(newest.name), read_hash, backup_copy)
+                holders = {member.copy.host for member in history if member.copy.revision >= backup.revision}
+                updated_backups.append(replace(backup, holders=backup.holders | holders) if is_held else backup)
+
+        snapshot_id = self._store(members[0])
+        newest_copy = replace(to_compared_copy(newest, common, f"read from {newest.name}"), snapshot=snapshot_id)
+        copies: list[DataCopy | ComparedCopy] = [member.copy for member in history]
+        copies += [follower for member in history for follower in member.followers]
+        copies += self._list_stored_followers(history)
+        for copy in copies:
+            member_copy = replace(newest_copy, name=copy.name, host=copy.host, timeline=copy.timeline)
+            common_revision = min(common.revision, copy.revision)
+            self.compared.append(replace(member_copy, revision=copy.revision, common_revision=common_revision))
+        if self.earlier.required_hosts:  # otherwise, each write that was acknowledged is in a database
+            self._list_logged_writes(history)
+        return history, tuple(updated_backups)
+
+    def _store(self, member: _ReadMember) -> str:
+        """Returns the id of its snapshot; empty if it could not be stored."""
+        number = self.replacement.timeline_number
+        # Other snapshots don't count: they may be damaged by now, and retention may remove them soon.
+        for snapshot in self.stored.copies:
+            is_of_restore = self.stored.entries[snapshot.name].manifest.superseded_by == number
+            if is_of_restore and contains(snapshot, member.copy, Purpose.SKIP_STORING):
+                return snapshot.name
+        try:
+            snapshot_id = self.reader.store_as_snapshot(member.read_dir, superseded_by=number)
+        except EtcdFlowsError as error:
+            self.errors.append(error)
+            return ""
+        emit("detail", f"data from before the restore is in snapshot {snapshot_id}", host=member.copy.host)
+        return snapshot_id
+
+    def _list_logged_writes(self, history: Sequence[_ReadMember]) -> None:
+        """The snapshot has only the entries that a member knew to be committed."""
+        status = history[0].read_dir.status
+        position = LogPosition(status.raft_index, status.raft_term)
+        for member in history:
+            tail = member.read_dir.tail
+            if tail and tail.applied_index:
+                logged = list_logged_writes(tail, position, TailObstacle("other-data"))
+                self.logged += [writes for writes in logged if writes.may_be_lost]
+
+
+def _rank_newest_first(copy: DataCopy) -> tuple[int, bool, int, str]:
+    return -copy.revision, copy.lacks_log, -copy.raft_index, copy.name
+
+
+def _take_earlier_inventory(stored: StoredCopies, number: int) -> Inventory:
+    """The snapshots as they counted until the restore of this timeline, without those that it has taken itself."""
+    earlier_copies = [
+        copy
+        for copy in stored.copies
+        if copy.timeline != number and stored.entries[copy.name].manifest.superseded_by != number
+    ]
+    start_time = timeline_start_time(number).timestamp()
+    earlier_decisions = frozenset(decision for decision in stored.decisions if decision.time < start_time)
+    earlier = replace(stored, copies=tuple(earlier_copies), decisions=earlier_decisions)
+    return earlier.take_inventory(datetime.now(UTC))
+
+
+def _find_timeline(state: ClusterState, directory: PreviousDataDir) -> Timeline | None:
+    candidates = state.facts[directory.host].data_dir.all
+    return get_data_dir_timeline(next((other for other in candidates if other.path == directory.path), None))
+
+
+def _find_common_revision(
+    copy: DataCopy, read_hash: HashReader, comparer: SourceComparer, inventory: Inventory, earlier: ComparedCopy | None
+) -> CommonRevision:
+    """Compare a directory with the restored data, unless the comparison from before the restore is as good."""
+    if earlier is None or earlier.revision < min(copy.revision, comparer.source.revision):
+        return comparer.find_common_revision(copy, read_hash, inventory)
+    # Later writes change nothing. Only hashes correct an assumption, which was made with all members in the inventory.
+    containment = Containment.PRESUMABLY_CONTAINS if earlier.is_assumed else Containment.CONTAINS
+    earlier_result = CommonRevision(earlier.common_revision, containment)
+    if earlier.common_revision and not earlier.is_assumed:
+        return earlier_result
+    return comparer.search_common_revision(copy, read_hash) or earlier_result

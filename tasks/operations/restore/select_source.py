@@ -1,0 +1,292 @@
+"""Fetching the data to restore from a store, a member or a disk; :mod:`tasks.data.copies.restore_choice` chooses it.
+
+Nothing is stored here, so ``--plan`` does the same as the run.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options
+from tasks.base.output.progress import emit
+from tasks.base.output.units import plural
+from tasks.base.overrides import Override
+from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
+from tasks.data.cluster.state import (
+    UNMANAGED_TIMELINE,
+    ClusterState,
+)
+from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.host_copies import describe_read_data_dir, read_running_members
+from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
+from tasks.data.copies.restored_data import compare_only_head
+from tasks.data.copies.survey import CopySurvey
+from tasks.data.snapshots.capture.tasks import save_snapshot
+from tasks.data.snapshots.catalog.find import find_named_snapshot, find_skipped_newer_snapshots
+from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.database.unpacking import is_packed_file
+from tasks.errors import (
+    EtcdFlowsError,
+    Refused,
+    SnapshotDamaged,
+    SnapshotError,
+    StoreCorrupt,
+    join_remedies,
+)
+from tasks.health.advice.newest_backup import summarize_backups
+from tasks.health.advice.restore import build_salvage_command, list_other_sources
+from tasks.machines.etcd.members import MemberStatus
+from tasks.machines.install.identity import find_cluster_uuid
+from tasks.machines.timelines.previous_copies import UnreadCopy
+from tasks.operations.restore.fetch_source import add_store_contents, fetch_source, find_fallback, read_source_file
+from tasks.operations.restore.last_writes import (
+    TailObstacle,
+    apply_last_writes,
+    find_later_copy,
+    get_log_position,
+    list_logged_writes,
+)
+from tasks.operations.restore.model import SnapshotChoice
+from tasks.operations.restore.source import RestoreSource
+
+
+def select_restore_source(
+    state: ClusterState, choice: SnapshotChoice, accept: Collection[str], scratch: Path
+) -> RestoreSource:
+    """Find and fetch the data to restore: what the operator has named, else the newest data.
+
+    Raises:
+        InputError: There is no such data, or no store for it.
+        Refused: The operator has to name the source.
+        SnapshotError: The data can't be read.
+    """
+    cluster, uuid = state.cluster, find_cluster_uuid(state.cluster, state.facts)
+    if _is_snapshot_file(Path(choice.data_dir)):
+        choice = replace(choice, data_dir="", file=choice.data_dir)
+    if choice.data_dir:
+        return _fetch_named_data_dir(state, choice.data_dir, scratch)
+    if choice.is_explicit:
+        has_data = any(member.data or member.etcd for member in state.observed.hosts)
+        return fetch_source(cluster, replace(choice, is_data_lost=not has_data), accept, scratch, uuid)
+
+    catalogs = _read_catalogs(cluster, choice.store, uuid, accept)
+    survey = _start_survey(state, catalogs, scratch)
+    while True:  # until the head is fetched: each other round has learned something about a copy, or asks the operator
+        inventory = survey.read_and_compare()
+        head = choose_data_to_restore(state, inventory)
+        if head is None:
+            raise _no_data_error(state)
+        source = _fetch_head(survey, head, choice, accept)
+        if source is None:
+            continue
+        if head.is_stored:  # only now is there a file to compare
+            inventory = survey.compare_with_contents(head.name, source.path)
+        if [other.name for other in inventory.heads] == [head.name]:
+            return _complete_newest_data(source, survey, inventory)
+
+
+def _is_snapshot_file(path: Path) -> bool:
+    """Whether it is a file on this machine, and not the database as a data directory has it."""
+    return os.path.isfile(path) and (path.name != "db" or is_packed_file(path))  # noqa: PTH113 - never raises
+
+
+def _start_survey(state: ClusterState, catalogs: Sequence[Catalog], scratch: Path) -> RestoreSurvey:
+    members = read_running_members(state.cluster, state, state.views)
+    reader = DataDirReader(state.cluster, state.facts, scratch)
+    return RestoreSurvey(state, CopySurvey(state.cluster, catalogs, members, state), reader)
+
+
+def _no_data_error(state: ClusterState) -> Refused:
+    remedy = Message("restore a file: ", Options("--file", "PATH"))
+    if name := next((name for name, facts in state.facts.items() if facts.data_dir.database_bytes), None):
+        remedy += Message("; if there is none, salvage the damaged database: ", build_salvage_command(state, name))
+    return Refused("no data can be read, neither on the hosts nor in the stores", remedy=remedy)
+
+
+def compare_approved_source(state: ClusterState, source: RestoreSource, scratch: Path) -> RestoreSource:
+    """Compare a snapshot that was approved as the newest data with all copies, as the attempt that chose it did.
+
+    If it is no longer the newest data, it gets no comparison here, and is treated like data that was named.
+
+    Raises:
+        SnapshotError: A directory can't be read, although it is not damaged.
+    """
+    survey = _start_survey(state, source.others.catalogs, scratch)
+    inventory = survey.read_and_compare()
+    approved = inventory.find(source.name)
+    if approved is None or inventory.heads_missing_from(approved.name):
+        return source
+    if (head := inventory.containers[approved]).is_stored:
+        inventory = survey.compare_with_contents(head.name, source.path)
+    if inventory.outvoted or [other.name for other in inventory.heads] != [head.name]:
+        return source
+    return _complete_newest_data(source, survey, inventory)
+
+
+def _fetch_head(
+    survey: RestoreSurvey, head: DataCopy, choice: SnapshotChoice, accept: Collection[str]
+) -> RestoreSource | None:
+    """Fetch a copy, wherever it is; None if it can't be read that way, which the survey then knows."""
+    state, scratch, copies = survey.state, survey.reader.scratch, survey.copies
+    if head.is_stored:
+        entry = find_named_snapshot(copies.catalogs, head.name)
+        for skipped, reason in find_skipped_newer_snapshots(copies.catalogs, entry):
+            if skipped.invalid_reason or skipped.manifest.alarm:
+                emit("warning", f"skipped: {skipped.id} in {skipped.store}: {reason}")
+        try:
+            return fetch_source(state.cluster, replace(choice, snapshot=head.name), accept, scratch)
+        except (SnapshotDamaged, StoreCorrupt) as error:
+            fallback = find_fallback(error, copies.catalogs, copies.stored.entries[head.name])
+            error.with_steps(*list_other_sources(state, fallback))
+            raise
+    if head.kind != "member":
+        read_dir = survey.read_data_dir(head)
+        return _describe_data_dir(state, read_dir) if read_dir else None
+    try:
+        return _fetch_from_member(state, copies.members.statuses[head.host], scratch)
+    except SnapshotError as error:  # without a quorum, nobody can create etcd's users for etcd-flows
+        emit("warning", Message("copying its data directory instead: ", error.message), host=head.host)
+        copies.members = copies.members.without(head.host)
+        return None
+
+
+def _read_catalogs(cluster: Cluster, store: str, uuid: str, accept: Collection[str]) -> Sequence[Catalog]:
+    """The catalogs of the stores that can be read, with this cluster's snapshots.
+
+    Raises:
+        Refused: A store may have newer data that can't be used, and that was not accepted.
+    """
+    if not cluster.snapshots.stores:
+        return ()
+    with open_repository_with_pending_changes(cluster, store) as all_snapshots:
+        repository = all_snapshots.filter_by_cluster_uuid(uuid)
+    causes = summarize_backups(repository).unreadable
+    if causes and Override.OLDER_DATA not in accept:
+        remedy = Message(
+            join_remedies(causes) or "correct that",
+            "; or restore the newest data that can be read, on members or in stores: ",
+            Options("--accept", Override.OLDER_DATA),
+        )
+        raise Refused("the stores may have newer data that can't be used", remedy=remedy).caused_by(*causes)
+    return repository.catalogs
+
+
+def _complete_newest_data(source: RestoreSource, survey: RestoreSurvey, inventory: Inventory) -> RestoreSource:
+    """Add what the only head was compared with, and the last writes of the members' logs."""
+    (head,) = inventory.heads
+    host_copies = [copy for copy in inventory.contained_in(head) if not copy.is_stored and not copy.is_left_behind]
+    compared = [copy for copy in host_copies if copy.revision]
+    notes = source.notes
+    if compared and not head.is_stored:
+        revisions = "; ".join(sorted(f"{copy.host} revision {copy.revision}" for copy in compared))
+        notes = (f"the newest data of {plural(len(compared), 'member')} is restored ({revisions})", *notes)
+    others = replace(source.others, comparison=compare_only_head(survey.state, inventory, survey.list_unread_dirs()))
+    timeline_number = max(source.timeline, head.timeline or UNMANAGED_TIMELINE)
+    source = replace(source, timeline=timeline_number, notes=notes, others=others)
+    return _add_last_writes(source, head, survey, inventory.undecided)
+
+
+def _add_last_writes(
+    source: RestoreSource, data: DataCopy, survey: RestoreSurvey, copies: Iterable[DataCopy]
+) -> RestoreSource:
+    """Apply the end of a log, if the rules allow that.
+
+    Args:
+        data: The source, as a copy.
+        copies: The copies that count against it, if they are later.
+    """
+    tails, unread_logs = survey.read_log_tails(data.cluster_id, source.contents.consistent_index)
+    position = replace(data, revision=max(data.revision, source.revision))
+    later_copy = find_later_copy(position, copies)
+    obstacle = TailObstacle("later-data", later_copy.name) if later_copy else None
+    if source.has_stored_changes:  # they do not show which entries they are from
+        obstacle, tails = TailObstacle("later-data", source.name), [tail for tail in tails if tail.applied_index]
+    source, logged = apply_last_writes(survey.state.cluster, source, tails, obstacle, survey.reader.scratch)
+    read_dirs = tuple(filter(None, survey.copies.read_dirs.values()))
+    others = replace(source.others, read_dirs=read_dirs, logged=tuple(logged), unread_logs=tuple(unread_logs))
+    return replace(source, others=others)
+
+
+def _fetch_named_data_dir(state: ClusterState, location: str, scratch: Path) -> RestoreSource:
+    """Fetch the data of ``--from-data-dir``. A member that runs on it is asked for a snapshot, since it may write."""
+    members = read_running_members(state.cluster, state, state.views)
+    for name, copy in members.copies.items():
+        if copy.name == location:
+            try:
+                source = _fetch_from_member(state, members.statuses[name], scratch)
+            except SnapshotError:
+                break
+            return source if members.statuses[name].has_leader else _complete_named_data(state, source, copy, scratch)
+    read_dir = copy_named_data_dir(state, location, DataDirReader(state.cluster, state.facts, scratch))
+    source = _describe_data_dir(state, read_dir)
+    source = replace(source, others=replace(source.others, read_dirs=(read_dir,)))
+    if read_dir.tail and list_logged_writes(read_dir.tail, get_log_position(source), None):
+        return _complete_named_data(state, source, describe_read_data_dir(read_dir, source.timeline), scratch)
+    return source
+
+
+def _complete_named_data(state: ClusterState, source: RestoreSource, data: DataCopy, scratch: Path) -> RestoreSource:
+    """Add the last writes to a member's data. Only all other copies of its etcd cluster show whether they count."""
+    survey = _start_survey(state, source.others.catalogs, scratch)
+    survey.copies.read_dirs |= {read_dir.data.where: read_dir for read_dir in source.others.read_dirs}
+    try:
+        for copy in survey.copies.take_inventory().containers:
+            if copy.kind == "directory" and copy.cluster_id == data.cluster_id and not copy.is_left_behind:
+                survey.read_data_dir(copy)
+        return _add_last_writes(source, data, survey, survey.copies.take_inventory().containers)
+    except EtcdFlowsError as error:  # data that is named must not depend on other hosts
+        emit("warning", Message("the end of its write-ahead log is not applied: ", error.message))
+    tails = [read_dir.tail for read_dir in source.others.read_dirs if read_dir.tail]
+    source, logged = apply_last_writes(state.cluster, source, tails, TailObstacle("unread-copy"), scratch)
+    unread_logs = () if tails else (UnreadCopy(source.name, "log-not-read"),)
+    return replace(source, others=replace(source.others, logged=tuple(logged), unread_logs=unread_logs))
+
+
+def _fetch_from_member(state: ClusterState, member: MemberStatus, scratch: Path) -> RestoreSource:
+    """Fetch a snapshot of a running member."""
+    cluster, data_dir = state.cluster, state.facts[member.name].data_dir
+    directory = scratch / f"member-{member.name}"
+    directory.mkdir(mode=0o700, exist_ok=True)
+    saved = save_snapshot(cluster.with_only_hosts([member.name]), directory / "snapshot.db")
+    source = read_source_file(cluster, saved.path)
+    taken_at = saved.started_at.timestamp()
+    if not member.has_leader:  # it may have received nothing for days, so its data is dated like a directory
+        # etcd writes to its database for each snapshot, also for that of a plan; to its log, it does not.
+        taken_at = min(taken_at, data_dir.database_written or taken_at, data_dir.log_written or taken_at)
+        facts = replace(saved.facts, etcd_cluster_id="", origin_cluster_id=member.cluster_id, written=taken_at)
+        saved = replace(saved, facts=replace(facts, keys=source.contents.keys))
+    source = replace(
+        source,
+        name=f"{member.name}:{data_dir.path}",
+        taken_at=taken_at,
+        version=member.version,
+        cluster=cluster.name,
+        timeline=state.member(member.name).etcd or state.member(member.name).runs,
+        unstored=saved,
+    )
+    return add_store_contents(cluster, source)
+
+
+def _describe_data_dir(state: ClusterState, read_dir: DataDirCopy) -> RestoreSource:
+    """Verify the database of a data directory that was copied to this machine."""
+    note = f"{read_dir.data.where}: read from a copy of the data directory"
+    if not read_dir.has_whole_log:
+        note += ", without its write-ahead log, or without the end of it"
+    source = read_source_file(state.cluster, read_dir.database)
+    source = replace(
+        source,
+        name=read_dir.data.where,
+        taken_at=read_dir.data.last_write_time,
+        version=read_dir.binaries.version,
+        cluster=state.cluster.name,
+        timeline=read_dir.timeline.number if read_dir.timeline else 0,
+        notes=(note,),
+        unstored=read_dir,
+    )
+    return add_store_contents(state.cluster, source)

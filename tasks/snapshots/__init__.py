@@ -1,4 +1,0 @@
-"""Snapshots as files: reading one from a member, its format, the stores, their catalog, and retention's rules.
-
-The flows that take, prune and test snapshots are in :mod:`tasks.backup`.
-"""
