@@ -15,7 +15,7 @@ from tasks.operations.monitoring.rules import ETCD_SCRAPE_JOB, promql_selector
 from tools.dashboards import backup, latency, member, overview
 from tools.dashboards.panels import SOURCE, Panel
 
-DASHBOARD_DIR = Path(__file__).resolve().parents[2] / "tasks" / "monitoring" / "dashboards"
+DASHBOARD_DIR = Path(__file__).resolve().parents[2] / "tasks" / "operations" / "monitoring" / "dashboards"
 _TAG = "etcd-flows"
 
 
