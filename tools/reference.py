@@ -17,7 +17,6 @@ from typing import Any
 import click
 from markdown_it import MarkdownIt
 
-from deployments.cli.command_builder import OptionWithAliases
 from deployments.cli.commands.schema import JsonSchema, build_cluster_file_schema
 from deployments.cli.main import main
 from deployments.server.automations import (
@@ -54,7 +53,7 @@ def pages() -> dict[Path, str]:
     generated = {DOCS / "cluster-file.md": cluster_file_page(), DOCS / "events.md": _events_page()}
     generated[DOCS / "diagnoses.md"] = _diagnoses_page()
     generated[DOCS / "limits.md"] = _limits_page()
-    generated[ROOT / "tasks" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
+    generated[ROOT / "tasks" / "operations" / "monitoring" / ALERT_RUNBOOK_FILE] = _runbook()
     return {**generated, DOCS / "flows" / "README.md": _index(), **flows}
 
 
@@ -281,10 +280,10 @@ def _options(declaration: type[FlowOptions]) -> Iterator[str]:
 
 
 def _parameter_usage(parameter: click.Parameter, context: click.Context) -> str:
-    if not isinstance(parameter, OptionWithAliases):
+    if not isinstance(parameter, click.Option):
         return f"`{parameter.make_metavar(context)}`"
     value = "" if parameter.is_flag else f" {parameter.make_metavar(context)}"
-    return f"`{', '.join(parameter.visible_names)}{value}`"
+    return f"`{', '.join(parameter.opts)}{value}`"
 
 
 def _default(option: FlowOption) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import inspect
 import os
 import sys
@@ -98,22 +97,6 @@ class CommandWithProgress(CommandWithExamples):
 
         with show_progress(quiet=ctx.params.get("as_json", False)), publish_store_changes():
             super().invoke(ctx)
-
-
-class OptionWithAliases(click.Option):
-    """An option that may have old names: they still work, but help shows only the first long name."""
-
-    @property
-    def visible_names(self) -> list[str]:
-        """The names that help shows."""
-        long = [name for name in self.opts if name.startswith("--")]
-        return [name for name in self.opts if name not in long[1:]]
-
-    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        """The entry in the list of options."""
-        visible = copy.copy(self)
-        visible.opts = self.visible_names
-        return click.Option.get_help_record(visible, ctx)
 
 
 def _complete_cluster(_context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[CompletionItem]:
@@ -212,7 +195,6 @@ def _build_click_option(option: FlowOption) -> Any:
     return click.option(
         *option.cli_flags,
         option.name,
-        cls=OptionWithAliases,
         required=option.required,
         show_default=bool(option.default) and not option.required,
         multiple=is_repeatable,

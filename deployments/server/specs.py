@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
-from flows.declarations import FLOWS, FLOWS_BY_NAME
+from flows.declarations import FLOWS_BY_NAME
 from flows.declarations.deployments import deployment_name
 from flows.declarations.options import DEPLOYMENT_TAG, SHARED_DEPLOYMENT_TAG, FlowInfo
 from tasks.base.config.cluster import Cluster
@@ -214,10 +214,6 @@ CLUSTERS_KEY = "x-clusters"
 def build_parameter_schema(schema: Mapping[str, Any], deployment: DeploymentSpec) -> dict[str, Any]:
     """The parameters' schema for a deployment, with the names of its clusters, their members and stores as choices."""
     properties = {name: _make_form_field(name, value) for name, value in schema["properties"].items()}
-    # The API accepts parameters that match a pattern, and no form shows them.
-    former_names = [option.former_name for options_class in FLOWS for option in options_class.options()]
-    if hidden := {f"^{name}$": properties.pop(name) for name in former_names if name in properties}:
-        schema = {**schema, "patternProperties": hidden}
     clusters = sorted(deployment.clusters)
     members = [member for name in clusters for member in deployment.clusters[name].members]
     stores = [store for name in clusters for store in deployment.clusters[name].stores]

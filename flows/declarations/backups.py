@@ -277,7 +277,7 @@ class RestoreKeys(FlowOptions):
         unfinished_work="some of the keys may be restored, and others not",
     )
     snapshot: str = option(
-        f"Snapshot to compare with: {SNAPSHOT_SELECTOR_HELP}.", "", metavar="WHICH", flags=("--from", "--snapshot")
+        f"Snapshot to compare with: {SNAPSHOT_SELECTOR_HELP}.", "", metavar="WHICH", flags=("--from",)
     )
     undo: str = option(
         "Restore what was changed in this revision, or from one revision or time to another: 58205..58211, "

@@ -84,8 +84,6 @@ class FlowOption:
         metavar: Placeholder for the value in help texts.
         choices: Values that a form offers. The flow validates them itself, because its error message is more helpful.
         argument: Whether it is a positional argument of the command.
-        former_name: A name that it had in an earlier release. It still works, as a flag and as a parameter, but is
-            shown nowhere.
         type: Type of its value: str, bool, int, float, ``tuple[str, ...]`` or a Literal of words.
     """
 
@@ -96,7 +94,6 @@ class FlowOption:
     choices: Callable[[], Iterable[str]] | None = None
     minimum: int | None = None
     argument: bool = False
-    former_name: str = ""
     name: str = ""
     type: Any = None
 
@@ -114,7 +111,7 @@ class FlowOption:
         """Flags on the command line."""
         if self.flags is not None:
             return self.flags
-        return tuple(f"--{name.replace('_', '-')}" for name in (self.name, self.former_name) if name)
+        return (f"--{self.name.replace('_', '-')}",)
 
 
 def option(help: Wording, default: Any = ..., **attributes: Any) -> Any:
@@ -186,7 +183,7 @@ def preflight_accept_option(*overrides: Override) -> Any:
         preflight_checks = resolve_name("tasks.machines.preflight.checks:WAIVABLE_CHECKS")
         return [*(override.value for override in overrides), *preflight_checks]
 
-    return replace(accept_option(), choices=list_choices, former_name="waive")
+    return replace(accept_option(), choices=list_choices)
 
 
 @dataclass_transform(kw_only_default=True, field_specifiers=(option,))
@@ -219,9 +216,6 @@ class FlowOptions:
             parameters: Parameters from Prefect or the command line, with lists for tuples and None for defaults.
         """
         values = {name: tuple(value) if isinstance(value, list) else value for name, value in parameters.items()}
-        for declared in cls.options():
-            if former_values := values.pop(declared.former_name, None):  # only repeatable options were renamed
-                values[declared.name] = (*(values.get(declared.name) or ()), *former_values)
         return cls(**{name: value for name, value in values.items() if value is not None})
 
     def to_cli_args(self, *without: str) -> tuple[str, ...]:

@@ -72,7 +72,7 @@ class WaivedBootstrap:
         self.partly_waived = product.run("bootstrap-cluster", "--accept", "disk-space")
         self.after = [describe_footprint(host) for host in hosts]
         hosts[2].exec("systemctl stop squatter")
-        self.result = product.bootstrap("--waive", "disk-space")  # the name in 0.1.0
+        self.result = product.bootstrap("--accept", "disk-space")
 
 
 @pytest.fixture(scope="module")

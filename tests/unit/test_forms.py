@@ -7,12 +7,9 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 
-from deployments.cli.command_builder import build_flow_command
 from deployments.server.register import import_prefect_flow
 from deployments.server.specs import ClusterEntry, DeploymentSpec, Placement, build_parameter_schema
 from flows.declarations import FLOWS
-from flows.declarations.clusters import AddMember, BootstrapCluster, PreflightCluster
-from flows.declarations.options import FlowOptions
 
 ENTRY = ClusterEntry(["etcd-01", "etcd-02"], ["local", "offsite"])
 
@@ -68,7 +65,6 @@ def test_a_shared_form_offers_all_clusters_and_their_members_and_preselects_none
         ("flows.restore_keys.restore_keys", {"accept": ["no-safety-snapshot"]}, {"accept": ["no-bump"]}),
         ("flows.bootstrap_cluster.bootstrap_cluster", {"accept": ["corrupt"]}, {"accept": ["has-quorum"]}),
         ("flows.bootstrap_cluster.bootstrap_cluster", {"accept": ["disk-speed"]}, {"accept": ["reachable"]}),
-        ("flows.bootstrap_cluster.bootstrap_cluster", {"waive": ["disk-speed"]}, {"waive": ["reachable"]}),
         ("flows.bootstrap_cluster.bootstrap_cluster", {"store": "that of another cluster"}, {"store": 1}),
     ],
 )
@@ -78,18 +74,6 @@ def test_a_form_rejects_values_that_are_not_among_its_choices(
     check = Draft202012Validator(form_of(entrypoint))
     assert check.is_valid({"cluster": "prod-a", **valid_values})
     assert not check.is_valid({"cluster": "prod-a", **invalid_values})
-
-
-@pytest.mark.parametrize("options_class", [PreflightCluster, BootstrapCluster, AddMember])
-def test_waive_adds_to_accept_and_is_shown_nowhere(options_class: type[FlowOptions]) -> None:
-    arguments = ["etcd-04"] if options_class is AddMember else []
-    command = build_flow_command(options_class)
-    context = command.make_context("flow", ["prod-a", *arguments, "--accept", "ports", "--waive", "clock"])
-    assert context.params["accept"] == ("ports", "clock")
-    parameters = {"accept": ["ports"], "waive": ["clock"]} | dict(zip(["member"], arguments, strict=False))
-    assert vars(options_class.from_parameters(parameters))["accept"] == ("ports", "clock")
-    assert "waive" not in command.get_help(context)
-    assert "waive" not in form_of(options_class.flow.entrypoint)["properties"]
 
 
 def test_the_restore_form_offers_plan_only_before_the_confirmation() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from pathlib import PurePath
 from typing import Annotated, Any, Protocol, get_args, get_origin
 
@@ -106,12 +105,7 @@ def _build_signature(options_class: type[FlowOptions]) -> inspect.Signature:
     cluster = inspect.Parameter("cluster", kind, annotation=Annotated[str, Field(description=_CLUSTER_HELP)])
     flow_name = options_class.flow.name
     options = [_build_parameter(option, flow_name) for option in options_class.options()]
-    former_options = [
-        _build_parameter(replace(option, name=option.former_name, help=f"Former name of `{option.name}`."), flow_name)
-        for option in options_class.options()
-        if option.former_name
-    ]
-    return inspect.Signature([cluster, *options, *former_options])
+    return inspect.Signature([cluster, *options])
 
 
 def _build_parameter(option: FlowOption, flow_name: str) -> inspect.Parameter:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from dataclasses import asdict, fields
+from dataclasses import asdict
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -80,10 +80,6 @@ class JsonRecordFormat(Generic[T]):
             return self._adapter.validate_python(data)  # also accepts file names that are not UTF-8
         except ValidationError as error:
             raise ValueError(describe_invalid_value(error)) from None
-
-    def unknown_fields(self, content: bytes) -> list[str]:
-        """Fields that only a newer version knows, and that :meth:`from_json` ignores."""
-        return sorted(json.loads(content).keys() - {"format", *(field.name for field in fields(self._kind))})
 
     @cached_property
     def _adapter(self) -> TypeAdapter[T]:
