@@ -18,8 +18,10 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.reports.bootstrap import BootstrapReport, report_bootstrap, report_bootstrap_plan
 from flows.reports.restore import RestoreReport
 from flows.runtime.apply import apply_plan
+from flows.runtime.approval import check_confirmation
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
+from tasks.base.messages import Message, Options
 from tasks.base.run import task
 from tasks.data.cluster.authority import recover_ca
 from tasks.data.cluster.inspect import inspect_cluster, refresh_state
@@ -28,6 +30,7 @@ from tasks.data.cluster.needs import check_needs
 from tasks.data.cluster.state import ClusterState
 from tasks.data.kubernetes.api_server import find_failing_api_servers, plan_api_repair
 from tasks.data.kubernetes.certificates import find_outdated_control_planes
+from tasks.errors import Refused
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.install.binaries import with_installed_version
 from tasks.machines.pki.authority import CertificateAuthority, load_ca_without_key
@@ -67,7 +70,7 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         if not is_created_from_snapshot(state, snapshot_request.owner, snapshot_request.request):
             return bootstrap_from_snapshot(state, snapshot_request, options)
     elif checks.can_only_start_members(state):
-        return only_start_stopped_members(state, plan_only=options.plan_only)
+        return only_start_stopped_members(state, options)
     else:
         checks.check_all_hosts_reachable(state, options.accept)
         checks.check_no_backups_ignored(state, options.accept)
@@ -83,7 +86,8 @@ def bootstrap_cluster(cluster: Cluster, options: BootstrapCluster) -> BootstrapR
         current_state = refresh_state(state, facts)  # another member may be the leader by now
         with checks.checking_live_state(current_state):
             authority = load_ca_without_key(cluster)
-            return plan_bootstrap(current_state, authority, identity, options.accept, nodes_to_restart)
+            current_plan = plan_bootstrap(current_state, authority, identity, options.accept, nodes_to_restart)
+        return confirm_reverted_settings(current_state, current_plan, options)
 
     plan = compute_plan(state.facts)
     checks.check_file_has_all_voters(state, plan)
@@ -135,22 +139,43 @@ def plan_bootstrap(
     return make_plan(FLOW, state.cluster.name, parts, changes.notes, changes.certificates.authority)
 
 
-def only_start_stopped_members(state: ClusterState, *, plan_only: bool) -> BootstrapReport:
+def confirm_reverted_settings(state: ClusterState, plan: Plan, options: BootstrapCluster) -> Plan:
+    """Return the plan, with a note if it undoes a change of the settings, as an outdated cluster file does.
+
+    Raises:
+        Refused: It does, and is to be applied without a confirmation.
+    """
+    reverted = checks.describe_reverted_settings(state, plan)
+    if not reverted:
+        return plan
+    confirm = Options("--confirm", state.cluster.name)
+    if options.plan_only:
+        return plan.with_notes(Message(f"{reverted}; that needs ", confirm))
+    if not options.confirm:
+        remedy = Message("get the current cluster file; or, to go back to these settings, run again with ", confirm)
+        raise Refused(reverted, remedy=remedy)
+    check_confirmation(state.cluster, options.confirm)
+    return plan.with_notes(reverted)
+
+
+def only_start_stopped_members(state: ClusterState, options: BootstrapCluster) -> BootstrapReport:
     """Start the members that have current data, although other hosts need more: this may restore the quorum.
 
     Raises:
         Refused: The members were started, and the other hosts still need more; the error says what.
     """
-    plan = phases.plan_start_stopped_members(state)
+
+    def compute_plan(current_state: ClusterState) -> Plan:
+        return confirm_reverted_settings(current_state, phases.plan_start_stopped_members(current_state), options)
+
+    plan = compute_plan(state)
     publish_plan(plan)
-    check_needs(state.cluster, plan, state.facts, plan_only=plan_only)
-    if plan_only:
+    check_needs(state.cluster, plan, state.facts, plan_only=options.plan_only)
+    if options.plan_only:
         return report_bootstrap_plan(plan, ())
     reachable = state.cluster.with_only_hosts(state.facts)
     lock = cluster_lock(reachable, FLOW)
     with checks.advising_if_members_fail(state):
-        outcome = apply_plan(
-            reachable, plan, lock, lambda facts: phases.plan_start_stopped_members(refresh_state(state, facts))
-        )
+        outcome = apply_plan(reachable, plan, lock, lambda facts: compute_plan(refresh_state(state, facts)))
     checks.check_no_work_remains(state, plan)
     return report_bootstrap(state, plan, (), outcome)

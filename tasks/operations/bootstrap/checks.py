@@ -21,6 +21,8 @@ from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence
 from tasks.health.advice.live import diagnose_cluster, find_lock_owner
 from tasks.health.advice.newest_backup import find_newest_backup
+from tasks.machines.install.actions import WriteConfig
+from tasks.machines.install.replaced_settings import list_reverted_settings
 from tasks.machines.pki.authority import load_ca_without_key
 from tasks.machines.plans.model import Plan
 from tasks.machines.preflight.run import check_preflight_passed, log_preflight_findings, run_preflight_checks
@@ -141,6 +143,19 @@ def run_preflight_for_plan(state: ClusterState, plan: Plan, waived_checks: Itera
     if findings:
         log_preflight_findings(state.cluster, findings)
     return findings
+
+
+def describe_reverted_settings(state: ClusterState, plan: Plan) -> str:
+    """Say which settings the plan would return to values that the hosts had before; empty if there are none."""
+    changes = [
+        str(change)
+        for step in plan.steps
+        if isinstance(step.action, WriteConfig)
+        for change in list_reverted_settings(state.cluster.host(step.host), state.facts[step.host], step.action.files)
+    ]
+    if not changes:
+        return ""
+    return f"the cluster file may be outdated: it goes back to earlier settings ({'; '.join(dict.fromkeys(changes))})"
 
 
 def note_kept_version(plan: Plan, state: ClusterState, file_version: str, *, plan_only: bool) -> Plan:
