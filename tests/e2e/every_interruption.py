@@ -97,7 +97,8 @@ def test_an_interrupted_change_of_settings_converges_on_the_next_run(
         rolled_back_host = run.faults[0].host
         wait_until("the member has settled", lambda: not rolled_back_host.exec_result(HAS_SETTLED).returncode, 60)
     running_cluster.update_etcd_settings(**valid_settings, extra={})
-    result = rerun_to_success(run, product, record_property, phase=point.partition("|")[0])
+    confirm = ("--confirm", "prod-a") if is_invalid else ()  # the rollback may not have reached the host
+    result = rerun_to_success(run, product, record_property, *confirm, phase=point.partition("|")[0])
     for host in running_cluster.hosts:
         environ = host.exec("tr '\\0' '\\n' </proc/$(pidof etcd)/environ")
         assert f"ETCD_HEARTBEAT_INTERVAL={valid_settings['heartbeat_ms']}\n" in environ

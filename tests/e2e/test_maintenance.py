@@ -37,6 +37,7 @@ def test_settings_change_member_by_member(trio: RunningCluster) -> None:
     """Also the address of the metrics, which are served over TLS on the second network then."""
     product, hosts, before = trio.product, trio.hosts, [main_pid(host) for host in trio.hosts]
     identity, leader = cluster_id(hosts[0]), trio.leader()
+    colleagues_file = product.file.read_text()
     trio.update_etcd_settings(heartbeat_ms=150, election_ms=1500, memory_low="300M")
     content = yaml.safe_load(product.file.read_text())
     for entry, host in zip(content["hosts"], hosts, strict=True):
@@ -57,6 +58,13 @@ def test_settings_change_member_by_member(trio: RunningCluster) -> None:
         assert not find_leftovers(host)
     _assert_metrics_on_second_network(hosts)
     assert product.bootstrap("--plan").json["plan"]["empty"]
+
+    current_file, before = product.file.read_text(), [main_pid(host) for host in hosts]
+    product.file.write_text(colleagues_file)
+    refusal = product.run("bootstrap-cluster")
+    product.file.write_text(current_file)
+    assert (refusal.code, [main_pid(host) for host in hosts]) == (3, before)
+    assert "ETCD_HEARTBEAT_INTERVAL: 150 -> 100" in refusal.errors[0]["message"]
 
 
 def _assert_metrics_on_second_network(hosts: list[LabHost]) -> None:

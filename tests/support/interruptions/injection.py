@@ -216,6 +216,7 @@ def describe_installation(host: LabHost) -> str:
         " \\( -path '/var/lib/etcd/*/member' -o -path '/var/lib/etcd-flows/lock*' \\) -prune -o"
         # named after their checksums; the record of an interrupted run has no effect without its data directory
         " -path '/var/lib/etcd-flows/timelines/*' -o"
+        " -path /var/lib/etcd-flows/replaced-settings -o"  # only on hosts whose settings have changed
         # useradd's lock files, which a power cut leaves and the next useradd ignores
         " -regextype egrep -regex '/etc/(passwd|shadow|group|gshadow|subuid|subgid)[.]([0-9]+|lock)' -o"
         " -printf '%p %y %m %u:%g %l\\n' | sed -E 's/[0-9]{14}/TIMELINE/' | LC_ALL=C sort; "
