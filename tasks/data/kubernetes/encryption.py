@@ -22,7 +22,7 @@ import yaml
 from tasks.base.untrusted_input import to_printable_text
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import iter_mvcc_records
-from tasks.data.snapshots.database.protobuf import iter_protobuf_fields, read_varint
+from tasks.data.snapshots.database.messages import KeyValue, parse_message
 from tasks.errors import Refused
 from tasks.machines.hosts.gather import read_static_pods
 from tasks.machines.hosts.static_pods import API_SERVER_POD, find_static_pod
@@ -34,7 +34,6 @@ _MAX_CONFIG_BYTES = 256 << 10
 _MAX_ALIASES = 16  # each alias in YAML can repeat all that is before it
 _MAX_SAMPLED_KINDS = 1000
 _SECRETS_PREFIX = b"/registry/secrets/"
-_KEY_FIELD, _REVISION_FIELD, _VALUE_FIELD = 1, 3, 5  # fields of mvccpb.KeyValue
 _OBJECT_PREFIXES = (b"k8s\0", b'{"', b"\xd9\xd9\xf7")  # protobuf, JSON, CBOR
 _AES_BLOCK_BYTES, _GCM_NONCE_BYTES = 16, 12
 
@@ -185,14 +184,10 @@ def _resource_of(key: bytes) -> str:
 def read_stored_value(file: BoltFile, key: bytes, revision: int) -> bytes:
     """Read the value that a key has got at a revision; raises ``SnapshotDamaged`` if there is none."""
     for _, start, end in file.item_offsets(b"key", revision.to_bytes(8, "big")):
-        record = file.data[start:end]
-        if next(iter_protobuf_fields(record, _KEY_FIELD), None) == key and _revision_of(record) >= revision:
-            return next(iter_protobuf_fields(record, _VALUE_FIELD), b"")
+        record = parse_message(KeyValue, file.data[start:end])
+        if record.key == key and record.mod_revision >= revision:
+            return bytes(record.value)
     raise file.damage_error(f"has no record at revision {revision}")
-
-
-def _revision_of(record: bytes) -> int:
-    return read_varint(next(iter_protobuf_fields(record, _REVISION_FIELD), b"\0"), 0)[0]
 
 
 def find_unreadable_values(config: EncryptionConfig | None, values: Iterable[StoredValue]) -> list[StoredValue]:

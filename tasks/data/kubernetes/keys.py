@@ -17,7 +17,7 @@ from typing import Any
 from pydantic_core import from_json
 
 from tasks.data.snapshots.database.contents import K8S_ENCRYPTED_PREFIX_REGEX
-from tasks.data.snapshots.database.protobuf import iter_protobuf_fields, parse_protobuf_varints, read_varint
+from tasks.data.snapshots.database.messages import KubernetesEnvelope, parse_message
 
 DEFAULT_KUBERNETES_PREFIX = "/registry"
 
@@ -142,11 +142,6 @@ def normalize_registry_prefix(registry: str) -> bytes:
 KUBERNETES_PROTOBUF_MAGIC = b"k8s\0"
 _ENCRYPTED = re.compile(K8S_ENCRYPTED_PREFIX_REGEX)
 
-_RAW = 2  # a field of runtime.Unknown
-_METADATA = 1  # a field of every object
-_UID, _DELETION, _GRACE, _ANNOTATIONS, _OWNERS, _FINALIZERS = 5, 9, 10, 12, 13, 14  # fields of ObjectMeta
-_OWNER = (1, 3, 4, 5)  # fields of OwnerReference: kind, name, UID, apiVersion
-_CONTROLLER = b"\x30\x01"  # in OwnerReference: field 6 is true
 _ACCOUNT = "kubernetes.io/service-account."  # prefix of the annotations of a token's Secret
 
 
@@ -233,25 +228,21 @@ def _deletion_request_time(metadata: Mapping[str, Any]) -> int:
     return int(datetime.fromisoformat(end).timestamp()) - int(metadata.get("deletionGracePeriodSeconds") or 0)
 
 
-def _parse_protobuf_metadata(unknown: bytes) -> KubernetesMetadata:
-    uid, owners, terminating, finalizers = "", [], 0, []
-    for raw in iter_protobuf_fields(unknown, _RAW):
-        for metadata in iter_protobuf_fields(raw, _METADATA):
-            uid = next((part.decode() for part in iter_protobuf_fields(metadata, _UID)), uid)
-            references = iter_protobuf_fields(metadata, _OWNERS)
-            owners += [
-                OwnerReference(*_read_text_fields(part, *_OWNER), controller=_CONTROLLER in part) for part in references
-            ]
-            finalizers += [part.decode() for part in iter_protobuf_fields(metadata, _FINALIZERS)]
-            if _ACCOUNT.encode() in metadata:
-                owners += _iter_service_account_owner(
-                    dict(_read_text_fields(part, 1, 2) for part in iter_protobuf_fields(metadata, _ANNOTATIONS))
-                )
-            for end in iter_protobuf_fields(metadata, _DELETION):
-                grace = next((read_varint(part, 0)[0] for part in iter_protobuf_fields(metadata, _GRACE)), 0)
-                terminating = parse_protobuf_varints(end).get(1, 0) - grace
-    return KubernetesMetadata(uid, tuple(owners), terminating=terminating, finalizers=tuple(finalizers))
-
-
-def _read_text_fields(message: bytes, *fields: int) -> list[str]:
-    return [next((part.decode() for part in iter_protobuf_fields(message, field)), "") for field in fields]
+def _parse_protobuf_metadata(envelope: bytes) -> KubernetesMetadata:
+    metadata = parse_message(KubernetesEnvelope, envelope).raw.metadata
+    owners = [
+        OwnerReference(
+            *(text.decode() for text in (owner.kind, owner.name, owner.uid, owner.api_version)),
+            controller=owner.controller,
+        )
+        for owner in metadata.owner_references
+    ]
+    annotations = (item for item in metadata.annotations if item.key.startswith(_ACCOUNT.encode()))
+    owners += _iter_service_account_owner({item.key.decode(): item.value.decode() for item in annotations})
+    deletion_time = metadata.deletion_timestamp.seconds
+    return KubernetesMetadata(
+        metadata.uid.decode(),
+        tuple(owners),
+        terminating=deletion_time and deletion_time - metadata.deletion_grace_period_seconds,
+        finalizers=tuple(finalizer.decode() for finalizer in metadata.finalizers),
+    )

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from pydantic_core import from_json
 
 from tasks.data.kubernetes.keys import KUBERNETES_PROTOBUF_MAGIC
-from tasks.data.snapshots.database.protobuf import iter_all_protobuf_fields, read_varint
+from tasks.data.snapshots.database.protobuf import iter_protobuf_fields, read_varint
 
 #: An object as in JSON, with ``apiVersion``, ``kind`` and ``metadata``.
 KubernetesObject = dict[str, Any]
@@ -117,7 +117,7 @@ def _decode_json(data: bytes) -> Any:
 
 def _read_fields(message: bytes, *numbers: int) -> list[bytes]:
     """The last content of each of these fields; empty for one that is not there."""
-    contents = {number: content for number, _, content in iter_all_protobuf_fields(message) if number in numbers}
+    contents = {number: content for number, _, content in iter_protobuf_fields(message) if number in numbers}
     return [contents.get(number, b"") for number in numbers]
 
 
@@ -225,7 +225,7 @@ class _ProtobufDecoder:
         document: dict[str, Any] = {field.name: None for field in fields.values() if field.rule == "null"}
         self._count_values(len(document), depth)
         contents_by_field: dict[_Field, list[bytes]] = {}
-        for number, wire_type, content in iter_all_protobuf_fields(data):
+        for number, wire_type, content in iter_protobuf_fields(data):
             self._count_values(1, depth)
             field = fields.get(number)
             if field and field.wire_type == wire_type:

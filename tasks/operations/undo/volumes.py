@@ -82,7 +82,7 @@ def _read_text_field(value: bytes, path: Mapping[str, int]) -> str:
         return str(node or "")
     messages = [value[len(KUBERNETES_PROTOBUF_MAGIC) :]]
     for number in (2, *path.values()):
-        messages = [part for message in messages for part in iter_protobuf_fields(message, number)]
+        messages = [part for message in messages for field, _, part in iter_protobuf_fields(message) if field == number]
     return messages[-1].decode() if messages else ""
 
 

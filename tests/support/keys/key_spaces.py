@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from tasks.data.cluster.keyspace import Keyspace
-from tasks.data.snapshots.database.protobuf import encode_varint
 from tasks.machines.etcd.rpc import KeyPage, KeyValue
+from tests.support.snapshots.protobuf import encode_varint
 
 
 def make_key_value(key: bytes, value: bytes = b"", created: int = 1, changed: int = 1, lease: int = 0) -> KeyValue:

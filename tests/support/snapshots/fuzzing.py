@@ -27,7 +27,7 @@ from tasks.data.snapshots.database.contents import (
     edit_database,
     read_database_contents,
 )
-from tasks.data.snapshots.database.protobuf import encode_varint, iter_all_protobuf_fields
+from tasks.data.snapshots.database.protobuf import iter_protobuf_fields
 from tasks.data.snapshots.download.rebuild import truncate_to_revision, write_compacted_copy
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.log_tail import LogTail
@@ -39,6 +39,7 @@ from tasks.data.snapshots.salvage.verdict import SalvageEvidence, judge_result
 from tasks.data.snapshots.salvage.writing import write_snapshot
 from tasks.errors import EtcdFlowsError
 from tasks.operations.restore.last_writes import LogPosition, find_obstacle, list_logged_writes
+from tests.support.snapshots.protobuf import encode_varint
 
 DATABASE_PATH, LOG_PATH = "member/snap/db", f"member/wal/{0:016x}-{0:016x}.wal"
 #: For each reader, and a file of up to 2 MiB.
@@ -73,7 +74,7 @@ def write_log(path: Path, log_records: list[Record]) -> None:
 def change_message(message: bytes, rng: random.Random) -> bytes:
     """Change one field of a protobuf message, at any depth; change bytes if it is no message."""
     try:
-        fields = list(iter_all_protobuf_fields(message))
+        fields = list(iter_protobuf_fields(message))
     except ValueError:
         fields = []
     if not fields or rng.random() < 0.1:

@@ -22,7 +22,7 @@ import pytest
 from tasks.base.config.release import RELEASES_VARIABLE, ReleaseSpec
 from tasks.data.snapshots.database.bolt_file import BUCKET_HEADER, BoltFile
 from tasks.data.snapshots.database.contents import read_compacted_revision
-from tasks.data.snapshots.database.protobuf import iter_all_protobuf_fields, read_varint
+from tasks.data.snapshots.database.protobuf import iter_protobuf_fields, read_varint
 from tasks.data.snapshots.salvage.index import Doubt
 from tasks.data.snapshots.salvage.items import get_revision
 from tasks.data.snapshots.salvage.snapshot import salvage_database
@@ -217,7 +217,7 @@ class SalvageTrial:
         keys = dict[bytes, KeyValue]()
         with BoltFile(self.snapshot) as file:
             for position, record in file.items(b"key"):
-                fields = {number: content for number, _, content in iter_all_protobuf_fields(record)}
+                fields = {number: content for number, _, content in iter_protobuf_fields(record)}
                 numbers = (read_varint(fields.get(number, b"\0"), 0)[0] for number in (2, 3, 4, 6))
                 keys[fields[1]] = KeyValue(fields[1], fields.get(5, b""), *numbers)
                 if position[17:] == b"t":

@@ -7,9 +7,9 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment
-from tasks.data.snapshots.database.protobuf import encode_varint
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
+from tests.support.snapshots.protobuf import encode_varint
 from tests.support.snapshots.store_builder import KEY, add_stored_snapshot
 
 LINEAGE = "cdf818194e3a8c32"

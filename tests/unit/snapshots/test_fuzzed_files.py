@@ -22,10 +22,10 @@ from tasks.data.snapshots.database.bolt_file import (
     encode_meta_page,
 )
 from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT
-from tasks.data.snapshots.database.protobuf import encode_protobuf_message as encode
 from tasks.data.snapshots.replay.records import ENTRY_RECORD, METADATA_RECORD, STATE_RECORD
 from tests.support.snapshots.etcd_tools import create_empty_database
 from tests.support.snapshots.fuzzing import DATABASE_PATH, LOG_PATH, Record, fuzz_in_child, write_log
+from tests.support.snapshots.protobuf import encode_protobuf_message as encode
 
 PAGE_BYTES = 4096
 PUT = encode({1: b"/registry/secrets/a/b", 2: b"k8s:enc:aescbc:v1:key1:value", 3: 7})

@@ -1,21 +1,18 @@
 """Which entries of a write-ahead log are replayed, for histories that real members produce only by chance."""
 
 import json
-import random
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.database.protobuf import encode_protobuf_message
 from tasks.data.snapshots.replay import records
-from tasks.data.snapshots.replay.checksum import update_checksum
-from tasks.data.snapshots.replay.log_tail import DELETE
 from tasks.data.snapshots.replay.member_log import MemberLog, read_member_log, read_requests, select_log_files
 from tasks.data.snapshots.replay.records import ENTRY_RECORD, write_records
 from tasks.data.snapshots.replay.selection import select_all_entries
 from tasks.data.snapshots.salvage.index import create_index
 from tasks.data.snapshots.salvage.wal import compare_with_log
+from tests.support.snapshots.protobuf import encode_protobuf_message
 
 Record = tuple[int, bytes]
 OWN_ID = 7
@@ -47,16 +44,6 @@ def read_log(directory: Path, later_records: list[Record], member_ids: tuple[int
     records.write_records(path, all_records)
     path.write_bytes(path.read_bytes().replace(LOST, b"????") + bytes(4096))
     return read_member_log([path])
-
-
-@pytest.mark.parametrize("size", [0, 273, 274, 548, 5000, 70_001])
-def test_the_checksum_of_long_data_is_that_of_its_pieces(size: int) -> None:
-    data, checksum = random.Random(size).randbytes(size), update_checksum(0, b"123456789")
-    assert checksum == 0xE3069283, "the check value of CRC-32C"
-    in_one_piece = update_checksum(checksum, data)
-    for start in range(0, size, 100):
-        checksum = update_checksum(checksum, data[start : start + 100])
-    assert in_one_piece == checksum
 
 
 @pytest.mark.parametrize(
@@ -121,7 +108,7 @@ def test_only_files_that_a_replay_can_use_are_selected(
 def test_a_test_write_after_the_database_is_no_lost_write(tmp_path: Path, key: bytes, count: int) -> None:
     """etcd does not save its database for a write that changes nothing."""
     path, deletion = tmp_path / "0000000000000000-0000000000000000.wal", encode_protobuf_message({1: key})
-    entry = encode_protobuf_message({2: 2, 3: 1, 4: encode_protobuf_message({DELETE: deletion})})
+    entry = encode_protobuf_message({2: 2, 3: 1, 4: encode_protobuf_message({5: deletion})})
     write_records(path, [(ENTRY_RECORD, entry)])
     with closing(create_index()) as index:
         assert compare_with_log(read_member_log([path]), 0, range(0), index).later_writes == count

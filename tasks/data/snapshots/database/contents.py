@@ -26,12 +26,8 @@ from tasks.base.messages import Message, Options
 from tasks.base.output.progress import report_if_slow
 from tasks.base.output.units import format_size
 from tasks.data.snapshots.database.bolt_file import PAGE_SIZES, BoltEditor, BoltFile
-from tasks.data.snapshots.database.protobuf import (
-    encode_varint,
-    iter_protobuf_fields,
-    parse_protobuf_varints,
-    read_varint,
-)
+from tasks.data.snapshots.database.messages import AlarmMember, KeyValue, Lease, User, UserOptions, parse_message
+from tasks.data.snapshots.database.protobuf import read_varint
 from tasks.errors import SnapshotError
 from tasks.machines.etcd.members import AuthStatus
 from tasks.machines.hosts.json_records import parse_json_object
@@ -94,9 +90,6 @@ _FIELDS_AFTER_KEY = re.compile(
     b"\\x10%b\\x18%b\\x20(%b)(?:\\x2a(%b)(?:%b)?)?" % (*((_VARINT,) * 4), K8S_ENCRYPTED_PREFIX_REGEX), re.DOTALL
 )
 _LEASE_TAG = 0x30
-_PASSWORD_FIELD = 2  # in authpb.User
-_ROOT_ROLE = b"\x1a\x04root"  # in authpb.User: field 3, a role
-_NO_PASSWORD = b"\x22\x02\x08\x01"  # in authpb.User: field 4, its options
 _MAX_FINAL_VARINT_BYTE = 0x7F  # a greater byte is followed by another one
 _ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
 
@@ -195,7 +188,8 @@ def find_missing_leases(path: Path, after: int) -> set[int]:
 
 
 def _read_contents(file: BoltFile) -> DatabaseContents:
-    meta, auth, users = (dict(file.items(name)) for name in (b"meta", b"auth", b"authUsers"))
+    meta, auth = (dict(file.items(name)) for name in (b"meta", b"auth"))
+    users = {name: parse_message(User, user) for name, user in file.items(b"authUsers")}
     compacted = read_compacted_revision(file)
     history = _read_history(file, compacted, complete=_decode_uint64(meta.get(b"finishedCompactRev")) == compacted)
     revision = max(history.revision, compacted, 1)
@@ -210,11 +204,9 @@ def _read_contents(file: BoltFile) -> DatabaseContents:
         alarms=tuple(sorted({kind for _, kind in _read_alarms(file)})),
         auth_enabled=auth.get(b"authEnabled") == b"\x01",
         users=tuple(key.decode(errors="replace") for key in users),
-        root_users=tuple(key.decode(errors="replace") for key, value in users.items() if _ROOT_ROLE in value),
+        root_users=tuple(key.decode(errors="replace") for key, user in users.items() if b"root" in user.roles),
         password_users=tuple(
-            PasswordUser(name.decode(errors="replace"), password_hash)
-            for name, user in users.items()
-            for password_hash in iter_protobuf_fields(user, _PASSWORD_FIELD)
+            PasswordUser(name.decode(errors="replace"), user.password) for name, user in users.items() if user.password
         ),
         storage_version=".".join(meta.get(b"storageVersion", b"").decode().split(".")[:2]),
         consistent_index=_decode_uint64(meta.get(b"consistent_index")),
@@ -293,10 +285,8 @@ def edit_database(path: Path, edits: DatabaseEdits) -> None:
 
 def _encode_root_user(name: bytes, password_hash: bytes) -> bytes:
     """Encode an ``authpb.User`` with the role root; the hash is empty for a user without a password."""
-    name_field = b"\x0a" + encode_varint(len(name)) + name
-    if not password_hash:
-        return name_field + _ROOT_ROLE + _NO_PASSWORD
-    return name_field + b"\x12" + encode_varint(len(password_hash)) + password_hash + _ROOT_ROLE
+    credentials = {"password": password_hash} if password_hash else {"options": UserOptions(no_password=True)}
+    return bytes(User(name=name, roles=[b"root"], **credentials).SerializeToString())
 
 
 def check_local_disk_space(directory: Path, needed_bytes: int) -> None:
@@ -361,7 +351,7 @@ def append_checksum(path: Path) -> DatabaseDigest:
 def _revocation_records(edits: DatabaseEdits) -> Iterator[tuple[bytes, bytes]]:
     """Records as etcd writes them when it revokes a lease: one revision, keys in order."""
     for number, key in enumerate(sorted(key for lease in edits.revoke for key in lease.keys)):
-        yield REVISION_KEY_STRUCT.pack(edits.revision, b"_", number) + b"t", b"\x0a" + encode_varint(len(key)) + key
+        yield REVISION_KEY_STRUCT.pack(edits.revision, b"_", number) + b"t", KeyValue(key=key).SerializeToString()
 
 
 @dataclass(frozen=True)
@@ -452,14 +442,14 @@ def _read_leases(file: BoltFile, leased: dict[bytes, int]) -> tuple[DatabaseLeas
     leases = []
     for name, value in file.items(b"lease"):
         lease_id = _decode_uint64(name)
-        ttl = parse_protobuf_varints(value).get(2, 0)
+        ttl = parse_message(Lease, value).ttl
         leases.append(DatabaseLease(f"{lease_id:x}", ttl, tuple(sorted(keys_by_lease.pop(lease_id, ())))))
     return tuple(sorted(leases, key=lambda lease: (-lease.ttl, lease.id)))
 
 
 def _read_alarms(file: BoltFile) -> Iterator[tuple[bytes, str]]:
     for key, _ in file.items(b"alarm"):
-        kind = parse_protobuf_varints(key).get(2, 0)
+        kind = parse_message(AlarmMember, key).alarm
         if kind:
             yield key, _ALARM_NAMES.get(kind, f"alarm {kind}")
 

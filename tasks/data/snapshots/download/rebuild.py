@@ -29,7 +29,7 @@ from tasks.data.snapshots.database.contents import (
     iter_mvcc_records,
     read_compacted_revision,
 )
-from tasks.data.snapshots.database.protobuf import encode_varint, iter_protobuf_fields
+from tasks.data.snapshots.database.messages import KeyValue, Lease, parse_message
 from tasks.errors import Refused, SnapshotError
 
 #: TTL in seconds for a lease that ended after the target, so that its own TTL is unknown. Short, since its keys, such
@@ -232,7 +232,7 @@ def _read_newest_revision(path: Path) -> int:
 def _count_later_changes(file: BoltFile, revision: int) -> Counter[bytes]:
     """Count the keys that were changed after a revision, by prefix of up to three path components."""
     keys = {
-        next(iter_protobuf_fields(file.data[value:end], 1), b"")
+        parse_message(KeyValue, file.data[value:end]).key
         for key_start, value, end in file.item_offsets(b"key")
         if parse_record_revision(file.data[key_start : key_start + 8]) > revision
     }
@@ -241,4 +241,4 @@ def _count_later_changes(file: BoltFile, revision: int) -> Counter[bytes]:
 
 def encode_lease(lease: int, ttl: int) -> bytes:
     """``leasepb.Lease``: id and granted TTL."""
-    return b"\x08" + encode_varint(lease) + b"\x10" + encode_varint(ttl)
+    return bytes(Lease(id=lease, ttl=ttl).SerializeToString())

@@ -4,21 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from tasks.data.snapshots.database.protobuf import get_varint_field, iter_protobuf_fields, parse_protobuf_fields
+from tasks.data.snapshots.database.messages import (
+    DeleteRangeRequest,
+    InternalRaftRequest,
+    LeaseRevokeRequest,
+    PutRequest,
+    TxnRequest,
+    parse_message,
+)
 from tasks.data.snapshots.replay.member_log import MemberLog, read_requests
 from tasks.machines.timelines.previous_copies import LoggedChange
 
-#: Fields of ``InternalRaftRequest`` (etcd's api/etcdserverpb).
-PUT, DELETE, TRANSACTION, REVOKE = 4, 5, 6, 9
+#: Fields of ``InternalRaftRequest``; the first three are also those of ``RequestOp``.
+PUT, DELETE, TRANSACTION, REVOKE = "put", "delete_range", "txn", "lease_revoke"
 #: The requests that change leases, users, roles, or whether authentication is enabled.
-OTHER_CHANGES = frozenset({8, REVOKE, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204})
-#: Fields of ``RequestOp``, and the same requests in ``InternalRaftRequest``.
-_REQUEST_BY_OPERATION = {2: PUT, 3: DELETE, 4: TRANSACTION}
+OTHER_CHANGES = frozenset(
+    name for name in InternalRaftRequest.DESCRIPTOR.fields_by_name if name.startswith(("lease_", "auth_"))
+)
 _MAX_NESTED_TRANSACTIONS = 128  # etcd's default limit for all operations of one
-_SUCCESS_BRANCH, _FAILURE_BRANCH = 2, 3  # fields of ``TxnRequest``
-_MOD_REVISION_TARGET = 2
+_VERSION_TARGET, _CREATE_REVISION_TARGET, _MOD_REVISION_TARGET = range(3)
 
 
 @dataclass(frozen=True)
@@ -65,7 +71,7 @@ class Operation(NamedTuple):
         condition: None if there is none, or it is unknown.
     """
 
-    kind: int
+    kind: str
     key: bytes = b""
     range_end: bytes = b""
     lease: int = 0
@@ -81,7 +87,7 @@ def read_logged_writes(log: MemberLog, indexes: Iterable[int]) -> dict[int, list
     """
     changes_by_index = dict[int, list[LoggedChange]]()
     for index, request in read_requests(log, indexes):
-        for kind, content in parse_protobuf_fields(request).items():
+        for kind, content in split_request(request):
             changes = [_describe_operation(operation) for operation in parse_operations(kind, content)]
             if changes or kind in OTHER_CHANGES:
                 changes_by_index[index] = changes
@@ -96,7 +102,12 @@ def _describe_operation(operation: Operation) -> LoggedChange:
     return LoggedChange("put", operation.key)
 
 
-def parse_operations(kind: int, content: bytes) -> list[Operation]:
+def split_request(request: bytes) -> list[tuple[str, bytes]]:
+    """Return the name and the content of each field of an ``InternalRaftRequest``."""
+    return [(field.name, content) for field, content in parse_message(InternalRaftRequest, request).ListFields()]
+
+
+def parse_operations(kind: str, content: bytes) -> list[Operation]:
     """Return the operations of a request in order, those of both branches of a transaction. Pure.
 
     Args:
@@ -123,42 +134,42 @@ def parse_operations(kind: int, content: bytes) -> list[Operation]:
 class _Request(NamedTuple):
     """A request, and the number of transactions that it is in."""
 
-    kind: int
+    kind: str
     content: bytes
     condition: Condition | None
     depth: int
 
 
-def _split_transaction(transaction: _Request) -> Iterator[_Request]:
-    for branch, condition in ((_SUCCESS_BRANCH, _parse_condition(transaction.content)), (_FAILURE_BRANCH, None)):
-        for operation in iter_protobuf_fields(transaction.content, branch):
-            for number, content in parse_protobuf_fields(operation).items():
-                yield _Request(_REQUEST_BY_OPERATION.get(number, 0), content, condition, transaction.depth + 1)
+def _split_transaction(request: _Request) -> Iterator[_Request]:
+    transaction = parse_message(TxnRequest, request.content)
+    for branch, condition in ((transaction.success, _get_condition(transaction)), (transaction.failure, None)):
+        for operation in branch:
+            for field, content in operation.ListFields():
+                yield _Request(field.name, content, condition, request.depth + 1)
 
 
 def _parse_operation(request: _Request) -> Operation:
-    fields = parse_protobuf_fields(request.content)
     if request.kind == REVOKE:
-        return Operation(REVOKE, lease=get_varint_field(fields, 1))
-    key = fields.get(1, b"")
+        return Operation(REVOKE, lease=parse_message(LeaseRevokeRequest, request.content).id)
     if request.kind == DELETE:
-        return Operation(DELETE, key, range_end=fields.get(2, b""), condition=request.condition)
-    value = None if get_varint_field(fields, 5) else fields.get(2, b"")  # field 5 is ignore_value
-    return Operation(PUT, key, lease=get_varint_field(fields, 3), value=value, condition=request.condition)
+        deletion = parse_message(DeleteRangeRequest, request.content)
+        return Operation(DELETE, deletion.key, range_end=deletion.range_end, condition=request.condition)
+    put = parse_message(PutRequest, request.content)
+    value = None if put.ignore_value else put.value
+    return Operation(PUT, put.key, lease=put.lease, value=value, condition=request.condition)
 
 
-def _parse_condition(transaction: bytes) -> Condition | None:
-    """Parse a transaction's condition.
+def _get_condition(transaction: Any) -> Condition | None:
+    """Return a transaction's condition.
 
     It is None unless the transaction only compares the revision of one key, as all writes of Kubernetes do.
     """
-    comparisons = list(iter_protobuf_fields(transaction, 1))
-    if len(comparisons) != 1:
+    if len(transaction.compare) != 1:
         return None
-    comparison = parse_protobuf_fields(comparisons[0])
-    target, key = get_varint_field(comparison, 2), comparison.get(3, b"")
-    if get_varint_field(comparison, 1) or 64 in comparison or target > _MOD_REVISION_TARGET:  # not "equal", or a range
+    (comparison,) = transaction.compare
+    if comparison.result or comparison.HasField("range_end"):  # the result 0 is "equal"
         return None
-    # The version, the revision of the creation, or that of the last change.
-    expected = get_varint_field(comparison, 4 + target)
-    return Condition(key, expected) if target == _MOD_REVISION_TARGET or expected == 0 else None
+    if comparison.target == _MOD_REVISION_TARGET:
+        return Condition(comparison.key, comparison.mod_revision)
+    expected = {_VERSION_TARGET: comparison.version, _CREATE_REVISION_TARGET: comparison.create_revision}
+    return Condition(comparison.key, 0) if expected.get(comparison.target) == 0 else None

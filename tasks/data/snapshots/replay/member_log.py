@@ -18,7 +18,16 @@ from typing import Literal, NamedTuple
 
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.output.units import plural
-from tasks.data.snapshots.database.protobuf import get_varint_field, parse_protobuf_fields
+from tasks.data.snapshots.database.messages import (
+    ConfChange,
+    Entry,
+    HardState,
+    InternalRaftRequest,
+    WalMetadata,
+    WalSnapshot,
+    parse_exact_message,
+    parse_message,
+)
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.records import Interruption, LogRecord
 from tasks.errors import SnapshotError
@@ -31,7 +40,7 @@ _BOOTSTRAP_TERM = 1
 _REQUEST_ENTRY, MEMBER_CHANGE_ENTRY = 0, 1
 #: Fields of ``InternalRaftRequest`` that change no data: a request of the v2 API, which was also written without this
 #: wrapper and then has its method there; the cluster's version; a member's name and URLs; a downgrade.
-_CLUSTER_REQUESTS = frozenset({2, 1300, 1301, 1302})
+_CLUSTER_REQUESTS = ("v2", "cluster_version_set", "cluster_member_attr_set", "downgrade_info_set")
 #: The cluster's version in a request of the v2 API, or in the request that has replaced it.
 _CLUSTER_VERSION = re.compile(rb"(?:/0/version\x22.|\xa2\x51.\x0a.)(3\.\d{1,4}\.\d{1,4})", re.DOTALL)
 
@@ -153,7 +162,7 @@ def read_requests(log: MemberLog, indexes: Iterable[int]) -> Iterator[tuple[int,
         SnapshotError: A file can't be read a second time.
     """
     for index, request in _read_all_requests(log, indexes):
-        if _CLUSTER_REQUESTS.isdisjoint(parse_protobuf_fields(request)):
+        if not _is_cluster_request(request):
             yield index, request
 
 
@@ -161,9 +170,9 @@ def _read_all_requests(log: MemberLog, indexes: Iterable[int]) -> Iterator[tuple
     for path, indexes_in_file in groupby(indexes, lambda index: log.entries[index].path):
         with _translate_read_errors(path), path.open("rb", buffering=0) as file:
             for index in indexes_in_file:
-                entry = parse_protobuf_fields(records.read_record_data(file.fileno(), log.entries[index].offset))
-                if get_varint_field(entry, 1) == _REQUEST_ENTRY and entry.get(4):
-                    yield index, entry[4]
+                entry = parse_message(Entry, records.read_record_data(file.fileno(), log.entries[index].offset))
+                if entry.type == _REQUEST_ENTRY and entry.data:
+                    yield index, entry.data
 
 
 @contextmanager
@@ -178,8 +187,8 @@ def _translate_read_errors(path: Path) -> Iterator[None]:
         ) from error
 
 
-def _parse_member_change(fields: dict[int, bytes]) -> MemberChange:
-    return MemberChange(get_varint_field(fields, 2), get_varint_field(fields, 3), fields.get(4, b""))
+def _is_cluster_request(request: bytes) -> bool:
+    return any(field.name in _CLUSTER_REQUESTS for field, _ in parse_message(InternalRaftRequest, request).ListFields())
 
 
 class _LogFile(NamedTuple):
@@ -263,26 +272,32 @@ class _LogReader:
     def _add_record(self, path: Path, record: LogRecord) -> bool:
         """Returns whether the record is what its kind says: no checksum covers the kind."""
         try:
-            fields = parse_protobuf_fields(record.data)
-            first, second = get_varint_field(fields, 1), get_varint_field(fields, 2)
-            if record.kind == records.ENTRY_RECORD and first in (_REQUEST_ENTRY, MEMBER_CHANGE_ENTRY):
-                content = parse_protobuf_fields(fields.get(4, b""))
-                member_change = _parse_member_change(content) if first == MEMBER_CHANGE_ENTRY else None
-                if not member_change and not _CLUSTER_REQUESTS.isdisjoint(content):
-                    self._note_cluster_version(fields[4])
-                entry = LogEntry(term=second, path=path, offset=record.offset, member_change=member_change)
-                return self._add_entry(get_varint_field(fields, 3), entry)
-            if record.kind == records.STATE_RECORD and first and 4 not in fields:
-                self._add_state(term=first, commit_index=get_varint_field(fields, 3))
-            elif record.kind == records.SNAPSHOT_RECORD and 4 not in fields:
-                self._add_snapshot(index=first, term=second)
-            elif record.kind == records.METADATA_RECORD and fields.keys() == {1, 2}:
-                self.log.member_id, self.log.cluster_id = first, second
-            else:
-                return False
+            match record.kind:
+                case records.ENTRY_RECORD:
+                    return self._add_entry_record(path, record)
+                case records.STATE_RECORD if (state := parse_exact_message(HardState, record.data)).term:
+                    self._add_state(state.term, state.commit)
+                case records.SNAPSHOT_RECORD:
+                    snapshot = parse_exact_message(WalSnapshot, record.data)
+                    self._add_snapshot(snapshot.index, snapshot.term)
+                case records.METADATA_RECORD if (ids := parse_exact_message(WalMetadata, record.data)).cluster_id:
+                    self.log.member_id, self.log.cluster_id = ids.node_id, ids.cluster_id
+                case _:
+                    return False
         except ValueError:
             return False
         return True
+
+    def _add_entry_record(self, path: Path, record: LogRecord) -> bool:
+        entry, member_change = parse_message(Entry, record.data), None
+        if entry.type == MEMBER_CHANGE_ENTRY:
+            change = parse_message(ConfChange, entry.data)
+            member_change = MemberChange(change.type, change.node_id, change.context)
+        elif entry.type != _REQUEST_ENTRY:
+            return False
+        elif _is_cluster_request(entry.data):
+            self._note_cluster_version(entry.data)
+        return self._add_entry(entry.index, LogEntry(entry.term, path, record.offset, member_change))
 
     def _note_cluster_version(self, request: bytes) -> None:
         if match := _CLUSTER_VERSION.search(request):

@@ -1,7 +1,7 @@
 """Read the records in a file of a write-ahead log, of which any part may be damaged; and write such a file.
 
 Format (server/storage/wal in etcd): a frame is its size (u64 little-endian, with the size of the padding in the last
-byte) and a ``walpb.Record``, padded to a multiple of 8 bytes. A record has a kind, data, and the checksum of its own
+byte) and a ``walpb.Record``, padded to a multiple of 8 bytes. A record has a kind, data, and the CRC-32C of its own
 data and that of all records before it. The first record of a file has only the checksum to continue from.
 """
 
@@ -15,9 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+import google_crc32c
+
 from tasks.data.snapshots.database.contents import SECTOR_BYTES
-from tasks.data.snapshots.database.protobuf import encode_protobuf_message, get_varint_field, parse_protobuf_fields
-from tasks.data.snapshots.replay.checksum import update_checksum
+from tasks.data.snapshots.database.messages import WalRecord, parse_message
 
 METADATA_RECORD, ENTRY_RECORD, STATE_RECORD, CHECKSUM_RECORD, SNAPSHOT_RECORD = 1, 2, 3, 4, 5
 
@@ -112,7 +113,7 @@ def _parse_records(content: _FileContent) -> Iterator[LogRecord | Interruption]:
         frame = _parse_frame(content, offset)
         if frame and offset == 0 and frame.kind == CHECKSUM_RECORD:
             offset, checksum = frame.end, frame.checksum
-        elif frame and frame.checksum == update_checksum(checksum, frame.data):
+        elif frame and frame.checksum == google_crc32c.extend(checksum, frame.data):
             yield LogRecord(frame.kind, frame.data, offset)
             offset, checksum = frame.end, frame.checksum
         else:
@@ -152,10 +153,10 @@ def write_records(path: Path, records: Iterable[tuple[int, bytes]]) -> None:
     """
     checksum = 0
     with path.open("xb") as file:
-        file.write(_encode_frame(encode_protobuf_message({1: CHECKSUM_RECORD, 2: checksum})))
+        file.write(_encode_frame(WalRecord(type=CHECKSUM_RECORD, crc=checksum).SerializeToString()))
         for kind, data in records:
-            checksum = update_checksum(checksum, data)
-            file.write(_encode_frame(encode_protobuf_message({1: kind, 2: checksum, 3: data})))
+            checksum = google_crc32c.extend(checksum, data)
+            file.write(_encode_frame(WalRecord(type=kind, crc=checksum, data=data).SerializeToString()))
 
 
 def _encode_frame(record: bytes) -> bytes:
@@ -196,11 +197,10 @@ def _parse_frame(content: bytes | _FileContent, offset: int) -> _Frame | None:
     if end > len(content):
         return None
     try:
-        record = parse_protobuf_fields(content[start : start + _get_record_size(content, offset)])
-        kind, checksum = get_varint_field(record, 1), get_varint_field(record, 2)
+        record = parse_message(WalRecord, content[start : start + _get_record_size(content, offset)])
     except ValueError:
         return None
-    return _Frame(kind, checksum, record.get(3, b""), end) if kind and checksum.bit_length() <= 32 else None
+    return _Frame(record.type, record.crc, record.data, end) if record.type and record.crc.bit_length() <= 32 else None
 
 
 def _find_next_frame(content: _FileContent, offset: int, used_bytes: int) -> int:

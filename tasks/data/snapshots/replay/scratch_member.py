@@ -18,7 +18,7 @@ from pathlib import Path
 from tasks.base.output.progress import report_if_slow
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import COMPACTION_META_KEYS
-from tasks.data.snapshots.database.protobuf import encode_protobuf_message
+from tasks.data.snapshots.database.messages import ConfChange, Entry, HardState, WalMetadata, WalSnapshot
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.member_log import MEMBER_CHANGE_ENTRY, read_requests
 from tasks.data.snapshots.replay.selection import Replay
@@ -109,22 +109,22 @@ def _set_raft_state(database: Path, index: int, term: int, members: Mapping[byte
 
 def _build_records(replay: Replay) -> Iterator[tuple[int, bytes]]:
     """The new log. Its last entry adds a member, which shows in the database when etcd has applied all others."""
-    yield records.METADATA_RECORD, encode_protobuf_message({1: _OWN_ID, 2: _OWN_ID})
-    yield records.SNAPSHOT_RECORD, encode_protobuf_message({1: 0, 2: 0})
+    yield records.METADATA_RECORD, WalMetadata(node_id=_OWN_ID, cluster_id=_OWN_ID).SerializeToString()
+    yield records.SNAPSHOT_RECORD, WalSnapshot(index=0, term=0).SerializeToString()
     index = 1
     yield records.ENTRY_RECORD, _encode_added_member(index, _FIRST_PEER_ID)
     for _, request in read_requests(replay.log, replay.indexes):
         index += 1
-        yield records.ENTRY_RECORD, encode_protobuf_message({2: _TERM, 3: index, 4: request})
+        yield records.ENTRY_RECORD, Entry(term=_TERM, index=index, data=request).SerializeToString()
     index += 1
     yield records.ENTRY_RECORD, _encode_added_member(index, _LAST_PEER_ID)
-    yield records.STATE_RECORD, encode_protobuf_message({1: _TERM, 3: index})
+    yield records.STATE_RECORD, HardState(term=_TERM, commit=index).SerializeToString()
 
 
 def _encode_added_member(index: int, member_id: int) -> bytes:
     member = json.dumps({"id": member_id, "peerURLs": [f"unix://absent:{member_id}"]}).encode()
-    change = encode_protobuf_message({3: member_id, 4: member})
-    return encode_protobuf_message({1: MEMBER_CHANGE_ENTRY, 2: _TERM, 3: index, 4: change})
+    change = ConfChange(node_id=member_id, context=member).SerializeToString()
+    return Entry(type=MEMBER_CHANGE_ENTRY, term=_TERM, index=index, data=change).SerializeToString()
 
 
 def _has_applied_all_entries(database: Path) -> bool:

@@ -12,15 +12,23 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from tasks.data.snapshots.database.contents import SECTOR_BYTES
-from tasks.data.snapshots.database.protobuf import iter_all_protobuf_fields, iter_protobuf_fields, read_varint
+from tasks.data.snapshots.database.messages import (
+    AlarmMember,
+    KeyValue,
+    Lease,
+    Role,
+    User,
+    parse_exact_message,
+    parse_message,
+)
+from tasks.data.snapshots.database.protobuf import iter_protobuf_fields
 from tasks.data.snapshots.salvage.pages import Item, Leaf
 from tasks.machines.hosts.json_records import parse_json_object
 
-_VARINT, _BYTES = 0, 2  # wire types
+_KEY_FIELD = (1, 2)  # its number and wire type in ``KeyValue``
 #: The key of a record: a revision and a number within it, both far below 2^63, and ``t`` for a deletion.
 _POSITION = re.compile(rb"[\x00-\x3f].{7}_\0{4}.{4}t?", re.DOTALL)
 _DELETION_POSITION_BYTES = 18
-_KEY_VALUE_FIELDS = {1: _BYTES, 2: _VARINT, 3: _VARINT, 4: _VARINT, 5: _BYTES, 6: _VARINT}
 _ZERO_SECTOR = bytes(SECTOR_BYTES)
 
 
@@ -86,8 +94,8 @@ def parse_records(leaf: Leaf, page_size: int) -> list[Record | None]:
 def parse_damaged_key(item: Item) -> bytes:
     """Return the key that a damaged record is about; empty if that can't be read either."""
     with suppress(ValueError):
-        number, wire_type, key = next(iter_all_protobuf_fields(item.value), (0, 0, b""))
-        if is_position(item.key) and (number, wire_type) == (1, _BYTES):
+        number, wire_type, key = next(iter_protobuf_fields(item.value), (0, 0, b""))
+        if is_position(item.key) and (number, wire_type) == _KEY_FIELD:
             return key
     return b""
 
@@ -96,62 +104,44 @@ def _parse_record(item: Item, page_size: int) -> Record:
     """Raises ValueError if etcd can't have written the item."""
     if not is_position(item.key):
         raise ValueError("not a revision")
-    fields = _parse_message(item.value, _KEY_VALUE_FIELDS)
-    record = Record(item.key, fields.get(1, b""), item.offset, len(item.value))
+    stored = parse_exact_message(KeyValue, item.value)
+    record = Record(item.key, stored.key, item.offset, len(item.value))
     is_deletion = len(item.key) == _DELETION_POSITION_BYTES
-    if (not fields and not is_deletion) or (is_deletion and record.key and len(fields) == 1):
+    if (not item.value and not is_deletion) or (is_deletion and record.key and len(stored.ListFields()) == 1):
         return record
-    created, modified, version, lease = (read_varint(fields.get(number, b"\0"), 0)[0] for number in (2, 3, 4, 6))
+    created, modified, version, value = stored.create_revision, stored.mod_revision, stored.version, stored.value
     is_plausible = 0 < version <= modified - created + 1 and (version == 1) == (created == modified)
     if is_deletion or not record.key or modified != get_revision(item.key) or not is_plausible:
         raise ValueError("not a record of this revision")
-    value = fields.get(5, b"")
     # Kubernetes' values end with one zero.
     last_page_bytes = (item.offset + len(item.value)) % page_size
     has_zeros = _ZERO_SECTOR in value or (last_page_bytes > 1 and value.endswith(bytes(last_page_bytes)))
-    return record._replace(
-        version=version, lease=encode_lease_id(lease), digest=digest_value(record.key, value), has_zeros=has_zeros
-    )
-
-
-def _parse_message(message: bytes, wire_types: Mapping[int, int]) -> dict[int, bytes]:
-    """The last content of each field, by number. Raises ValueError for unknown fields and overlong numbers."""
-    fields = {}
-    for number, wire_type, content in iter_all_protobuf_fields(message):
-        if wire_types.get(number) != wire_type:
-            raise ValueError("unknown field")
-        fields[number] = content
-    return fields
+    lease = encode_lease_id(stored.lease)
+    return record._replace(version=version, lease=lease, digest=digest_value(record.key, value), has_zeros=has_zeros)
 
 
 def _is_lease(key: bytes, value: bytes) -> bool:
-    fields = _parse_message(value, {1: _VARINT, 2: _VARINT, 3: _VARINT})
-    return encode_lease_id(read_varint(fields.get(1, b"\0"), 0)[0]) == key
+    return encode_lease_id(parse_exact_message(Lease, value).id) == key
 
 
 def _is_user(key: bytes, value: bytes) -> bool:
-    fields = _parse_message(value, {1: _BYTES, 2: _BYTES, 3: _BYTES, 4: _BYTES})
-    _parse_message(fields.get(4, b""), {1: _VARINT})
-    for number, _, content in iter_all_protobuf_fields(value):
-        if number != 4:
-            content.decode()  # the name, the hash of the password, and the roles are text
-    return fields.get(1) == key
+    user = parse_exact_message(User, value)
+    for text in (user.name, user.password, *user.roles):
+        text.decode()
+    return bool(user.name == key)
 
 
 def has_root_role(user: bytes) -> bool:
     """Whether a valid item of the bucket ``authUsers`` is a user that may manage users and roles."""
-    return b"root" in iter_protobuf_fields(user, 3)
+    return b"root" in parse_message(User, user).roles
 
 
 def _is_role(key: bytes, value: bytes) -> bool:
-    for number, _, content in iter_all_protobuf_fields(value):
-        if number == 2:
-            _parse_message(content, {1: _VARINT, 2: _BYTES, 3: _BYTES})
-    return _parse_message(value, {1: _BYTES, 2: _BYTES}).get(1) == key
+    return bool(parse_exact_message(Role, value).name == key)
 
 
 def _is_alarm(key: bytes, value: bytes) -> bool:
-    return bool(_parse_message(key, {1: _VARINT, 2: _VARINT})) and not value
+    return bool(parse_exact_message(AlarmMember, key).ListFields()) and not value
 
 
 def _is_member_id(key: bytes, _value: bytes) -> bool:

@@ -11,7 +11,6 @@ import sqlite3
 from dataclasses import dataclass
 
 from tasks.base.output.progress import ProgressMeter
-from tasks.data.snapshots.database.protobuf import parse_protobuf_fields
 from tasks.data.snapshots.replay.log_tail import (
     DELETE,
     OTHER_CHANGES,
@@ -21,6 +20,7 @@ from tasks.data.snapshots.replay.log_tail import (
     Condition,
     Operation,
     parse_operations,
+    split_request,
 )
 from tasks.data.snapshots.replay.member_log import MemberLog, read_requests
 from tasks.data.snapshots.salvage.items import digest_value, encode_lease_id
@@ -65,7 +65,7 @@ def compare_with_log(
             comparer.start_entry(
                 is_replayed=entry_index in replayed_indexes, precedes_loss=entry_index < last_lost_index
             )
-            for kind, content in parse_protobuf_fields(request).items():
+            for kind, content in split_request(request):
                 operations = parse_operations(kind, content)
                 for operation in operations:
                     comparer.compare_operation(operation)
