@@ -91,7 +91,7 @@ def cluster_file_page() -> str:
         "",
         "- A key is either required or has a default. If the default is not a fixed value, the table has *see text*,",
         "  and the last column describes it.",
-        "- `[]` after a key means that its value is a list.",
+        "- `[]` after a key means that its value is a list, and `{}` that it has an entry for each name.",
         "- A duration has a unit: `10s`, `30min`, `36h`, `14d`, `6w`, `6mo`, `2y`, or in words, `30 days`. A month",
         "  counts as 31 days and a year as 366, so that neither ends early. Where something is kept or locked, `6m`",
         "  is refused, since it could mean months or minutes. Keys that take seconds also take a duration.",
@@ -126,8 +126,8 @@ def reference_rows(schema: JsonSchema) -> Iterator[tuple[str, str, str, str]]:
 def _rows(group: JsonSchema, schema: JsonSchema, prefix: str) -> Iterator[tuple[str, str, str, str]]:
     required = group.get("required", ())
     for name, value in group["properties"].items():
-        inner, is_list = _group_inside(value, schema)
-        key = f"{prefix}{name}{'[]' if is_list else ''}"
+        inner, suffix = _group_inside(value, schema)
+        key = f"{prefix}{name}{suffix}"
         default = "required" if name in required else "" if inner else _cell(value["default"])
         example = "" if inner else _cell(value["examples"][0])
         yield f"`{key}`", default, example, value["description"].replace("|", "\\|")
@@ -140,12 +140,13 @@ def _is_override(key: str) -> bool:
     return key.endswith(".ssh") or key == "restore.after_verification[]"
 
 
-def _group_inside(value: JsonSchema, schema: JsonSchema) -> tuple[JsonSchema | None, bool]:
+def _group_inside(value: JsonSchema, schema: JsonSchema) -> tuple[JsonSchema | None, str]:
     for choice in value.get("anyOf", [value]):
-        for candidate, is_list in ((choice, False), (choice.get("items", {}), True)):
+        by_name = choice.get("additionalProperties") or {}
+        for candidate, suffix in ((choice, ""), (choice.get("items", {}), "[]"), (by_name, "{}")):
             if "$ref" in candidate:
-                return schema["$defs"][candidate["$ref"].rpartition("/")[2]], is_list
-    return None, False
+                return schema["$defs"][candidate["$ref"].rpartition("/")[2]], suffix
+    return None, ""
 
 
 def _cell(value: Any) -> str:

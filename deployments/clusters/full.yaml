@@ -88,6 +88,11 @@ pki:
   leaf_days: 365
   extra_sans: [etcd.example.com, 10.0.0.10]  # example: load balancers
 
+clients:                                # example; default: none, etcd's users are not managed
+  patroni: {prefixes: [/service/], password: env:PATRONI_ETCD_PASSWORD}
+  kube-apiserver: {admin: true}
+  dashboards: {prefixes: [/service/], read_only: true}
+
 snapshots:
   schedule: "H H/6 * * *"               # cron, UTC; H is derived from the name
   stores:                               # example: each gets every snapshot; default: none, no backups

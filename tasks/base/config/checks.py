@@ -8,6 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Literal
 
+from tasks.base.config.client_checks import report_client_problems
 from tasks.base.config.cluster import Host
 from tasks.base.config.encryption import ENCRYPTION_CHOICE_REMEDY
 from tasks.base.config.host_checks import ConfigCheckContext, report_host_problems
@@ -63,6 +64,7 @@ def report_config_problems(context: ConfigCheckContext, *, hosts: bool) -> None:
         context.add_problem(
             ("pki", "leaf_days"), "longer than the CA's validity", f"at most `leaf_days: {pki.ca_days}`"
         )
+    report_client_problems(context)
     _report_snapshot_problems(context)
     _report_hook_problems(context, "before_stop")
     _report_hook_problems(context, "after_verification")

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 from pydantic import BaseModel
 
+from tasks.base.config.clients import ClientSettings
 from tasks.base.config.etcd import EtcdSettings, PkiSettings, UrlScheme
 from tasks.base.config.hosts import ClientCertificate, ClientLogin, JumpSection, SshSection
 from tasks.base.config.monitoring import (
@@ -255,6 +256,7 @@ class Cluster:
     endpoints: tuple[MemberEndpoint, ...] = ()  # the members, if another tool manages them; there are no hosts then
     client_certificate: ClientCertificate | None = None  # None if our own CA issues one
     client_login: ClientLogin | None = None  # None if etcd needs no password
+    clients: Mapping[str, ClientSettings] | None = None  # by name; None if the users are not managed
     source: Path | None = field(default=None, compare=False)
 
     @property
@@ -355,6 +357,6 @@ def _walk_secret_references(settings: object, key_path: str) -> Iterator[tuple[s
     elif isinstance(settings, tuple):
         for number, item in enumerate(settings):
             yield from _walk_secret_references(item, f"{key_path}[{getattr(item, 'name', number)}]")
-    elif is_dataclass(settings) or isinstance(settings, BaseModel):
-        for name, value in vars(settings).items():
+    elif is_dataclass(settings) or isinstance(settings, (BaseModel, dict)):
+        for name, value in (settings if isinstance(settings, dict) else vars(settings)).items():
             yield from _walk_secret_references(value, f"{key_path}.{name}".lstrip("."))

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from pydantic import model_validator
 
+from tasks.base.config.clients import ClientName, ClientSettings
 from tasks.base.config.cluster import (
     Cluster,
     DrillHost,
@@ -94,6 +95,12 @@ class ClusterFile(ConfigSection):
     pki: PkiSettings = config_section(
         "Certificates: lifetimes, key types, where the CA's key is kept.", {"leaf_days": 90}
     )
+    clients: dict[ClientName, ClientSettings] | None = config_field(
+        None,
+        "The applications that use the cluster, by name. With this section, even as `{}`, etcd's authentication is "
+        "enabled, and each of them has a user. Default: none, users are not managed.",
+        {"kube-apiserver": {"admin": True}},
+    )
     snapshots: SnapshotSettings = config_section(
         "Backups: when, where to, how protected, how long kept.",
         {"stores": [{"name": "local", "directory": "/srv/backups"}]},
@@ -147,6 +154,7 @@ class ClusterResolver:
             endpoints=tuple(map(self._resolve_endpoint, file.endpoints)),
             client_certificate=file.client_certificate,
             client_login=file.client_login,
+            clients=file.clients,
             release=file.etcd.release.for_version(file.etcd.version),
             etcd=file.etcd,
             retries=file.retries,

@@ -339,6 +339,8 @@ CERTIFICATE_WARNING_DAYS, CERTIFICATE_ERROR_DAYS = 30, 7
 
 #: Common names of clients' certificates: a host's etcdctl (after the host's name), and the worker.
 ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME = "-etcdctl", "etcd-flows-operator"
+#: What follows a host's name in the common names of its certificates for an API server, and for Prometheus.
+API_SERVER_CN_SUFFIX, METRICS_CN_SUFFIX = "-kube-apiserver-etcd-client", "-metrics"
 MAX_COMMON_NAME_LENGTH = 64  # RFC 5280, appendix A: ub-common-name
 
 

@@ -105,8 +105,10 @@ def _sections_in_annotation(annotation: Any) -> Iterator[type[ConfigSection]]:
 
 
 def _section_path(path: KeyPath) -> str:
-    """Path of the section that contains the path's last key, without list indexes and repeated ``jump``."""
+    """Path of the section with the path's last key, without list indexes, clients' names and repeated ``jump``."""
     names = [part for part in path[:-1] if isinstance(part, str)]
+    if names[:1] == ["clients"]:
+        return "clients"
     return ".".join(name for index, name in enumerate(names) if not (name == "jump" and names[:index][-1:] == ["jump"]))
 
 

@@ -119,7 +119,7 @@ def test_the_hint_for_a_wrong_value_of_any_key_gives_a_valid_value(document: Doc
     paths = {
         tuple(0 if isinstance(part, int) else part for part in path): path
         for path in reversed([*list_keys({section: document[section]})])
-        if not any(name in path for name in OWN_VALUES)
+        if not any(name in path for name in OWN_VALUES) and path[-1] != "admin"  # no example suits every client
     }
     for path, original_path in paths.items():
         base, followed_hints = keep_only(document, original_path), set()

@@ -80,7 +80,8 @@ def test_the_full_example_has_every_key() -> None:
     missing_keys = {(section, name) for section in config_sections_by_path().values() for name in section.model_fields}
     for section_path, section in config_sections_by_path().items():
         for section_data in _sections_at(data, section_path.split(".") if section_path else []):
-            missing_keys -= {(section, name) for name in section_data}
+            for entry in section_data.values() if section_path == "clients" else [section_data]:
+                missing_keys -= {(section, name) for name in entry}
     instead_of_hosts = {(ClusterFile, "endpoints"), (ClusterFile, "client_certificate"), (ClusterFile, "client_login")}
     login = {(section, name) for section in (ClientCertificate, ClientLogin) for name in section.model_fields}
     for_existing_etcd = {(EtcdSettings, key) for key in ("existing", "client_scheme", "peer_scheme")}
@@ -115,7 +116,7 @@ def test_the_reference_lists_every_key_once() -> None:
     rows = list(reference_rows(SCHEMA))
     keys = [row[0].strip("`") for row in rows]
     assert len(keys) == len(set(keys))
-    names = {key.rpartition(".")[2].removesuffix("[]") for key in keys}
+    names = {key.rpartition(".")[2].rstrip("[]{}") for key in keys}
     assert names == {name for _, name, _, _ in properties()}
     assert {"ssh.jump.address", "etcd.release.source", "etcd.auto_compaction.mode", "hosts[].peer_address"} <= set(keys)
     assert all("|" not in cell.replace("\\|", "") for row in rows for cell in row)
