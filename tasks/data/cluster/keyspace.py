@@ -31,9 +31,10 @@ from tasks.data.snapshots.verify.temporary_member import (
     verify_database_pages,
 )
 from tasks.errors import HostError, InputError, TransientHostError
-from tasks.machines.etcd.client import EtcdClient, prefix_range_end
+from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import HistoryCompacted
 from tasks.machines.etcd.failover import MemberClients
+from tasks.machines.etcd.key_ranges import prefix_range_end
 from tasks.machines.etcd.rpc import KeyPage, KeyValue
 from tasks.machines.releases.etcd_tools import ensure_local_etcd_binaries, release_for_snapshot
 

@@ -18,6 +18,7 @@ import grpc
 
 from tasks.base.config.cluster import bracket_ipv6
 from tasks.base.config.hosts import ClientLogin
+from tasks.base.config.secrets import Secret
 from tasks.base.untrusted_input import build_validated, translate_parse_errors
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError, TransientHostError
 from tasks.machines.etcd.connection import (
@@ -28,6 +29,7 @@ from tasks.machines.etcd.connection import (
     MemberSnapshot,
 )
 from tasks.machines.etcd.errors import BehindProxy, HistoryCompacted, LoginFailed
+from tasks.machines.etcd.key_ranges import prefix_range_end
 from tasks.machines.etcd.members import (
     Alarm,
     AuthStatus,
@@ -48,6 +50,7 @@ from tasks.machines.etcd.rpc import (
     translate_grpc_errors,
 )
 from tasks.machines.etcd.session import LoginSession
+from tasks.machines.etcd.users import PasswordMatch
 from tasks.machines.etcd.watch import AllKeysStream, KeyChange, KeyRangeStream, RevisionCompacted, WatchedMember
 from tasks.machines.pki.tls_files import check_tls_files
 from tasks.machines.releases.etcd_versions import version_features
@@ -224,6 +227,23 @@ class EtcdClient(MemberConnection):
         )
         response = self._send("authentication status", read_auth_status, _rpc.AuthStatusRequest())
         return AuthStatus(bool(response.enabled), int(response.authRevision))
+
+    def send_auth_request(self, method: str, /, **fields: object) -> Any:
+        """Call a method of etcd's service ``Auth``, such as ``UserGet``, and return its response; needs a quorum."""
+        request = getattr(_rpc, f"Auth{method.removeprefix('Auth')}Request")(**fields)
+        return self._send(f"the request {method}", getattr(_rpc.AuthStub(self._raw.channel), method), request)
+
+    def match_password(self, user: str, password: Secret | None) -> PasswordMatch:
+        """Try to log in as an existing user; authentication must be enabled. With None, any password is another one."""
+        request = _rpc.AuthenticateRequest(name=user, password=password.reveal() if password else "")
+        with translate_grpc_errors(f"the login of {user}", self.endpoint, self.host, self.timeout):
+            try:
+                _rpc.AuthStub(self._raw.channel).Authenticate(request, self.timeout)
+            except grpc.RpcError as error:
+                if "authentication failed" not in (details := error.details() or ""):
+                    raise
+                return "none" if "no password user" in details else "other"
+        return "same" if password else "other"
 
     def _try_to_read_auth_status(self) -> AuthStatus:
         try:
@@ -421,12 +441,6 @@ class EtcdClient(MemberConnection):
                 return method(request, seconds, metadata=self._session.metadata)
 
         return self._session.send(call_method)
-
-
-def prefix_range_end(prefix: bytes) -> bytes:
-    """The first key after all those that start with ``prefix`` (etcd's clientv3.GetPrefixRangeEnd)."""
-    stripped = prefix.rstrip(b"\xff")
-    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else b"\0"
 
 
 def _compare_unchanged(write: ConditionalWrite) -> Any:

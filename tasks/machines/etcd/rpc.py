@@ -43,12 +43,15 @@ _PROTO_FILES = ("kv", "auth", "rpc")  # each after those it depends on
 _Field = descriptor_pb2.FieldDescriptorProto
 
 #: Messages that etcd3 does not have.
-_ADDED_MESSAGES = ("AuthStatusRequest", "AuthStatusResponse", "DowngradeInfo", "WatchProgressRequest")
+_ADDED_MESSAGES = ("AuthStatusRequest", "AuthStatusResponse", "DowngradeInfo", "UserAddOptions", "WatchProgressRequest")
 
-#: Fields to add, by message: (name, number, type). They are optional, or repeated if the name ends in ``*``. A type may
-#: be a message.
+#: Fields to add or to correct, by message: (name, number, type). They are optional, or repeated if the name ends in
+#: ``*``. A type may be a message.
 _ADDED_FIELDS: dict[str, tuple[tuple[str, int, Any], ...]] = {
     "AuthStatusResponse": (("enabled", 2, _Field.TYPE_BOOL), ("authRevision", 3, _Field.TYPE_UINT64)),
+    "AuthRoleRevokePermissionRequest": (("key", 2, _Field.TYPE_BYTES), ("range_end", 3, _Field.TYPE_BYTES)),
+    "AuthUserAddRequest": (("options", 3, "UserAddOptions"),),
+    "UserAddOptions": (("no_password", 1, _Field.TYPE_BOOL),),
     "Member": (("isLearner", 5, _Field.TYPE_BOOL),),
     "HashKVResponse": (("hash_revision", 4, _Field.TYPE_INT64),),
     "StatusResponse": (
@@ -109,10 +112,9 @@ def _add_fields(proto: descriptor_pb2.FileDescriptorProto) -> None:
             proto.message_type.add(name=name)
     for message in proto.message_type:
         for name, number, kind in _ADDED_FIELDS.get(message.name, ()):
-            if any(field.number == number for field in message.field):
-                continue
             label = _Field.LABEL_REPEATED if name.endswith("*") else _Field.LABEL_OPTIONAL
-            field = message.field.add(name=name.rstrip("*"), number=number, label=label)
+            known_fields = (field for field in message.field if field.number == number)
+            field = next(known_fields, None) or message.field.add(name=name.rstrip("*"), number=number, label=label)
             if isinstance(kind, str):
                 field.type, field.type_name = _Field.TYPE_MESSAGE, f".{proto.package}.{kind}"
             else:

@@ -27,7 +27,14 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from tasks.base.config.cluster import Cluster, Host
-from tasks.base.config.etcd import ETCDCTL_CN_SUFFIX, OPERATOR_COMMON_NAME, PkiSettings, build_common_name
+from tasks.base.config.etcd import (
+    API_SERVER_CN_SUFFIX,
+    ETCDCTL_CN_SUFFIX,
+    METRICS_CN_SUFFIX,
+    OPERATOR_COMMON_NAME,
+    PkiSettings,
+    build_common_name,
+)
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.pki.serial_numbers import certificate_signed_bytes, certificate_to_der, parse_der_certificate
 
@@ -65,6 +72,12 @@ def describe_certificate(certificate: x509.Certificate) -> str:
         f"{certificate.subject.rfc4514_string() or '(no subject)'} [SHA-256 "
         f"{certificate_fingerprint(certificate)[:16]}]"
     )
+
+
+def certificate_common_name(certificate: x509.Certificate) -> str:
+    """The name that etcd takes as the user; empty if there is none. Of several, Go keeps the last."""
+    attributes = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(attributes[-1].value) if attributes else ""
 
 
 def canonical_san(name: str) -> str:
@@ -322,8 +335,8 @@ def host_cert_specs(host: Host, cluster: Cluster, previous: tuple[str, ...] = ()
         member_spec("server", sans),
         member_spec("peer", (*sans, *cluster.etcd.allowed_peer_names)),
         client_spec("etcdctl-etcd-client", ETCDCTL_CN_SUFFIX, ADMIN_ORGANIZATION),
-        client_spec("apiserver-etcd-client", "-kube-apiserver-etcd-client", ADMIN_ORGANIZATION),
-        client_spec("metrics-etcd-client", "-metrics", None),
+        client_spec("apiserver-etcd-client", API_SERVER_CN_SUFFIX, ADMIN_ORGANIZATION),
+        client_spec("metrics-etcd-client", METRICS_CN_SUFFIX, None),
     )
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from tasks.base.config.clients import PROMETHEUS_COMMON_NAME
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.etcd import PkiSettings
 from tasks.base.config.hosts import ClientCertificate
@@ -61,7 +62,7 @@ def create_tls_context(ca: Path) -> ssl.SSLContext:
 
 def prometheus_cert_spec(settings: PkiSettings) -> CertificateSpec:
     """The certificate with which your own Prometheus reads metrics over TLS."""
-    return replace(operator_cert_spec(settings), name="prometheus-client", common_name="prometheus")
+    return replace(operator_cert_spec(settings), name="prometheus-client", common_name=PROMETHEUS_COMMON_NAME)
 
 
 def ensure_client_certificate(

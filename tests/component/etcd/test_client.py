@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from tasks.errors import HostError, HostUnreachable, InputError, PkiError, TransientHostError
-from tasks.machines.etcd.client import connect_etcd, prefix_range_end
+from tasks.machines.etcd.client import connect_etcd
 from tasks.machines.etcd.health import list_members_via_peer_port
+from tasks.machines.etcd.key_ranges import prefix_range_end
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS
 from tests.lab.system import wait_until
 from tests.support.etcd import pki

@@ -1,8 +1,10 @@
-"""Read the status of etcd's authentication from a database on a host, without copying the database."""
+"""Read small buckets of a database on a host, such as that of etcd's authentication, without copying the database."""
 
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tasks.data.snapshots.database.bolt_file import BUCKET_HEADER, META_PAGES_BYTES, BoltFile
@@ -17,7 +19,14 @@ _MAX_LEAVES, _MAX_PAGES_PER_LEAF = 16, 4
 
 
 def read_remote_database_auth(shell: Shell, database: str, size: int, scratch: Path) -> AuthStatus:
-    """Copy the few pages that lead to the bucket ``auth`` into a sparse file, and read that.
+    """Read the status of the authentication; see :func:`copy_remote_bucket`."""
+    with copy_remote_bucket(shell, database, size, b"auth", scratch) as path:
+        return read_database_auth(path)
+
+
+@contextmanager
+def copy_remote_bucket(shell: Shell, database: str, size: int, bucket: bytes, scratch: Path) -> Iterator[Path]:
+    """Copy the few pages that lead to a bucket of one page into a sparse file, which exists during the block.
 
     Args:
         database: Its path on the host.
@@ -45,9 +54,9 @@ def read_remote_database_auth(shell: Shell, database: str, size: int, scratch: P
                 copy_page(meta.root)
                 for _, child in (file.child_pages(meta.root) or [])[:_MAX_LEAVES]:
                     copy_page(child)
-                if root := BUCKET_HEADER.unpack_from(file.buckets().get(b"auth", bytes(BUCKET_HEADER.size)))[0]:
+                if root := BUCKET_HEADER.unpack_from(file.buckets().get(bucket, bytes(BUCKET_HEADER.size)))[0]:
                     copy_page(root)
         except (OSError, OverflowError) as error:  # a size or a page number that no file here can have
             message = f"{database} can't be read: {error}"
             raise SnapshotDamaged(message, host=shell.host.name, remedy="restore other data") from error
-        return read_database_auth(path)
+        yield path
