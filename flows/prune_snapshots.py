@@ -17,7 +17,7 @@ from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
 from tasks.base.run import task
-from tasks.data.snapshots.catalog.repository import open_cluster_stores, select_stores
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, select_stores
 from tasks.operations.backup.pruning import remove_old_snapshots, review_stores
 from tasks.operations.monitoring.publishing import publish_metrics
 

@@ -23,13 +23,12 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.base.run import current_run, task
+from tasks.data.copies.lost_keys import list_reported_lost_keys
 from tasks.data.kubernetes.stored_keys import expects_stored_keys, verify_stored_keys
-from tasks.data.snapshots.catalog.drills import list_recorded_drills
-from tasks.data.snapshots.catalog.lost_keys import list_reported_lost_keys
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores
-from tasks.data.snapshots.catalog.run_signers import trust_signers_for_run
+from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository, trust_signers_for_run
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.verify.drills import list_recorded_drills
 from tasks.data.snapshots.verify.integrity import read_stores
 from tasks.errors import DecryptionError, SnapshotDamaged, StoreCorrupt
 from tasks.operations.backup.drill import (

@@ -24,7 +24,7 @@ from flows.reports.backup import BackupReport, PlannedBackupReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.overrides import Override
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.stores.phase import apply_store_plan
 from tasks.machines.plans.model import Plan, Stage, make_plan
 from tasks.machines.plans.render import publish_plan

@@ -24,9 +24,9 @@ from flows.reports.verification import VerificationReport
 from flows.runtime.cluster_flow import cluster_flow
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.state_dir import cluster_state_dir, hold_local_command_lock
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
 from tasks.data.snapshots.format.age_keys import find_decryption_keys
 from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, read_stores, verify_snapshot_copy
 from tasks.operations.backup.verification import (
     VerificationRun,

@@ -35,7 +35,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import NO_CLUSTER, Command
 from tasks.base.output.events import EVENT_NAME_PREFIX, INCIDENT_LABEL, RECOVERY_BY_FAULT
 from tasks.base.output.units import format_duration
-from tasks.data.snapshots.catalog.backup_age import max_backup_age_for_cron
+from tasks.data.snapshots.backup_age import max_backup_age_for_cron
 from tasks.errors import InputError
 
 #: Prefix of the names of our automations; others are never changed.

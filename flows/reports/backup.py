@@ -15,8 +15,8 @@ from tasks.base.output.units import format_duration, format_size
 from tasks.data.copies.retention_rules import KEPT_FOR_ITS_REASON
 from tasks.data.snapshots.capture.member import CaptureMethod, get_capture_method
 from tasks.data.snapshots.capture.upload import CompletedBackup
-from tasks.data.snapshots.catalog.sidecars import VerificationLevel
 from tasks.data.snapshots.format.manifest import Manifest, shorten_snapshot_id
+from tasks.data.snapshots.format.marks import VerificationLevel
 from tasks.data.snapshots.verify.findings import decryption_findings
 from tasks.machines.plans.model import Plan
 from tasks.operations.backup.phases import Backup

@@ -9,8 +9,8 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Headline, Notes, Table, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_duration, format_size
-from tasks.data.snapshots.catalog.sidecars import VerifiedContents
 from tasks.data.snapshots.format.age_keys import missing_age_key_remedy
+from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.operations.backup.verification import CopyVerification, VerificationRun
 
 

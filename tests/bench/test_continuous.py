@@ -18,8 +18,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
 
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.data.snapshots.catalog import CatalogEntry, extend_entry_to_last_change
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -44,7 +43,7 @@ from pathlib import Path
 import flows.continuous_backup  # for its memory
 from tasks.machines.etcd.client import connect_etcd
 from tasks.operations.backup.change_watcher import ChangeWatcher
-from tasks.data.snapshots.catalog.segment_backlog import SegmentWriter
+from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import KEY
 after, url, folder, ca, cert, key = sys.argv[1:]

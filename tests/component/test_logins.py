@@ -15,7 +15,7 @@ import pytest
 from tasks.base.config.hosts import ClientLogin
 from tasks.base.config.release import NEWEST_ETCD_VERSIONS, RELEASES_VARIABLE
 from tasks.base.config.secrets import SecretRef
-from tasks.data.snapshots.catalog.segments import parse_segment_key
+from tasks.data.snapshots.segments.files import parse_segment_key
 from tasks.machines.etcd import watch
 from tasks.machines.etcd.client import connect_etcd
 from tests.lab.system import wait_until

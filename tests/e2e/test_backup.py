@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog import CatalogEntry, read_catalog
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore

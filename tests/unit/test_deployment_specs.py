@@ -48,7 +48,7 @@ from tasks.base.config.load import load_cluster, parse_cluster
 from tasks.base.config.schedule import expand_hashed_cron
 from tasks.base.config.snapshots import StoreSettings
 from tasks.base.output.plain import format_plain
-from tasks.data.snapshots.catalog.backup_age import max_backup_age_for_cron
+from tasks.data.snapshots.backup_age import max_backup_age_for_cron
 from tasks.errors import EtcdFlowsError, HostUnreachable, InputError, MultipleErrors
 from tests.support.cli.outputs import invoke
 from tests.support.config import etcd_specs

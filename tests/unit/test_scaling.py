@@ -13,15 +13,15 @@ from threading import Thread
 
 import pytest
 
+from tasks.data.copies.change_retention import find_segments_before_base
 from tasks.data.copies.latest import find_latest_stored_state, find_snapshot
-from tasks.data.snapshots.catalog.find import summarize_catalog
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import find_base_snapshot_ids, find_segments_before_base
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.repository import newest_stored_time
-from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
-from tasks.data.snapshots.catalog.segments import ChangeSegment
-from tasks.data.snapshots.catalog.sidecars import VerificationStatus
+from tasks.data.snapshots.catalog.status import BackupStatus
 from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease
+from tasks.data.snapshots.display.snapshots import summarize_catalog
+from tasks.data.snapshots.segments.chains import SegmentIndex
+from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.operations.backup.resume_point import find_outdated_base_snapshot, find_resume_point
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, snapshot_contents_notes
@@ -48,7 +48,7 @@ def build_catalog(snapshots: int) -> Catalog:
     for number in range(snapshots):
         taken, revision = NOW - timedelta(hours=number), 1_000_000 - 60 * number
         manifest = make_manifest(taken, b"", number, revision_min=revision, revision_max=revision, notes=())
-        entries.append(CatalogEntry("local", manifest, (), VerificationStatus("stored")))
+        entries.append(CatalogEntry("local", manifest, (), BackupStatus("stored")))
     lineage, files = f"{CLUSTER_ID}.{entries[-1].id}", []
     for number in range(6 * snapshots):
         until, ended = 1_000_000 - 10 * number, NOW.timestamp() - 600 * number
@@ -91,7 +91,7 @@ def test_a_directory_is_not_read_with_a_thread_for_each_file(tmp_path: Path, mon
                 "at a time": lambda catalog: find_snapshot([catalog], "at 2026-11-24 12:00"),
                 "at a revision": lambda catalog: find_snapshot([catalog], "at revision 999500"),
                 "newest state": newest_stored_time,
-                "retention": find_base_snapshot_ids,
+                "retention": lambda catalog: catalog.base_snapshot_ids,
                 "old changes": lambda catalog: find_segments_before_base(catalog, 3600, NOW.timestamp()),
                 "resume": lambda catalog: find_resume_point([catalog], CLUSTER_ID, NOW),
                 "new snapshot": lambda catalog: find_outdated_base_snapshot([catalog], catalog.segments[0].lineage),

@@ -27,9 +27,7 @@ from tasks.base.findings import Finding, FindingLevel
 from tasks.base.local.state_dir import cluster_state_dir
 from tasks.base.messages import NO_CLUSTER, Command, Message, Wording
 from tasks.base.output.units import format_age, plural
-from tasks.data.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.repository import read_repository
+from tasks.data.snapshots.catalog import Catalog, describe_lost_snapshots, lost_snapshots_remedy, read_repository
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys, missing_age_key_remedy
 from tasks.data.snapshots.format.signing import (
     UNLISTED_KEY_PROBLEM,

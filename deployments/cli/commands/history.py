@@ -9,12 +9,7 @@ from pathlib import Path
 import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-    with_flow_options,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option, with_flow_options
 from deployments.cli.commands.history_report import (
     CompactedIncidents,
     HistoryReport,
@@ -30,7 +25,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.times import parse_past_time
 from tasks.base.messages import Command, Message, Wording
 from tasks.data.kubernetes.keys import parse_kubernetes_key
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients

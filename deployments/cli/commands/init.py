@@ -52,7 +52,7 @@ from tasks.base.output.blocks import Block, CommandLine, Headline, Text
 from tasks.base.output.report import Report
 from tasks.data.cluster.keyspace import prefix_key_range
 from tasks.data.kubernetes.keys import DEFAULT_KUBERNETES_PREFIX, normalize_registry_prefix
-from tasks.data.snapshots.catalog.sidecars import current_user_at_host
+from tasks.data.snapshots.format.marks import current_user_at_host
 from tasks.data.snapshots.format.signing import format_public_key, load_or_create_signing_key
 from tasks.errors import AccessDenied, EtcdFlowsError, HostError, InputError
 from tasks.machines.etcd.connect import connect_member, connect_to_members, find_reachable_members

@@ -8,17 +8,13 @@ from datetime import datetime
 import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_report
 from tasks.base.output.blocks import Block, Headline, Table
 from tasks.base.output.errors import ErrorDetails
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import replace_unprintable
-from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.catalog import open_repository
 from tasks.machines.timelines.record import Timeline
 
 #: What the table shows for timelines that are not restores.

@@ -27,10 +27,10 @@ from tasks.data.cluster.data_dir_reader import DataDirReader, restore_scratch_di
 from tasks.data.kubernetes.keys import parse_kubernetes_key
 from tasks.data.snapshots.database.contents import SalvageVerdict
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
-from tasks.data.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.data.snapshots.salvage.index import Doubt
 from tasks.data.snapshots.salvage.snapshot import salvage_database
 from tasks.data.snapshots.salvage.verdict import Origin, Risk
+from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import InputError
 from tasks.machines.timelines.record import MIN_REVISION_BUMP

@@ -28,17 +28,9 @@ from deployments.cli.cluster_files import (
     list_cluster_files,
     load_all_clusters,
 )
-from deployments.cli.command_builder import (
-    CommandWithExamples,
-)
+from deployments.cli.command_builder import CommandWithExamples
 from deployments.cli.options import notify_option
-from deployments.cli.output import (
-    print_blocks,
-    print_error,
-    print_message,
-    print_warning,
-    show_progress,
-)
+from deployments.cli.output import print_blocks, print_error, print_message, print_warning, show_progress
 from deployments.server.api import (
     REGISTRATION_INCOMPLETE,
     LocalPrefectServer,
@@ -62,7 +54,7 @@ from tasks.base.output.blocks import CommandLine
 from tasks.base.output.units import plural
 from tasks.base.polling import poll_for
 from tasks.base.proxy import exempt_from_proxy
-from tasks.data.snapshots.catalog.withheld_uploads import list_encryption_choice_errors
+from tasks.data.snapshots.capture.withheld_uploads import list_encryption_choice_errors
 from tasks.errors import EtcdFlowsError, InputError
 
 if TYPE_CHECKING:

@@ -11,12 +11,7 @@ from pathlib import Path
 import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-    with_flow_options,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option, with_flow_options
 from deployments.cli.options import scratch_option, show_secrets_option, snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_data, print_report, truncate_rows
 from flows.declarations.backups import RestoreKeys
@@ -35,7 +30,7 @@ from tasks.data.cluster.keyspace import (
     prefix_key_range,
 )
 from tasks.data.copies.latest import select_stored_state
-from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
 from tasks.errors import InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.rpc import KeyValue

@@ -11,11 +11,7 @@ import click
 import yaml
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_report
 from deployments.cli.ssh_config import read_configured_login, split_destination
 from tasks.base.config.cluster import Cluster
@@ -27,9 +23,9 @@ from tasks.base.output.blocks import Block, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.overrides import Override
 from tasks.data.cluster.fencing import describe_fencing
-from tasks.data.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
-from tasks.data.snapshots.catalog.recovery_bundle import RecoveryBundle, extract_recovery_bundle
-from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.bundle.recovered_cluster_file import BackupLocation, recover_cluster_file
+from tasks.data.snapshots.bundle.recovery_bundle import RecoveryBundle, extract_recovery_bundle
+from tasks.data.snapshots.catalog import open_repository
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.errors import InputError

@@ -10,12 +10,7 @@ import click
 from pydantic import Field
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-    make_completer,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option, make_completer
 from deployments.cli.output import print_message, print_report
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message
@@ -23,22 +18,13 @@ from tasks.base.output.blocks import Block, Headline
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_size, plural, replace_unprintable
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.repository import (
-    SnapshotRepository,
-    open_repository,
-    select_stores,
-)
-from tasks.data.snapshots.catalog.segments import SEGMENT_KEY_PREFIX
-from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
-from tasks.data.snapshots.catalog.withheld_uploads import list_encryption_choice_errors
-from tasks.data.snapshots.download.store_copy import (
-    copy_signed_objects,
-    copy_snapshot,
-    find_snapshots_to_copy,
-)
+from tasks.data.snapshots.capture.withheld_uploads import list_encryption_choice_errors
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, open_repository, read_catalog
+from tasks.data.snapshots.download.store_copy import copy_signed_objects, copy_snapshot, find_snapshots_to_copy
+from tasks.data.snapshots.format.marks import Pin, write_mark
 from tasks.data.snapshots.format.signing import ensure_signing_key
+from tasks.data.snapshots.segments.files import SEGMENT_KEY_PREFIX
+from tasks.data.snapshots.stores.cluster_stores import select_stores
 from tasks.errors import InputError, UploadWithheld
 
 
@@ -113,7 +99,7 @@ def run_snapshots_copy(
         for entry in to_copy:
             copy = copy_snapshot(entry, source_store, target_store, target_catalog, key, lambda: datetime.now(UTC))
             if pin_reason:
-                write_sidecar(target_store, make_pin_sidecar(entry.manifest, datetime.now(UTC), pin_reason), key)
+                write_mark(target_store, Pin.create(entry.manifest, datetime.now(UTC), pin_reason), key)
             results.append(
                 CopyResult(snapshot=copy.snapshot, bytes=copy.bytes, confirmed_by=copy.proof, new=not copy.there_before)
             )

@@ -8,21 +8,17 @@ from pathlib import Path
 import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.options import snapshot_argument, store_option, trust_signer_option
 from deployments.cli.output import print_blocks, print_report
 from tasks.base.output.blocks import Block, Headline, Notes, Text
 from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
 from tasks.data.copies.latest import select_stored_state
-from tasks.data.snapshots.catalog.find import describe_rebuilt_state
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.catalog import CatalogEntry
+from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
 from tasks.data.snapshots.download.fetch import download_snapshot
+from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.operations.restore.stored_auth import warn_if_file_opens_cluster
 

@@ -9,11 +9,7 @@ from pathlib import Path
 import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.commands.snapshots_show import format_database_contents
 from deployments.cli.options import scratch_option, store_option
 from deployments.cli.output import print_report
@@ -23,12 +19,10 @@ from tasks.base.output.report import RenderOnly, Report
 from tasks.base.output.units import format_size
 from tasks.data.snapshots.capture.importing import identify_database_file, import_database
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
-from tasks.data.snapshots.catalog.repository import (
-    open_cluster_stores,
-)
-from tasks.data.snapshots.catalog.sidecars import VerifiedContents, current_user_at_host
 from tasks.data.snapshots.database.contents import check_local_disk_space
 from tasks.data.snapshots.database.unpacking import unpack_snapshot_file
+from tasks.data.snapshots.format.marks import VerifiedContents, current_user_at_host
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,
     inspect_snapshot_file,

@@ -9,19 +9,16 @@ import click
 from pydantic import Field
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.output import print_message, print_report
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine, Headline, Verbatim
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report
-from tasks.data.snapshots.catalog.repository import open_repository, run_on_stores
+from tasks.data.snapshots.catalog import open_repository
 from tasks.data.snapshots.format.signing import ensure_signing_key, format_public_key, load_or_create_signing_key
+from tasks.data.snapshots.stores.cluster_stores import run_on_stores
 from tasks.data.snapshots.stores.phase import apply_store_plan
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.plans.render import render_plan

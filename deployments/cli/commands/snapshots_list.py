@@ -8,33 +8,33 @@ from datetime import UTC, datetime
 import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.options import store_option, trust_signer_option
 from deployments.cli.output import print_report
 from tasks.base.messages import Message, Wording
 from tasks.base.output.blocks import Block, Notes, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import replace_unprintable
-from tasks.data.snapshots.catalog.damage import list_unrepaired_records
-from tasks.data.snapshots.catalog.find import (
+from tasks.data.snapshots.catalog import (
+    DAMAGE_KINDS,
+    Catalog,
+    CatalogEntry,
+    CatalogState,
+    IgnoredManifest,
+    SnapshotRepository,
+    lost_snapshots_remedy,
+    open_repository,
+    trust_signers_for_run,
+)
+from tasks.data.snapshots.display.snapshots import (
     SnapshotCopies,
     build_snapshots_table,
     count_snapshot_keys,
     group_snapshot_copies,
-    lost_snapshots_remedy,
     summarize_catalog,
 )
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
-from tasks.data.snapshots.catalog.run_signers import trust_signers_for_run
-from tasks.data.snapshots.catalog.sidecars import (
-    VerificationLevel,
-)
 from tasks.data.snapshots.format.manifest import SnapshotKind
+from tasks.data.snapshots.format.marks import VerificationLevel
 
 #: Number of ignored manifests to print.
 MAX_IGNORED_SHOWN = 10
@@ -79,7 +79,7 @@ class ListedCopy(ReportPart):
             pinned=entry.pinned,
             why_invalid=entry.invalid_reason,
             bundle=entry.bundle,
-            damaged_parts=[record.reason for record in list_unrepaired_records(entry)],
+            damaged_parts=[record.reason for record in entry.list_problems(*DAMAGE_KINDS)],
             key_missing=entry.is_key_missing,
         )
 

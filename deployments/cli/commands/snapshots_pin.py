@@ -8,27 +8,15 @@ from datetime import UTC, datetime
 import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
 from tasks.base.messages import Command, Message
 from tasks.base.output.blocks import Block, Headline, Notes
 from tasks.base.output.report import RenderOnly, Report
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.damage import MISSING_KEY_ID, list_warning_ids
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
-from tasks.data.snapshots.catalog.sidecars import (
-    make_acceptance_sidecar,
-    make_pin_sidecar,
-    make_unpin_sidecar,
-    write_sidecar,
-)
-from tasks.data.snapshots.catalog.unverified_records import list_unverified_sidecars
+from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository, open_repository
+from tasks.data.snapshots.format.marks import MISSING_KEY_ID, Pin, Unpin, write_mark
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.errors import Refused
 
@@ -86,9 +74,7 @@ def run_snapshots_pin(cluster_name: str, snapshot: str, reason: str, *, store: s
         key = ensure_signing_key(cluster)
         copies = _find_all_copies(repository, snapshot)
         for copy in copies:
-            write_sidecar(
-                repository.stores[copy.store], make_pin_sidecar(copy.manifest, datetime.now(UTC), reason), key
-            )
+            write_mark(repository.stores[copy.store], Pin.create(copy.manifest, datetime.now(UTC), reason), key)
     report = PinReport(snapshot=copies[0].id, pinned=[copy.store for copy in copies], cluster_name=cluster.name)
     return print_report(report, as_json=as_json)
 
@@ -104,9 +90,9 @@ def run_snapshots_unpin(cluster_name: str, snapshot: str, reason: str, *, store:
     cluster = load_cluster_with_secrets(cluster_name)
     with open_repository(cluster, store) as repository:
         copies = _find_all_copies(repository, snapshot)
-        # A record that can't be verified counts as a pin. It may be bad news, so it is not ended in passing.
-        pin_ids = [[pin for pin in copy.verification.pins if pin not in _list_warnings(copy)] for copy in copies]
-        store_names = _end_records(repository, copies, pin_ids, reason)
+        # A mark that can't be verified counts as a pin. It may be bad news, so it is not ended in passing.
+        pin_ids = [[pin for pin in copy.status.pins if pin not in _list_warnings(copy)] for copy in copies]
+        store_names = _write_unpins(repository, copies, pin_ids, reason)
     if not store_names:
         remedy = Message(Command("snapshots list", "--pinned").in_backticks, " lists the pinned ones")
         if any(map(_list_warnings, copies)):
@@ -135,7 +121,7 @@ def run_snapshots_acknowledge(cluster_name: str, snapshot: str, reason: str, *, 
         if not (store_names := _accept_ignored_manifests(repository, snapshot, reason)):
             copies = _find_all_copies(repository, snapshot)
             snapshot, warning_ids = copies[0].id, [*map(_list_warnings, copies)]
-            store_names = _end_records(repository, copies, warning_ids, reason)
+            store_names = _write_unpins(repository, copies, warning_ids, reason)
             if any(MISSING_KEY_ID in ids for ids in warning_ids):
                 _accept_missing_key(repository, copies[0], reason)
     if not store_names:
@@ -146,18 +132,20 @@ def run_snapshots_acknowledge(cluster_name: str, snapshot: str, reason: str, *, 
 
 
 def _list_warnings(copy: CatalogEntry) -> list[str]:
-    return [*list_warning_ids(copy), *(sidecar.id for sidecar in list_unverified_sidecars(copy))]
+    """The ids to end. Whoever only accepts damage must not end the warning about all backups with a missing key."""
+    problems = copy.unaccepted_damage or copy.list_warnings("missing-key")
+    return [problem.id for problem in (*problems, *copy.list_warnings("unverified-mark"))]
 
 
-def _end_records(
+def _write_unpins(
     repository: SnapshotRepository, copies: Sequence[CatalogEntry], ids: Sequence[Sequence[str]], reason: str
 ) -> list[str]:
     """End the pins or warnings of each copy that have these ids; return the stores that had any."""
     store_names = []
     for copy, ended_ids in zip(copies, ids, strict=True):
         if ended_ids:
-            sidecar = make_unpin_sidecar(copy.manifest, datetime.now(UTC), ended_ids, reason)
-            write_sidecar(repository.stores[copy.store], sidecar, ensure_signing_key(repository.cluster))
+            mark = Unpin.create(copy.manifest, datetime.now(UTC), reason, ends=tuple(ended_ids))
+            write_mark(repository.stores[copy.store], mark, ensure_signing_key(repository.cluster))
             store_names.append(copy.store)
     return store_names
 
@@ -169,8 +157,8 @@ def _accept_ignored_manifests(repository: SnapshotRepository, snapshot_id: str, 
         manifests = catalog.unaccepted_manifests
         if any(manifest.id == snapshot_id for manifest in manifests):
             keys = [manifest.key for manifest in manifests]
-            sidecar = make_acceptance_sidecar(snapshot_id, datetime.now(UTC), keys, reason)
-            write_sidecar(repository.stores[catalog.store], sidecar, ensure_signing_key(repository.cluster))
+            mark = Unpin.create(snapshot_id, datetime.now(UTC), reason, ends=tuple(keys))
+            write_mark(repository.stores[catalog.store], mark, ensure_signing_key(repository.cluster))
             store_names.append(catalog.store)
     return store_names
 
@@ -180,12 +168,12 @@ def _accept_missing_key(repository: SnapshotRepository, accepted: CatalogEntry, 
     key = ensure_signing_key(repository.cluster)
     for entry in (entry for catalog in repository.catalogs for entry in catalog.entries):
         if entry.manifest.recipients == accepted.manifest.recipients and entry.id != accepted.id:
-            sidecar = make_unpin_sidecar(entry.manifest, datetime.now(UTC), [MISSING_KEY_ID], reason)
-            write_sidecar(repository.stores[entry.store], sidecar, key)
+            mark = Unpin.create(entry.manifest, datetime.now(UTC), reason, ends=(MISSING_KEY_ID,))
+            write_mark(repository.stores[entry.store], mark, key)
 
 
 def _find_all_copies(repository: SnapshotRepository, snapshot: str) -> list[CatalogEntry]:
-    """Find all copies of a snapshot. Every store must have responded, so that no copy misses the new record."""
+    """Find all copies of a snapshot. Every store must have responded, so that no copy misses the new mark."""
     if repository.failed:
         raise next(iter(repository.failed.values()))
     selected = find_snapshot(repository.catalogs, snapshot, damaged=True)

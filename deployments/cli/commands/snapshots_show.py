@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
@@ -11,11 +10,7 @@ import click
 from pydantic import PlainSerializer
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option
 from deployments.cli.commands.snapshots_list import ListedCopy
 from deployments.cli.options import snapshot_argument, store_option
 from deployments.cli.output import print_blocks, print_report
@@ -24,19 +19,15 @@ from tasks.base.output.blocks import Block, Notes, Text
 from tasks.base.output.report import RenderOnly, Report, ReportPart
 from tasks.base.output.units import format_duration, format_size, plural, replace_unprintable
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.find import (
+from tasks.data.snapshots.catalog import CatalogEntry, StoredMark, open_repository
+from tasks.data.snapshots.display.snapshots import (
     describe_verification,
     format_revision_range,
     format_time_ago,
     group_snapshot_copies,
 )
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.repository import open_repository
-from tasks.data.snapshots.catalog.sidecars import (
-    StoredSidecar,
-    VerifiedContents,
-)
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest, manifest_to_json
+from tasks.data.snapshots.format.marks import Verification, VerifiedContents, mark_to_json
 
 #: How a snapshot was read, by the manifest's ``via``.
 _CAPTURE_METHODS = {
@@ -47,8 +38,8 @@ _CAPTURE_METHODS = {
 }
 
 
-class SidecarRecord(ReportPart):
-    """A record next to a snapshot, of a verification or a pin."""
+class ListedMark(ReportPart):
+    """A mark next to a snapshot, such as a verification or a pin."""
 
     key: str
     ignored: Wording
@@ -57,10 +48,10 @@ class SidecarRecord(ReportPart):
     """Its contents; null if it can't be read."""
 
 
-class CopyWithRecords(ListedCopy):
-    """A copy of a snapshot, with its records."""
+class CopyWithMarks(ListedCopy):
+    """A copy of a snapshot, with its marks."""
 
-    marks: list[SidecarRecord]
+    marks: list[ListedMark]
     entry: RenderOnly[CatalogEntry]
 
 
@@ -70,7 +61,7 @@ class SnapshotDetailsReport(Report):
     snapshot: str
     manifest: Annotated[Manifest, PlainSerializer(lambda manifest: manifest_to_json(manifest))]
     """The manifest as it is stored and signed."""
-    stores: list[CopyWithRecords]
+    stores: list[CopyWithMarks]
     now: RenderOnly[datetime]
 
     def render(self) -> Iterator[Block]:
@@ -96,7 +87,7 @@ def run_snapshots_show(cluster_name: str, snapshot: str, *, store: str, as_json:
         snapshot_id = selected.id
         copies = next(copies for copies in group_snapshot_copies(repository.catalogs) if copies[0].id == snapshot_id)
     stores = [
-        CopyWithRecords(**ListedCopy.from_entry(copy, repository).model_dump(), marks=_list_records(copy), entry=copy)
+        CopyWithMarks(**ListedCopy.from_entry(copy, repository).model_dump(), marks=_list_marks(copy), entry=copy)
         for copy in copies
     ]
     report = SnapshotDetailsReport(
@@ -108,10 +99,12 @@ def run_snapshots_show(cluster_name: str, snapshot: str, *, store: str, as_json:
     return print_report(report, as_json=as_json)
 
 
-def _list_records(copy: CatalogEntry) -> list[SidecarRecord]:
+def _list_marks(copy: CatalogEntry) -> list[ListedMark]:
     return [
-        SidecarRecord(key=sidecar.key, ignored=sidecar.ignored, mark=asdict(sidecar.record) if sidecar.record else None)
-        for sidecar in copy.sidecars
+        ListedMark(
+            key=stored.key, ignored=stored.ignored, mark=mark_to_json(stored.content) if stored.content else None
+        )
+        for stored in copy.marks
     ]
 
 
@@ -155,26 +148,26 @@ def _describe_file(size: int, sha256: str) -> str:
     return f"{format_size(size)} ({size} bytes), SHA-256 {sha256}"
 
 
-def _describe_copy(copy: CopyWithRecords, now: datetime) -> Iterator[tuple[str, str]]:
+def _describe_copy(copy: CopyWithMarks, now: datetime) -> Iterator[tuple[str, str]]:
     yield "store", f"{copy.store}: {copy.where}"
     yield "key", copy.object
     yield "valid", f"NO: {copy.why_invalid}" if copy.why_invalid else "yes"
     yield "verified", describe_verification(copy.entry, now)
     yield "bundle", "yes" if copy.bundle else "no"
-    for sidecar in copy.entry.sidecars:
-        yield "mark", str(_describe_sidecar(sidecar))
+    for stored in copy.entry.marks:
+        yield "mark", str(_describe_mark(stored))
 
 
-def _describe_sidecar(sidecar: StoredSidecar) -> Wording:
-    mark = sidecar.record
+def _describe_mark(stored: StoredMark) -> Wording:
+    mark = stored.content
     if mark is None:
-        return Message(f"{sidecar.key}: unreadable: ", sidecar.ignored)
+        return Message(f"{stored.key}: unreadable: ", stored.ignored)
     result: str = mark.kind
-    if mark.kind == "verification":
+    if isinstance(mark, Verification):
         contents = f", {format_database_contents(mark.contents)}" if mark.contents else ""
         result = f"{mark.level}: passed{contents}" if mark.ok else f"{mark.level}: FAILED"
     reason = f": {mark.reason}" if mark.reason else ""
-    ignored = Message(" [does not count: ", sidecar.ignored, "]") if sidecar.ignored else ""
+    ignored = Message(" [does not count: ", stored.ignored, "]") if stored.ignored else ""
     return Message(
         f"{datetime.fromtimestamp(mark.at, UTC):%Y-%m-%d %H:%M:%S} UTC by {mark.by}  {result}{reason}", ignored
     )

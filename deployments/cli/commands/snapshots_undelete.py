@@ -8,22 +8,14 @@ from datetime import UTC, datetime
 import click
 
 from deployments.cli.cluster_files import load_cluster_with_secrets
-from deployments.cli.command_builder import (
-    CommandWithProgress,
-    cluster_argument,
-    json_option,
-    make_completer,
-)
+from deployments.cli.command_builder import CommandWithProgress, cluster_argument, json_option, make_completer
 from deployments.cli.options import store_option
 from deployments.cli.output import print_message, print_report
 from tasks.base.messages import Command, Wording
 from tasks.base.output.blocks import Block, CommandLine
 from tasks.base.output.plain import format_plain
 from tasks.base.output.report import RenderOnly, Report, ReportPart
-from tasks.data.snapshots.catalog.repository import (
-    SnapshotRepository,
-    open_repository,
-)
+from tasks.data.snapshots.catalog import SnapshotRepository, open_repository
 from tasks.data.snapshots.stores.phase import apply_store_plan
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.plans.model import Plan

@@ -23,7 +23,7 @@ from tasks.base.output.promises import PROMISE_LEGEND, ClusterHealth, Promise, c
 from tasks.base.output.report import RenderOnly, Report, ReportPart, Seconds
 from tasks.base.output.units import format_age, format_duration, format_size
 from tasks.base.run import Run
-from tasks.data.snapshots.catalog.sidecars import VerificationLevel
+from tasks.data.snapshots.format.marks import VerificationLevel
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.health.checks.inspection import inspect_health
 from tasks.health.checks.summary import find_backup_figures, read_member_figures

@@ -8,10 +8,9 @@ from datetime import UTC, datetime
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.newer_data import newer_bundle_errors
-from tasks.data.snapshots.catalog.recovery_bundle import open_intact_bundle
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.data.snapshots.bundle.newer_backups import newer_bundle_errors
+from tasks.data.snapshots.bundle.recovery_bundle import open_intact_bundle
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, open_repository
 from tasks.data.snapshots.format.age_keys import find_decryption_keys
 from tasks.data.snapshots.format.signing import load_or_create_signing_key
 from tasks.errors import EtcdFlowsError, StoreUnavailable

@@ -16,12 +16,12 @@ from typing import Literal
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message, Wording
-from tasks.data.snapshots.catalog.find import describe_rebuilt_state
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import parse_recovery_target
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import DatabaseLease, read_database_contents
+from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.segments.recovery_target import parse_recovery_target
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.verify.temporary_member import (
     MEMBER_DISK_OVERHEAD_BYTES,

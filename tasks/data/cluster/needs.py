@@ -15,10 +15,10 @@ from tasks.base.findings import Finding
 from tasks.base.local.state_dir import check_state_dir_writable
 from tasks.data.cluster.readable_snapshots import check_can_decrypt_new_snapshots, unopened_snapshot_error
 from tasks.data.cluster.safety_snapshot import not_stored_error
-from tasks.data.snapshots.catalog.repository import open_cluster_stores, run_on_stores
-from tasks.data.snapshots.catalog.withheld_uploads import check_any_store_gets_data, load_upload_keys
+from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data, load_upload_keys
 from tasks.data.snapshots.format.signing import load_signing_key
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.data.snapshots.stores.probe import write_test_object
 from tasks.errors import EtcdFlowsError, Refused, UploadWithheld, merge_identical_errors, raise_if_errors
 from tasks.machines.hosts.facts import HostFacts

@@ -9,8 +9,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
 from tasks.base.overrides import Override
-from tasks.data.snapshots.catalog.find import find_named_snapshot
-from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.catalog import find_named_snapshot, open_repository
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.verify.integrity import make_snapshot_inspector, record_verification, verify_snapshot_copy

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.stored_copies import StoredCopies
+from tasks.data.snapshots.format.marks import Equal, Split
 
 
 class BackupPair(NamedTuple):
@@ -72,4 +73,7 @@ def _lacks_comparison(earlier: DataCopy, later: DataCopy, stored: StoredCopies) 
     if stored.entries[later.name].manifest.is_comparable is None:
         return False
     # Once the cluster has refuted a difference by its hash, the same later backup must not start it again.
-    return not any(mark.compared_with or mark.kind == "split" for mark in stored.marks[earlier.name])
+    return not any(
+        isinstance(mark, Split) or (isinstance(mark, Equal) and mark.compared_with)
+        for mark in stored.marks[earlier.name]
+    )

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Literal, NamedTuple
 
 from tasks.base.output.units import plural
-from tasks.data.snapshots.catalog.sidecars import RecordedDifferenceKind
+from tasks.data.snapshots.format.marks import RecordedDifferenceKind
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.timelines.record import TimelineSource
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from tasks.base.config.cluster import Cluster
 from tasks.data.copies.data_copy import DataCopy
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_contents
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import HashKV

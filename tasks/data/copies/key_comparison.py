@@ -19,18 +19,18 @@ from tasks.base.output.units import plural
 from tasks.data.copies.backup_pairs import are_of_one_timeline, list_unmarked_pairs
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy, Difference
-from tasks.data.copies.marks import make_difference_mark
+from tasks.data.copies.marks import make_compared_mark, make_difference_mark
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.spool import get_spool_directory
 from tasks.data.snapshots.capture.tasks import save_snapshot
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
-from tasks.data.snapshots.catalog.sidecars import Sidecar, make_compared_sidecar
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import check_local_disk_space
 from tasks.data.snapshots.database.contradictions import compare_keys
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, find_decryption_keys, missing_age_key_remedy
 from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.marks import Mark
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory
 from tasks.errors import DecryptionError, EtcdFlowsError, SnapshotError
 from tasks.machines.parallel import ContextThreadPool
@@ -48,7 +48,7 @@ def compare_backup_pairs(survey: CopySurvey, limit: int | None = None) -> dict[s
     Returns:
         Why a pair could not be compared, by the id of its earlier backup.
     """
-    marks, errors, fetched_count = list[Sidecar](), dict[str, EtcdFlowsError](), 0
+    marks, errors, fetched_count = list[Mark](), dict[str, EtcdFlowsError](), 0
     load_keys = cache(partial(find_decryption_keys, survey.cluster.snapshots))
     for number, pair in enumerate(list_unmarked_pairs(survey.take_inventory(), survey.stored)):
         if pair.is_unchanged and number:  # the newest gets a mark, since retention may remove its later backup
@@ -66,7 +66,7 @@ def compare_backup_pairs(survey: CopySurvey, limit: int | None = None) -> dict[s
             except EtcdFlowsError as error:
                 errors[earlier.id] = error
                 continue
-        marks.append(split or make_compared_sidecar(earlier.manifest, datetime.now(UTC), later.id))
+        marks.append(split or make_compared_mark(earlier.manifest, datetime.now(UTC), later.id))
     survey.record(marks)
     return errors
 
@@ -93,7 +93,7 @@ def compare_cluster_by_keys(survey: CopySurvey, serving: DataCopy, snapshots: Se
     survey.record([mark for mark in marks if mark])
 
 
-def _find_difference(manifest: Manifest, database: Path, later_database: Path, later_name: str) -> Sidecar | None:
+def _find_difference(manifest: Manifest, database: Path, later_database: Path, later_name: str) -> Mark | None:
     """Return the mark for a snapshot that later data contradicts. It names no key, since marks are not encrypted."""
     with report_if_slow(f"comparing the keys of {manifest.id} with {later_name}"):
         revision, key_count = compare_keys(database, later_database)

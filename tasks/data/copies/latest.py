@@ -10,7 +10,7 @@ the operator wanted to get away, and an interrupted command must restore the sam
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
 from tasks.base.messages import Message, Options, join_messages
@@ -18,16 +18,26 @@ from tasks.base.output.progress import emit
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.inventory import Inventory, explain_candidate
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.snapshots.catalog.find import (
+from tasks.data.snapshots.catalog import (
+    Catalog,
+    CatalogEntry,
+    SnapshotRepository,
+    UnusableNewerData,
     check_nothing_newer_deleted,
     find_named_snapshot,
-    find_skipped_newer_snapshots,
+    newer_data_errors,
     no_snapshot_error,
 )
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.newer_data import UnusableNewerData, newer_data_errors
-from tasks.data.snapshots.catalog.repository import SnapshotRepository
+from tasks.data.snapshots.format.manifest import CORRUPT_ALARM_NOTE
 from tasks.errors import Refused, join_remedies
+
+_RESTORE_BY_ID_HINT = "restore it by its id if you need its data"
+#: Kinds that are restored only by their id, and why.
+_RESTORE_BY_ID_ONLY_REASONS = {
+    "safety": f"taken before data was replaced or discarded; {_RESTORE_BY_ID_HINT}",
+    "imported": f"imported; {_RESTORE_BY_ID_HINT}",
+    "salvaged": f"salvaged from a damaged database; {_RESTORE_BY_ID_HINT}",
+}
 
 
 def find_snapshot(
@@ -124,3 +134,28 @@ def list_unusable_newer_data(catalogs: Sequence[Catalog]) -> list[UnusableNewerD
     heads = inventory.heads or inventory.outvoted
     newest = stored.entries[select_newest_backup(inventory, heads[0]).name] if heads else None
     return newer_data_errors(catalogs, newest)
+
+
+def find_skipped_newer_snapshots(catalogs: Iterable[Catalog], chosen: CatalogEntry) -> list[tuple[CatalogEntry, str]]:
+    """List the snapshots newer than the chosen one that were skipped, each with the reason; newest first."""
+    skipped = {}
+    for catalog in catalogs:
+        for entry in catalog.entries:
+            if entry.manifest.started > chosen.as_of and (reason := _skip_reason(entry, chosen)):
+                skipped[entry.store, entry.id] = (entry, reason)
+    return sorted(skipped.values(), key=lambda pair: pair[0].taken_at, reverse=True)
+
+
+def _skip_reason(entry: CatalogEntry, chosen: CatalogEntry) -> str:
+    """Explain why a newer snapshot does not count as the latest; empty if it could."""
+    if entry.invalid_reason:
+        return entry.invalid_reason
+    if entry.manifest.alarm:
+        return f"{CORRUPT_ALARM_NOTE}; {_RESTORE_BY_ID_HINT}"
+    if entry.kind in _RESTORE_BY_ID_ONLY_REASONS:
+        return _RESTORE_BY_ID_ONLY_REASONS[entry.kind]
+    if entry.manifest.revision_max < chosen.manifest.revision_min:
+        return (
+            f"has a newer time, but an older revision than {chosen.id}: its member had no quorum, or a clock was wrong"
+        )
+    return ""

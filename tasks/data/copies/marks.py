@@ -18,7 +18,7 @@ only ``snapshots unpin`` ends.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -28,34 +28,42 @@ from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.inventory import ClusterRevision, Inventory
 from tasks.data.copies.stored_copies import StoredCopies, find_time_after, list_stored_copies
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
-from tasks.data.snapshots.catalog.sidecars import (
-    COMPARISON_KINDS,
-    Sidecar,
-    StoredSidecar,
-    make_difference_pin_sidecar,
-    make_equal_sidecar,
-    make_split_sidecar,
-    sidecar_key,
-    write_sidecar,
-)
-from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, StoredMark
+from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
+from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Equal, Mark, Pin, Split, write_mark
 from tasks.data.snapshots.format.signing import is_listed_machine, load_or_create_signing_key
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.timelines.record import EMPTY_REVISION
 
 
-def make_difference_mark(manifest: Manifest, difference: Difference, now: datetime) -> Sidecar:
+def make_difference_mark(manifest: Manifest, difference: Difference, now: datetime) -> Split:
     """Create the mark that records a difference of a snapshot. Pure."""
     assert difference.kind != "served-alone", "only a running member serves"  # noqa: S101
-    mark = make_split_sidecar(manifest, now, difference.kind, difference.explanation)
+    mark = Split.create(manifest, now, difference.explanation, difference=difference.kind)
     if difference.kind == "revision":
         return replace(mark, revision=difference.cluster_revision, since=difference.since)
     return mark
 
 
-def list_hash_marks(inventory: Inventory, stored: StoredCopies, now: datetime) -> Iterator[Sidecar]:
+def make_equal_mark(manifest: Manifest, now: datetime, cluster_id: str, revision: int, ends: Iterable[str]) -> Equal:
+    """Create the mark that an etcd cluster has a snapshot's data up to a revision, and so refutes these splits."""
+    reason = f"the cluster {cluster_id} has its data, up to revision {revision}"
+    return Equal.create(manifest, now, reason, cluster_id=cluster_id, revision=revision, ends=tuple(ends))
+
+
+def make_compared_mark(manifest: Manifest, now: datetime, later_id: str) -> Equal:
+    """Create the mark that a later backup does not contradict a snapshot."""
+    return Equal.create(manifest, now, f"the later backup {later_id} does not contradict it", compared_with=later_id)
+
+
+def make_uncompared_pin_mark(manifest: Manifest, now: datetime, member_name: str) -> Pin:
+    """Create the pin that keeps the data of a rebuilt member; it is also the warning about it, until it is removed."""
+    reason = f"UNKNOWN whether {member_name} had writes that the cluster lacks: its data could not be compared"
+    return Pin.create(manifest, now, reason, is_for_uncompared_data=True)
+
+
+def list_hash_marks(inventory: Inventory, stored: StoredCopies, now: datetime) -> Iterator[Mark]:
     """Yield a mark for each snapshot whose hash differs from that of its cluster, unless it has one. Pure."""
     for copy in inventory.containers:
         if not copy.is_stored or copy.difference is None or stored.list_splits(copy):
@@ -70,9 +78,7 @@ def list_hash_marks(inventory: Inventory, stored: StoredCopies, now: datetime) -
             yield replace(mark, revision=snapshot.revision)
 
 
-def list_equality_marks(
-    inventory: Inventory, stored: StoredCopies, current: DataCopy, now: datetime
-) -> Iterator[Sidecar]:
+def list_equality_marks(inventory: Inventory, stored: StoredCopies, current: DataCopy, now: datetime) -> Iterator[Mark]:
     """Yield a mark for each snapshot that ``current`` was shown to contain, if that is news. Pure.
 
     Args:
@@ -88,10 +94,10 @@ def list_equality_marks(
             ended_ids = [split.id for split in splits if copy.cluster_id == current.cluster_id]
             if ended_ids or is_of_other_cluster:
                 manifest = stored.entries[copy.name].manifest
-                yield make_equal_sidecar(manifest, now, current.cluster_id, copy.revision, ended_ids)
+                yield make_equal_mark(manifest, now, current.cluster_id, copy.revision, ended_ids)
 
 
-def list_revision_marks(catalogs: Sequence[Catalog], cluster_revision: ClusterRevision, now: datetime) -> list[Sidecar]:
+def list_revision_marks(catalogs: Sequence[Catalog], cluster_revision: ClusterRevision, now: datetime) -> list[Mark]:
     """Return the marks which record that a cluster has only this revision; none if they are there, or not needed. Pure.
 
     One mark covers all earlier snapshots with a higher revision. Each store gets it on its own newest data, so that it
@@ -111,7 +117,7 @@ def list_revision_marks(catalogs: Sequence[Catalog], cluster_revision: ClusterRe
     if not copies_ahead:
         return []
     difference = Difference("revision", find_time_after(copies_ahead.values(), now), revision)
-    marks = dict[str, Sidecar]()
+    marks = dict[str, Mark]()
     for catalog in catalogs:
         for head in list_stored_copies([catalog]).take_inventory(now).heads:
             is_recorded = any(split.revision <= revision for split in stored.list_splits(head))
@@ -120,7 +126,7 @@ def list_revision_marks(catalogs: Sequence[Catalog], cluster_revision: ClusterRe
     return [replace(mark, at=time) for mark in marks.values()]
 
 
-def list_missed_marks(catalogs: Sequence[Catalog], inventory: Inventory, stored: StoredCopies) -> list[Sidecar]:
+def list_missed_marks(catalogs: Sequence[Catalog], inventory: Inventory, stored: StoredCopies) -> list[Mark]:
     """Return the marks of undecided snapshots that a store lacks, for example since it was down. Pure."""
     undecided_ids = {copy.snapshot_id for copy in inventory.undecided if copy.is_stored}
     entries = [entry for catalog in catalogs for entry in catalog.entries if entry.id in undecided_ids]
@@ -128,28 +134,27 @@ def list_missed_marks(catalogs: Sequence[Catalog], inventory: Inventory, stored:
         mark.id: mark
         for entry in entries
         for mark in stored.marks[entry.id]
-        if mark.kind in COMPARISON_KINDS and _lacks_mark(entry, mark)
+        if isinstance(mark, Split | Equal) and _lacks_mark(entry, mark)
     }
     return list(marks.values())
 
 
-def _lacks_mark(entry: CatalogEntry, mark: Sidecar) -> bool:
+def _lacks_mark(entry: CatalogEntry, mark: Mark) -> bool:
     """Whether a mark is about this snapshot, whose store has no file with its name."""
-    key = sidecar_key(entry.id, mark.id)
-    return mark.snapshot == entry.id and all(sidecar.key != key for sidecar in entry.sidecars)
+    return mark.snapshot == entry.id and all(stored.key != mark.key for stored in entry.marks)
 
 
-def add_marks(catalogs: Sequence[Catalog], marks: Sequence[Sidecar]) -> list[Catalog]:
+def add_marks(catalogs: Sequence[Catalog], marks: Sequence[Mark]) -> list[Catalog]:
     """Return the catalogs as they are once the stores have these marks. Pure."""
 
     def add_to_entry(entry: CatalogEntry) -> CatalogEntry:
-        sidecars = [StoredSidecar(sidecar_key(entry.id, mark.id), mark) for mark in marks if _lacks_mark(entry, mark)]
-        return replace(entry, sidecars=(*entry.sidecars, *sidecars)) if sidecars else entry
+        added = [StoredMark(mark.key, mark) for mark in marks if _lacks_mark(entry, mark)]
+        return replace(entry, marks=(*entry.marks, *added)) if added else entry
 
     return [replace(catalog, entries=tuple(map(add_to_entry, catalog.entries))) for catalog in catalogs]
 
 
-def write_marks(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[Sidecar]) -> None:
+def write_marks(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[Mark]) -> None:
     """Write marks to each store that has their snapshot and lacks them, unless the current run is only a plan.
 
     Raises:
@@ -166,9 +171,7 @@ def write_marks(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[S
         raise StoreError(f"the result of the comparison with {snapshot_ids} could not be recorded").caused_by(*errors)
 
 
-def _write_to_all_stores(
-    cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[Sidecar]
-) -> list[EtcdFlowsError]:
+def _write_to_all_stores(cluster: Cluster, catalogs: Sequence[Catalog], marks: Sequence[Mark]) -> list[EtcdFlowsError]:
     """Returns the errors of the stores that have failed."""
     signing_key, errors = load_or_create_signing_key(cluster), list[EtcdFlowsError]()
     # Without a list, each machine ignores the snapshots of the others, too, and so removes none of them.
@@ -176,14 +179,14 @@ def _write_to_all_stores(
     with open_cluster_stores(cluster) as stores:
         for catalog in catalogs:
             try:
-                for sidecar in _list_sidecars_of_store(catalog, marks, needs_pins=needs_pins):
-                    write_sidecar(stores[catalog.store], sidecar, signing_key)
+                for mark in _list_marks_of_store(catalog, marks, needs_pins=needs_pins):
+                    write_mark(stores[catalog.store], mark, signing_key)
             except StoreError as error:
                 errors.append(error)
     return errors
 
 
-def _list_sidecars_of_store(catalog: Catalog, marks: Sequence[Sidecar], *, needs_pins: bool) -> Iterator[Sidecar]:
+def _list_marks_of_store(catalog: Catalog, marks: Sequence[Mark], *, needs_pins: bool) -> Iterator[Mark]:
     """A mark has the same id in all stores, so that one `equal` ends it everywhere."""
     entries = {entry.id: entry for entry in catalog.entries}
     for mark in marks:
@@ -191,6 +194,7 @@ def _list_sidecars_of_store(catalog: Catalog, marks: Sequence[Sidecar], *, needs
         if entry is None or not _lacks_mark(entry, mark):
             continue
         manifest = entry.manifest
-        if needs_pins and mark.kind == "split":  # first, since this machine repeats nothing once the mark is there
-            yield make_difference_pin_sidecar(manifest, datetime.now(UTC), mark.reason)
+        if needs_pins and isinstance(mark, Split):  # first, since this machine repeats nothing once the mark is there
+            now = datetime.now(UTC)
+            yield replace(Pin.create(manifest, now, mark.reason), id=DIFFERENCE_PIN_PREFIX + new_snapshot_id(now))
         yield replace(mark, object_sha256=manifest.object_sha256)

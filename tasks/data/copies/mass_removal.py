@@ -17,10 +17,9 @@ from itertools import pairwise
 
 from tasks.base.output.units import format_time
 from tasks.data.copies.retention_rules import RetentionDecision, RetentionDecisions
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.recovery_target import find_base_snapshot_ids
-from tasks.data.snapshots.catalog.segments import ChangeSegment
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.segments.files import ChangeSegment
 
 #: Up to this number may always be removed; otherwise one manual backup would stop a store with ``last: 1``.
 MAX_SMALL_REMOVAL = 3
@@ -75,8 +74,8 @@ def describe_mass_expiry(catalog: Catalog, expired_segments: Collection[ChangeSe
         return ""
     expired = set(expired_segments)
     remaining = replace(catalog, segments=tuple(segment for segment in catalog.segments if segment not in expired))
-    day_count = len(find_base_snapshot_ids(catalog))
-    lost_count = day_count - len(find_base_snapshot_ids(remaining))
+    day_count = len(catalog.base_snapshot_ids)
+    lost_count = day_count - len(remaining.base_snapshot_ids)
     return f"the stored changes of {lost_count} of {day_count} days" if _is_most(lost_count, day_count) else ""
 
 

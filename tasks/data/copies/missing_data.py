@@ -23,8 +23,8 @@ from tasks.data.copies.key_comparison import MAX_PAIRS_PER_BACKUP, compare_backu
 from tasks.data.copies.reset_check import describe_uncompared_pair, look_for_reset
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.survey import CopySurvey, may_have_been_restored_from
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.sidecars import DIFFERENCE_PIN_PREFIX, list_valid_records
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.format.marks import DIFFERENCE_PIN_PREFIX, Pin
 from tasks.errors import EtcdFlowsError
 
 
@@ -217,13 +217,13 @@ def _find_pins_about_data(catalogs: Sequence[Catalog]) -> dict[str, str]:
     """The reasons of the active pins that stand in for a mark, by the snapshot's id."""
     reasons = dict[str, str]()
     for entry in (entry for catalog in catalogs for entry in catalog.entries):
-        if any(pin.startswith(DIFFERENCE_PIN_PREFIX) for pin in entry.verification.pins):
+        if any(pin.startswith(DIFFERENCE_PIN_PREFIX) for pin in entry.status.pins):
             reasons[entry.id] = (
                 "according to a machine whose key is not listed, a snapshot has writes that the cluster lacks"
             )
-        for record in list_valid_records(entry.sidecars):
-            if record.is_for_uncompared_data and record.id in entry.verification.pins:
-                reasons[entry.id] = record.reason
+        for pin in entry.list_marks(Pin):
+            if pin.is_for_uncompared_data and pin.id in entry.status.pins:
+                reasons[entry.id] = pin.reason
     return reasons
 
 

@@ -34,13 +34,10 @@ from tasks.data.copies.containment import Containment, Purpose, are_comparable, 
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.hash_readers import compute_hash_like, read_comparable_hash
 from tasks.data.copies.host_copies import RunningMembers, describe_members, describe_read_data_dir, read_running_members
-from tasks.data.copies.marks import make_difference_mark
+from tasks.data.copies.marks import make_difference_mark, make_uncompared_pin_mark
 from tasks.data.copies.stored_copies import describe_entry, list_stored_copies
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.catalog.find import find_named_snapshot
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.repository import open_repository
-from tasks.data.snapshots.catalog.sidecars import make_uncompared_pin_sidecar
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, find_named_snapshot, open_repository
 from tasks.errors import EtcdFlowsError, StoreError, raise_if_errors
 from tasks.machines.install.identity import find_cluster_uuid
 from tasks.machines.plans.model import PreviousDataVerdict, StoredDataDir
@@ -183,7 +180,7 @@ def _record_result(member: _RebuiltMember, snapshot_id: str) -> None:
     survey.compare_members_with_stores()
     snapshot = survey.take_inventory().find(snapshot_id)
     if snapshot is None or snapshot.difference is None:
-        survey.record([make_uncompared_pin_sidecar(manifest, now, member.data.host)])
+        survey.record([make_uncompared_pin_mark(manifest, now, member.data.host)])
     raise_if_errors(survey.recording_errors)
 
 

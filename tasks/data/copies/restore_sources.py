@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from datetime import timedelta
 
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.segments import ChangeSegment
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.machines.timelines.record import Timeline
 
 _GIVEN_UP_AFTER = timedelta(days=30)

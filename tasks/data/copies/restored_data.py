@@ -25,9 +25,9 @@ from tasks.data.copies.host_copies import RunningMembers, read_running_members
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.stored_copies import StoredCopies
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.download.fetch import VerifyingSnapshotReader
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError, StoreCorrupt
 from tasks.machines.timelines.host_timelines import known_timeline_numbers
 from tasks.machines.timelines.previous_copies import ComparedCopy, DataComparison, ServedBackup, UnreadCopy

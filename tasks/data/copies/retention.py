@@ -27,14 +27,14 @@ from itertools import pairwise
 
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.backup_pairs import list_uncompared_pairs
+from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
 from tasks.data.copies.containment import Purpose, contains
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.retention_rules import RetentionCandidate, decide_retention
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.snapshots.catalog.drills import list_recorded_drills
-from tasks.data.snapshots.catalog.model import Catalog, IgnoredManifest
-from tasks.data.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
+from tasks.data.snapshots.catalog import Catalog, IgnoredManifest
 from tasks.data.snapshots.format.manifest import parse_snapshot_id_time
+from tasks.data.snapshots.verify.drills import list_recorded_drills
 
 
 def assess_snapshots(

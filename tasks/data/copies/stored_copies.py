@@ -13,18 +13,11 @@ from datetime import datetime
 
 from tasks.data.copies.data_copy import DataCopy, Difference
 from tasks.data.copies.inventory import ClusterRevision, Decision, Inventory, build_inventory, list_restore_decisions
-from tasks.data.snapshots.catalog.backup_age import CLOCK_SKEW_TOLERANCE
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.data.snapshots.catalog.segment_chains import SEGMENT_TIME_SLACK_SECONDS
-from tasks.data.snapshots.catalog.sidecars import (
-    VERIFICATION_LEVELS,
-    Sidecar,
-    find_continuing_clusters,
-    list_splits,
-    list_valid_records,
-)
+from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, extend_entry_to_last_change
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest
+from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS, Equal, Mark, Split, list_splits
+from tasks.data.snapshots.segments.chains import SEGMENT_TIME_SLACK_SECONDS
 from tasks.machines.timelines.record import timeline_start_time
 
 #: Of several differences of one snapshot, the first counts.
@@ -44,7 +37,7 @@ class StoredCopies:
     copies: tuple[DataCopy, ...]
     decisions: frozenset[Decision]
     entries: Mapping[str, CatalogEntry]
-    marks: Mapping[str, Sequence[Sidecar]]
+    marks: Mapping[str, Sequence[Mark]]
     recorded_revisions: frozenset[ClusterRevision]
 
     def take_inventory(
@@ -60,7 +53,7 @@ class StoredCopies:
         decisions = [*self.decisions, *other_decisions]
         return build_inventory([*self.copies, *others], decisions, latest_plausible_time, self.recorded_revisions)
 
-    def list_splits(self, copy: DataCopy) -> list[Sidecar]:
+    def list_splits(self, copy: DataCopy) -> list[Split]:
         """Return the marks that record a difference between a stored copy and its cluster."""
         return list_splits(self.marks[copy.snapshot_id], copy.revision)
 
@@ -78,10 +71,10 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
     Args:
         catalogs: The catalogs, in order of preference.
     """
-    marks = dict[str, list[Sidecar]]()
+    marks = dict[str, list[Mark]]()
     all_entries = [entry for catalog in catalogs for entry in catalog.entries]
     for entry in all_entries:
-        marks.setdefault(entry.id, []).extend(list_valid_records(entry.sidecars))  # a store may have missed some
+        marks.setdefault(entry.id, []).extend(entry.list_marks(Mark))  # a store may have missed some
 
     entries = dict[str, CatalogEntry]()
     for catalog in catalogs:
@@ -101,7 +94,7 @@ def list_stored_copies(catalogs: Sequence[Catalog]) -> StoredCopies:
     return StoredCopies(copies, decisions, entries, marks, frozenset(recorded_revisions))
 
 
-def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCopy:
+def describe_entry(entry: CatalogEntry, marks: Sequence[Mark] = ()) -> DataCopy:
     """Describe a snapshot, or the state that the changes after it lead to.
 
     Args:
@@ -127,7 +120,9 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCo
         keys=None if has_changes else manifest.keys,
         supersedable_since=supersedable_since,
         difference=_describe_difference(list_splits(marks, entry.revision)),
-        continued_by=frozenset(find_continuing_clusters(marks, entry.revision)),
+        continued_by=frozenset(
+            mark.cluster_id for mark in marks if isinstance(mark, Equal) and mark.revision >= entry.revision
+        ),
         source=manifest.source,
         taken_at=manifest.started,
         raft_index=manifest.raft_index,
@@ -135,7 +130,7 @@ def describe_entry(entry: CatalogEntry, marks: Sequence[Sidecar] = ()) -> DataCo
     )
 
 
-def _list_recorded_revisions(manifest: Manifest, marks: Sequence[Sidecar]) -> Iterator[ClusterRevision]:
+def _list_recorded_revisions(manifest: Manifest, marks: Sequence[Mark]) -> Iterator[ClusterRevision]:
     """The first time is right after the copies that were listed, and needs no clock. The second covers other stores."""
     for split in list_splits(marks):
         if split.difference == "revision":
@@ -143,7 +138,7 @@ def _list_recorded_revisions(manifest: Manifest, marks: Sequence[Sidecar]) -> It
                 yield ClusterRevision(manifest.data_cluster_id, time, split.revision)
 
 
-def _is_in_inventory(entry: CatalogEntry, marks: Sequence[Sidecar]) -> bool:
+def _is_in_inventory(entry: CatalogEntry, marks: Sequence[Mark]) -> bool:
     manifest = entry.manifest
     has_origin = bool(manifest.etcd_cluster_id or manifest.origin_cluster_id or manifest.timeline)
     is_imported_file = entry.kind in IMPORTED_KINDS and manifest.timeline is None
@@ -155,7 +150,7 @@ def _verification_rank(entry: CatalogEntry) -> int:
     return VERIFICATION_LEVELS.index(entry.level)
 
 
-def _describe_difference(splits: Sequence[Sidecar]) -> Difference | None:
+def _describe_difference(splits: Sequence[Split]) -> Difference | None:
     if not splits:
         return None
     split = min(splits, key=lambda split: (_DIFFERENCE_KINDS.index(split.difference), split.revision))

@@ -40,8 +40,8 @@ from tasks.data.copies.marks import (
     write_marks,
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.sidecars import Sidecar
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.format.marks import Mark
 from tasks.errors import EtcdFlowsError, StoreError
 from tasks.machines.etcd.members import HashKV
 
@@ -221,7 +221,7 @@ class CopySurvey:
             return
         self.record(list_revision_marks(self.catalogs, reported_revision._replace(revision=revision), now))
 
-    def record(self, marks: Sequence[Sidecar]) -> None:
+    def record(self, marks: Sequence[Mark]) -> None:
         """Write marks to the stores. They count for the rest of this run, even if that fails."""
         if not marks:
             return

@@ -16,8 +16,8 @@ from tasks.data.kubernetes.encryption import (
     parse_encryption_config,
     sample_stored_values,
 )
-from tasks.data.snapshots.catalog.recovery_bundle import open_intact_bundle
-from tasks.data.snapshots.catalog.repository import SnapshotRepository
+from tasks.data.snapshots.bundle.recovery_bundle import open_intact_bundle
+from tasks.data.snapshots.catalog import SnapshotRepository
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.errors import SnapshotError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles

@@ -18,7 +18,7 @@ from tasks.data.cluster.state import ClusterState
 from tasks.data.copies.host_copies import read_running_members
 from tasks.data.copies.missing_data import ClusterComparison, compare_serving_cluster
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.catalog import Catalog
 from tasks.errors import EtcdFlowsError, join_reasons
 from tasks.health.advice.diagnoses import diagnose
 from tasks.health.advice.evidence import Evidence

@@ -9,10 +9,15 @@ from datetime import UTC, datetime
 from tasks.base.config.cluster import Cluster
 from tasks.data.copies.latest import select_newest_backup
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.snapshots.catalog.find import check_nothing_newer_deleted, no_snapshot_error
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.newer_data import newer_data_errors
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.data.snapshots.catalog import (
+    Catalog,
+    CatalogEntry,
+    SnapshotRepository,
+    check_nothing_newer_deleted,
+    newer_data_errors,
+    no_snapshot_error,
+    open_repository,
+)
 from tasks.errors import EtcdFlowsError, Refused
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.machines.install.identity import find_cluster_uuid

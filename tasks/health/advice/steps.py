@@ -15,7 +15,7 @@ from tasks.data.cluster.disk_space import required_bytes_to_join, required_bytes
 from tasks.data.cluster.member_ids import find_unstarted_founders
 from tasks.data.cluster.quorum import Quorum
 from tasks.data.cluster.state import ClusterState, from_data_dir_args
-from tasks.data.snapshots.catalog.newer_data import UnusableNewerData
+from tasks.data.snapshots.catalog import UnusableNewerData
 from tasks.errors import EtcdFlowsError, StoreElsewhere, join_remedies
 from tasks.health.advice.evidence import Evidence, NewestBackup
 from tasks.health.advice.model import Advice

@@ -11,12 +11,10 @@ from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_time
 from tasks.base.run import task
+from tasks.data.copies.lost_keys import list_reported_lost_keys
 from tasks.data.copies.missing_data import MissingData, describe_missing_heads, list_pin_reminders
-from tasks.data.snapshots.catalog.lost_keys import list_reported_lost_keys
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.newer_data import UnusableNewerData
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.data.snapshots.catalog.withheld_uploads import list_withheld_stores
+from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
+from tasks.data.snapshots.catalog import Catalog, UnusableNewerData, extend_entry_to_last_change
 from tasks.data.snapshots.verify.findings import stored_backup_findings
 from tasks.errors import EtcdFlowsError, Refused, StoreElsewhere, join_reasons, join_remedies
 from tasks.health.advice.evidence import NewestBackup

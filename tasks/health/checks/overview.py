@@ -14,9 +14,8 @@ from tasks.base.output.next_steps import render_steps
 from tasks.base.output.overview_line import LinePart, LineSubject
 from tasks.base.output.promises import Promise, summarize_promises
 from tasks.base.run import current_run, task
-from tasks.data.snapshots.catalog.choices import build_snapshot_list
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.catalog import Catalog, open_repository
+from tasks.data.snapshots.display.choices import build_snapshot_list
 from tasks.errors import EtcdFlowsError, to_single_line
 from tasks.health.advice.evidence import NewestBackup
 from tasks.health.advice.model import Advice

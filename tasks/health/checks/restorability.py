@@ -12,9 +12,8 @@ from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.overrides import Override
 from tasks.data.cluster.authority import find_ca_fingerprints, list_snapshots_with_ca
 from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_keys, collect_error
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.recovery_bundle import describe_bundle_damage
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
+from tasks.data.snapshots.bundle.recovery_bundle import describe_bundle_damage
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.signing import (
     UNLISTED_KEY_PROBLEM,
     format_line_to_add,
@@ -22,6 +21,7 @@ from tasks.data.snapshots.format.signing import (
     load_signing_key,
 )
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.findings import RESTORE_CHECK
 from tasks.errors import EtcdFlowsError
 from tasks.health.checks.inspection import HealthInspection

@@ -11,8 +11,8 @@ from tasks.base.messages import Message
 from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_removal
 from tasks.data.copies.retention import list_retention_candidates
 from tasks.data.copies.retention_rules import decide_retention
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import StoreError
 from tasks.operations.backup.retention_findings import future_dated_findings, stopped_retention_finding
 from tasks.operations.backup.snapshot_removal import find_expired_segments, review_retention

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from tasks.data.copies.latest import find_latest_stored_state
-from tasks.data.snapshots.catalog.drills import DrillRecord, list_recorded_drills
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.verify.drills import DrillRecord, list_recorded_drills
 from tasks.errors import EtcdFlowsError
 from tasks.health.checks.inspection import HealthInspection
 from tasks.machines.etcd.endpoints import get_quota_bytes

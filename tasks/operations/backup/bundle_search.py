@@ -12,17 +12,15 @@ from datetime import UTC, datetime
 
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import emit
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.find import find_named_snapshot, no_snapshot_error
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.newer_data import newer_bundle_errors
-from tasks.data.snapshots.catalog.recovery_bundle import (
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.bundle.newer_backups import newer_bundle_errors
+from tasks.data.snapshots.bundle.recovery_bundle import (
     MAX_BUNDLE_BYTES,
     RecoveryBundle,
     open_recovery_bundle,
     recovery_bundle_key,
 )
-from tasks.data.snapshots.catalog.repository import SnapshotRepository
+from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository, find_named_snapshot, no_snapshot_error
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
 from tasks.errors import EtcdFlowsError, InputError, ManifestError, Refused, StoreError

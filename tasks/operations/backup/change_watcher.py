@@ -8,15 +8,11 @@ from contextlib import suppress
 
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_duration
-from tasks.data.snapshots.catalog.segment_chains import SEGMENT_TIME_SLACK_SECONDS
-from tasks.data.snapshots.catalog.segments import (
-    SegmentContents,
-    describe_revision_gap,
-    merge_periods,
-)
 from tasks.data.snapshots.database.bolt_file import BoltItem
 from tasks.data.snapshots.database.contents import REVISION_KEY_STRUCT
-from tasks.data.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
+from tasks.data.snapshots.segments.chains import SEGMENT_TIME_SLACK_SECONDS
+from tasks.data.snapshots.segments.files import SegmentContents, describe_revision_gap, merge_periods
+from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.errors import EtcdFlowsError, HostError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.errors import is_auth_error

@@ -31,13 +31,7 @@ from tasks.data.cluster.locking import capture_lock
 from tasks.data.copies.inventory import ClusterRevision
 from tasks.data.copies.marks import list_revision_marks
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.catalog.repository import (
-    open_cluster_stores,
-    open_repository,
-    read_repository,
-    run_on_stores,
-)
-from tasks.data.snapshots.catalog.segment_backlog import (
+from tasks.data.snapshots.capture.segment_backlog import (
     BACKLOG_UPLOAD_SECONDS,
     STORE_PATIENCE_SECONDS,
     SegmentWriter,
@@ -45,8 +39,8 @@ from tasks.data.snapshots.catalog.segment_backlog import (
     prepare_segment_backlog_dir,
     upload_permitted_backlog,
 )
-from tasks.data.snapshots.catalog.segments import SegmentContents, fingerprint_record, short_signer_id
-from tasks.data.snapshots.catalog.withheld_uploads import check_any_store_gets_data
+from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data
+from tasks.data.snapshots.catalog import open_repository, read_repository
 from tasks.data.snapshots.format.age_keys import load_encryption_keys
 from tasks.data.snapshots.format.manifest import Manifest, new_snapshot_id
 from tasks.data.snapshots.format.signing import (
@@ -56,7 +50,9 @@ from tasks.data.snapshots.format.signing import (
     format_public_key,
     load_trusted_public_keys,
 )
+from tasks.data.snapshots.segments.files import SegmentContents, fingerprint_record, short_signer_id
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.errors import EtcdFlowsError, HostError, InputError, UploadWithheld
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.connect import connect_to_members

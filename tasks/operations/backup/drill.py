@@ -26,15 +26,13 @@ from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_duration, format_size, format_time
 from tasks.base.run import task
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.drills import DrillRecord
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import find_recovery_windows
-from tasks.data.snapshots.catalog.repository import SnapshotRepository
-from tasks.data.snapshots.catalog.sidecars import VerifiedContents, make_failed_drill_sidecar, write_sidecar
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
+from tasks.data.snapshots.format.marks import FailedDrill, VerifiedContents, write_mark
 from tasks.data.snapshots.format.signing import ensure_signing_key
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.verify.drills import DrillRecord
 from tasks.data.snapshots.verify.integrity import (
     VerificationResult,
     describe_manifest_mismatch,
@@ -232,7 +230,7 @@ def choose_drill_state(repository: SnapshotRepository, selector: str) -> Catalog
 
 def _random_selector(catalogs: Iterable[Catalog]) -> str:
     now = datetime.now(UTC).timestamp()  # the recorder's clock may be ahead
-    windows = [(start, min(end, now)) for catalog in catalogs for start, end in find_recovery_windows(catalog)]
+    windows = [(start, min(end, now)) for catalog in catalogs for start, end in catalog.recovery_windows]
     windows = [(start, end) for start, end in windows if end - start > 2]
     if not windows:
         return "latest"
@@ -260,7 +258,7 @@ def _write_drill_records(repository: SnapshotRepository, entry: CatalogEntry, ou
     signing_key = ensure_signing_key(repository.cluster)
     store, now = repository.stores[entry.store], datetime.now(UTC)
     if entry.recovery_target and outcome.damage and outcome.level != "stored":  # the snapshot itself may be valid
-        write_sidecar(store, make_failed_drill_sidecar(entry.manifest, now, outcome.damage), signing_key)
+        write_mark(store, FailedDrill.create(entry.manifest, now, outcome.damage), signing_key)
         return
     # The first record is for the drill. A second one, for damaged bytes, counts until the store has a valid copy.
     for level in dict.fromkeys(("restored", outcome.level)):
@@ -281,8 +279,8 @@ def record_drill_errors(repository: SnapshotRepository, entry: CatalogEntry) -> 
         raise
     except EtcdFlowsError as error:
         with suppress(EtcdFlowsError):  # the first error matters more
-            sidecar = make_failed_drill_sidecar(entry.manifest, datetime.now(UTC), str(error.message))
-            write_sidecar(repository.stores[entry.store], sidecar, ensure_signing_key(repository.cluster))
+            mark = FailedDrill.create(entry.manifest, datetime.now(UTC), str(error.message))
+            write_mark(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
         raise
 
 

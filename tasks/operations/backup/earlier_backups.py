@@ -16,14 +16,13 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.events import publish_fault
 from tasks.base.output.progress import emit
 from tasks.data.copies.data_copy import DataCopy
+from tasks.data.copies.lost_keys import LostKeys, find_newly_lost_keys
 from tasks.data.copies.missing_data import compare_backup_with_earlier_ones, list_outvoted_reminders
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.member import read_source_hash
-from tasks.data.snapshots.catalog.lost_keys import LostKeys, find_newly_lost_keys
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.repository import read_repository
-from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar
+from tasks.data.snapshots.catalog import Catalog, read_repository
 from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.marks import Pin
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.errors import EtcdFlowsError
@@ -75,7 +74,7 @@ def compare_new_backup(
     if lost_keys := find_newly_lost_keys(survey.catalogs, manifest):
         entries = (entry for catalog in survey.catalogs for entry in catalog.entries)
         pinned = next(entry.manifest for entry in entries if entry.id == lost_keys.snapshot)
-        survey.record([make_pin_sidecar(pinned, datetime.now(UTC), lost_keys.reason, is_for_lost_keys=True)])
+        survey.record([Pin.create(pinned, datetime.now(UTC), lost_keys.reason, is_for_lost_keys=True)])
         publish_fault("keys.lost", cluster.name, lost_keys.text, lost_keys.compare_command(cluster), cause=pinned.id)
     reminders = list_outvoted_reminders(cluster, survey.take_inventory())
     # A survey lacks the snapshots of other clusters with this name, and does not apply new pins to its entries.

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from os.path import commonprefix
 
-from tasks.data.snapshots.catalog.sidecars import sidecar_key_prefix
 from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.format.marks import mark_key_prefix
 from tasks.data.snapshots.stores.base import SnapshotStore, collect_listing
 from tasks.errors import StoreError
 from tasks.machines.plans.model import PlainAction
@@ -30,7 +30,7 @@ class RemoveStoreObjects(PlainAction):
 def remove_objects(store: SnapshotStore, removals: Sequence[RemoveStoreObjects]) -> Iterator[str]:
     """Apply removals, and yield the ``snapshot`` of each that is complete; may be repeated.
 
-    A snapshot is kept if it has got a sidecar (such as a pin) or a manifest since the plan was made.
+    A snapshot is kept if it has got a mark (such as a pin) or a manifest since the plan was made.
 
     Raises:
         StoreError: The store failed, possibly halfway; each manifest that is left still has its data.
@@ -45,7 +45,7 @@ def _select_unchanged(store: SnapshotStore, removals: Sequence[RemoveStoreObject
         for removal in removals
         if manifest_key(removal.snapshot) in removal.keys or store.head(manifest_key(removal.snapshot)) is None
     ]
-    prefixes = [sidecar_key_prefix(removal.snapshot) for removal in without_new_manifest]
+    prefixes = [mark_key_prefix(removal.snapshot) for removal in without_new_manifest]
     if len(prefixes) > _MAX_SEPARATE_LISTINGS:
         prefixes = [commonprefix(prefixes)]  # noqa: RUF071 - a listing's prefix may end in the middle of an id
     listed_keys = {info.key for prefix in prefixes for info in collect_listing(store.list(prefix))}

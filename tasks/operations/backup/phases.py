@@ -24,10 +24,10 @@ from tasks.data.copies.latest import find_snapshot
 from tasks.data.copies.missing_data import build_confirmation_command
 from tasks.data.snapshots.capture.member import SnapshotCapture, get_capture_method, open_snapshot_capture
 from tasks.data.snapshots.capture.upload import CompletedBackup, StoredSnapshot, build_backup_request, capture_to_stores
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.sidecars import VerificationLevel
+from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_recipients
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
+from tasks.data.snapshots.format.marks import VerificationLevel
 from tasks.data.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import StorePhase, StoreResults

@@ -22,10 +22,8 @@ from tasks.base.untrusted_input import translate_parse_errors
 from tasks.data.cluster.facts import read_recorded_timelines
 from tasks.data.copies.mass_removal import keep_all_but_named
 from tasks.data.copies.retention_rules import RetentionDecision
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.missing_keys import note_missing_keys
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.withheld_uploads import list_withheld_stores
+from tasks.data.snapshots.capture.withheld_uploads import list_withheld_stores
+from tasks.data.snapshots.catalog import Catalog, note_missing_keys, read_catalog
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import apply_store_plan, is_transient_store_error

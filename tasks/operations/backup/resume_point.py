@@ -6,15 +6,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change, find_restorable_chains
-from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
-from tasks.data.snapshots.catalog.segments import (
-    ChangeSegment,
-)
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
 from tasks.data.snapshots.format.age_keys import EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec
+from tasks.data.snapshots.segments.chains import SegmentIndex
+from tasks.data.snapshots.segments.files import ChangeSegment
 
 
 @dataclass(frozen=True)
@@ -65,9 +62,9 @@ def find_resume_point(
         if not catalog.has_all_segments:  # the last one that is listed is not the newest
             continue
         segments = (*catalog.segments, *(segment for segment in backlog if segment.store == catalog.store))
-        for last, entries in () if snapshot_id else find_restorable_chains(replace(catalog, segments=segments)):
+        for chain, entries in () if snapshot_id else replace(catalog, segments=segments).chains:
             if any(entry.id in usable for entry in entries):
-                segment_points.append(_resume_point_after(last, segments))
+                segment_points.append(_resume_point_after(chain.last, segments))
     point = max(segment_points or snapshot_points, key=_resume_point_sort_key, default=None)
     lineages = {point.lineage} if point else {segment.lineage for segment in backlog if not catalogs}
     later_segments = (

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from tasks.data.snapshots.catalog.segment_chains import SEGMENT_TIME_SLACK_SECONDS
+from tasks.data.snapshots.segments.chains import SEGMENT_TIME_SLACK_SECONDS
 from tasks.errors import EtcdFlowsError
 
 #: Seconds between two samples; with two slow responses, the bounds are still less than a second apart.

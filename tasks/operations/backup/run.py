@@ -19,7 +19,7 @@ from tasks.base.run import task
 from tasks.data.cluster.facts import read_current_timeline
 from tasks.data.cluster.locking import capture_lock
 from tasks.data.cluster.needs import check_any_store_writable, check_snapshot_keys
-from tasks.data.snapshots.catalog.withheld_uploads import check_any_store_gets_data
+from tasks.data.snapshots.capture.withheld_uploads import check_any_store_gets_data
 from tasks.data.snapshots.format.signing import check_signing_secret
 from tasks.errors import EtcdFlowsError, InputError, LockHeld, join_remedies
 from tasks.machines.etcd.connect import ReachableMembers, find_reachable_members

@@ -15,10 +15,9 @@ from functools import partial
 from itertools import groupby
 
 from tasks.base.messages import Message, Wording
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.data.snapshots.catalog.segments import ChangeSegment, encode_pack, read_signed_segment_bytes, short_signer_id
+from tasks.data.snapshots.catalog import Catalog, extend_entry_to_last_change
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key
+from tasks.data.snapshots.segments.files import ChangeSegment, encode_pack, read_signed_segment_bytes, short_signer_id
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.errors import EtcdFlowsError, SnapshotDamaged, SnapshotError, StoreError, StoreMissing
 

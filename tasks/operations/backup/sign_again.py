@@ -18,10 +18,8 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.output.units import format_time, plural
-from tasks.data.snapshots.catalog.find import describe_lost_snapshots, lost_snapshots_remedy
-from tasks.data.snapshots.catalog.repository import SnapshotRepository
-from tasks.data.snapshots.catalog.segment_backlog import list_backlog_segments, prepare_segment_backlog_dir
-from tasks.data.snapshots.catalog.segments import MAX_SEGMENT_BYTES, parse_segment_key, short_signer_id
+from tasks.data.snapshots.capture.segment_backlog import list_backlog_segments, prepare_segment_backlog_dir
+from tasks.data.snapshots.catalog import SnapshotRepository, describe_lost_snapshots, lost_snapshots_remedy
 from tasks.data.snapshots.format.manifest import is_snapshot_id
 from tasks.data.snapshots.format.signing import (
     SigningKey,
@@ -31,6 +29,7 @@ from tasks.data.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
+from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES, parse_segment_key, short_signer_id
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, ObjectInfo, SnapshotStore, collect_listing
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.stores.phase import StorePhase

@@ -1,6 +1,6 @@
 """Plan and apply the removal of snapshots that retention no longer keeps, orphaned objects and old changes.
 
-A snapshot's manifest is removed before its data, sidecars and bundle: an interrupted removal leaves nothing that looks
+A snapshot's manifest is removed before its data, marks and bundle: an interrupted removal leaves nothing that looks
 like a complete snapshot. Objects without a manifest, left by an interrupted removal or capture, are removed by a later
 prune, once they are older than any capture may take (design.md#manifests). Only pins that have ended go before the
 manifest; so if such objects include a pin, someone else has removed the manifest, and they are kept.
@@ -17,27 +17,23 @@ from tasks.base.messages import Command, Message, Wording, join_messages
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time, plural
 from tasks.base.overrides import Override
+from tasks.data.copies.change_retention import find_segments_before_base
 from tasks.data.copies.mass_removal import describe_mass_expiry, describe_mass_removal, keep_all_but_named
 from tasks.data.copies.restore_sources import find_source_segments, find_unfinished_sources
 from tasks.data.copies.retention import assess_snapshots, list_retention_candidates, may_expire_changes
 from tasks.data.copies.retention_rules import RetentionDecision, RetentionDecisions, decide_retention
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.find import (
-    build_store_copy_command,
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.catalog import (
+    Catalog,
     describe_lost_snapshots,
+    extend_entry_to_last_change,
     lost_snapshots_remedy,
 )
-from tasks.data.snapshots.catalog.listing import PARALLEL_STORE_READS
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change, find_segments_before_base
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.segments import ChangeSegment
-from tasks.data.snapshots.format.manifest import (
-    check_name_unambiguous,
-    manifest_key,
-    shorten_snapshot_id,
-)
-from tasks.data.snapshots.stores.base import ObjectInfo, SnapshotStore
+from tasks.data.snapshots.format.manifest import check_name_unambiguous, manifest_key, shorten_snapshot_id
+from tasks.data.snapshots.segments.files import ChangeSegment
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
+from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, ObjectInfo, SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import build_store_copy_command
 from tasks.data.snapshots.stores.phase import StorePhase
 from tasks.errors import InputError, Refused
 from tasks.machines.parallel import ContextThreadPool
@@ -73,7 +69,7 @@ class RetentionReview:
         return self.catalog.store
 
     def snapshot_bytes(self, snapshot_id: str) -> int:
-        """Return the bytes that a snapshot's data, sidecars and bundle take in the store."""
+        """Return the bytes that a snapshot's data, marks and bundle take in the store."""
         return sum(entry.bytes for entry in self.catalog.objects.get(snapshot_id, ()))
 
 

@@ -15,12 +15,17 @@ from tasks.base.messages import Command, Message
 from tasks.base.output.units import format_size, plural
 from tasks.data.copies.retention import assess_snapshots
 from tasks.data.copies.retention_rules import decide_retention
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.listing import find_deleted_changes, find_recoverable_snapshots, read_original_catalog
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.segments import ChangeSegment
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.catalog import (
+    Catalog,
+    CatalogEntry,
+    find_deleted_changes,
+    find_recoverable_snapshots,
+    read_original_catalog,
+)
 from tasks.data.snapshots.format.manifest import manifest_key, shorten_snapshot_id
+from tasks.data.snapshots.segments.files import ChangeSegment
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.phase import StorePhase
 from tasks.errors import InputError, StoreError

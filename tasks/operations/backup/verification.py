@@ -17,12 +17,10 @@ from tasks.base.output.progress import emit, report_phase
 from tasks.base.output.units import format_size, plural
 from tasks.base.run import task
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.damage import list_unrepaired_records
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, read_repository
-from tasks.data.snapshots.catalog.sidecars import SidecarKind, make_damage_sidecar, write_sidecar
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, read_repository
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.format.marks import Damage, Unreadable, write_mark
 from tasks.data.snapshots.format.signing import SigningKey, load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.verify.findings import damage_findings
@@ -83,10 +81,9 @@ class CopyVerification:
         return bool(self.damage or self.error)
 
     @property
-    def new_damage_kinds(self) -> list[SidecarKind]:
+    def new_damage_kinds(self) -> list[type[Damage]]:
         """The kinds in ``damaged_parts`` that no earlier run has recorded."""
-        known_kinds = {record.kind for record in list_unrepaired_records(self.entry)}
-        return [kind for kind in self.damaged_parts if kind not in known_kinds]
+        return [mark_type for mark_type in self.damaged_parts if not self.entry.list_problems(mark_type.kind)]
 
     @property
     def is_unusable(self) -> bool:
@@ -214,7 +211,7 @@ def _read_copy(
         if isinstance(error, StoreError) and error.transient:  # otherwise, other copies may be readable
             raise
         is_unreadable = isinstance(error, StoreError)  # as after a bad sector; other errors are this machine's
-        return CopyVerification(entry, None, {"unreadable": str(error.message)} if is_unreadable else {}, error)
+        return CopyVerification(entry, None, {Unreadable: str(error.message)} if is_unreadable else {}, error)
     damaged_parts = {} if result.damage else find_damaged_parts(entry, changes, store)
     if damaged_parts and _is_removed(entry, store):
         return CopyVerification(entry)
@@ -229,10 +226,8 @@ def _is_removed(entry: CatalogEntry, store: SnapshotStore) -> bool:
 def _record_result(copy: CopyVerification, store: SnapshotStore, signing_key: SigningKey, *, has_key: bool) -> None:
     now = datetime.now(UTC)
     if copy.result is None:
-        for kind in copy.new_damage_kinds:
-            write_sidecar(
-                store, make_damage_sidecar(kind, copy.entry.manifest, now, copy.damaged_parts[kind]), signing_key
-            )
+        for mark_type in copy.new_damage_kinds:
+            write_mark(store, mark_type.create(copy.entry.manifest, now, copy.damaged_parts[mark_type]), signing_key)
     elif copy.result.damage:
         record_verification(copy.entry, store, copy.result, signing_key, now)
     else:

@@ -20,12 +20,11 @@ from tasks.base.config.monitoring import TEXTFILE_DIRECTORY
 from tasks.base.local import state_dir as store
 from tasks.base.local.no_links import open_regular_file
 from tasks.base.polling import poll_for
-from tasks.data.snapshots.catalog.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_for_cron
-from tasks.data.snapshots.catalog.drills import list_recorded_drills
-from tasks.data.snapshots.catalog.lost_keys import list_reported_lost_keys
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.recovery_target import find_recovery_windows
-from tasks.data.snapshots.catalog.sidecars import VERIFICATION_LEVELS
+from tasks.data.copies.lost_keys import list_reported_lost_keys
+from tasks.data.snapshots.backup_age import CLOCK_SKEW_TOLERANCE, max_backup_age_for_cron
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS
+from tasks.data.snapshots.verify.drills import list_recorded_drills
 from tasks.errors import CommandFailed, EtcdFlowsError
 from tasks.machines.hosts.facts import HostFacts
 from tasks.machines.ssh.scripts import FileWrite, build_write_files_script
@@ -213,7 +212,7 @@ def store_metrics(catalog: Catalog, now: datetime) -> MetricUpdate:
             "snapshot_level": VERIFICATION_LEVELS.index(newest.level),
         }
     # A time in the future was recorded while a clock was wrong.
-    if window_ends := [end for _, end in find_recovery_windows(catalog) if end <= now.timestamp()]:
+    if window_ends := [end for _, end in catalog.recovery_windows if end <= now.timestamp()]:
         values["changes_stored_timestamp_seconds"] = max(window_ends)
     newest_verified = next((entry for entry in backups if entry.verified), None)
     values["snapshot_verified_taken_timestamp_seconds"] = (

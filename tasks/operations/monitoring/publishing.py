@@ -10,7 +10,7 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message, Wording
 from tasks.base.output.progress import emit
 from tasks.data.cluster.facts import gather_certificate_facts
-from tasks.data.snapshots.catalog.repository import open_repository, read_repository
+from tasks.data.snapshots.catalog import open_repository, read_repository
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.errors import EtcdFlowsError

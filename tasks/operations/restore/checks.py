@@ -17,12 +17,12 @@ from tasks.data.cluster.fencing import check_old_members_fenced, members_outside
 from tasks.data.cluster.member_probe import describe_refused_handshakes, try_handshakes
 from tasks.data.cluster.restart import foreign_setup_errors
 from tasks.data.cluster.state import ClusterState, dead_host_args
-from tasks.data.snapshots.catalog.find import check_snapshot_listed
-from tasks.data.snapshots.catalog.listing import list_manifest_ids
-from tasks.data.snapshots.catalog.recovery_target import parse_recovery_target
-from tasks.data.snapshots.catalog.repository import open_cluster_stores, read_repository, run_on_stores
+from tasks.data.snapshots.catalog import check_snapshot_listed, read_repository
 from tasks.data.snapshots.format.manifest import is_name_of_snapshot
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.segments.recovery_target import parse_recovery_target
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
+from tasks.data.snapshots.stores.manifests import list_manifest_ids
 from tasks.errors import EtcdFlowsError, InputError, Refused, StoreError, raise_if_errors
 from tasks.health.advice.live import diagnose_cluster
 from tasks.machines.hosts.facts import HostFacts

@@ -19,27 +19,26 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size, format_time
 from tasks.base.overrides import Override
 from tasks.base.run import current_run
-from tasks.data.copies.latest import find_latest_stored_state, find_snapshot, list_unusable_newer_data
+from tasks.data.copies.latest import (
+    find_latest_stored_state,
+    find_skipped_newer_snapshots,
+    find_snapshot,
+    list_unusable_newer_data,
+)
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.snapshots.capture.importing import read_file_pieces, verify_database_file
-from tasks.data.snapshots.catalog.find import describe_rebuilt_state, find_skipped_newer_snapshots
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.newer_data import newer_data_errors
-from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
-from tasks.data.snapshots.catalog.repository import (
-    SnapshotRepository,
-    open_cluster_stores,
-)
-from tasks.data.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, SnapshotRepository, newer_data_errors
 from tasks.data.snapshots.database.contents import check_local_disk_space, read_database_contents
 from tasks.data.snapshots.database.unpacking import is_packed_file, unpack_snapshot_file
+from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
 from tasks.data.snapshots.download.fetch import FetchedSnapshot, download_snapshot
+from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.format.manifest import ManifestMember
+from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import ensure_signing_key
-from tasks.data.snapshots.verify.temporary_member import (
-    verify_database_pages,
-)
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.verify.temporary_member import verify_database_pages
 from tasks.errors import (
     ChangesUnreadable,
     EtcdFlowsError,
@@ -140,9 +139,9 @@ def _mark_as_damaged(repository: SnapshotRepository, entry: CatalogEntry, error:
     """Let every machine know, so that no advice offers that copy again, and no report says that it keeps writes."""
     if current_run().is_plan_only:
         return
-    mark = make_verification_sidecar(entry.manifest, "stored", datetime.now(UTC), failure=str(error.message))
+    mark = make_verification_mark(entry.manifest, "stored", datetime.now(UTC), failure=str(error.message))
     try:
-        write_sidecar(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
+        write_mark(repository.stores[entry.store], mark, ensure_signing_key(repository.cluster))
     except EtcdFlowsError as store_error:
         emit("warning", Message(f"{entry.id} could not be marked as damaged in {entry.store}: ", store_error.message))
 

@@ -14,8 +14,8 @@ from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.run import current_run
 from tasks.data.cluster.disk_space import required_bytes_to_restore
 from tasks.data.cluster.state import ClusterState
-from tasks.data.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.data.snapshots.format.manifest import is_snapshot_id
+from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import Refused
 from tasks.machines.hosts.kinds import get_host_kind
 from tasks.machines.install.data_dirs import build_state_file

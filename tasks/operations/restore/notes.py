@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from tasks.base.messages import Wording
 from tasks.base.output.units import format_size, format_time
 from tasks.data.kubernetes.api_server import find_api_servers
-from tasks.data.snapshots.catalog.unverified_records import list_unverified_records
 from tasks.data.snapshots.database.contents import describe_salvage
+from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
 from tasks.machines.hosts.static_pods import parse_kubernetes_version, sort_kubernetes_versions
 from tasks.machines.install.unmanaged import has_v2_api_enabled
 from tasks.operations.restore.loss_text import list_loss_statements
@@ -23,7 +23,7 @@ def restore_notes(restore: Restore) -> Iterator[Wording]:
         yield describe_salvage(salvage_verdict)
     others = restore.data.source.others
     yield from (error.message for error in others.unusable_data)
-    yield from (record.text for record in list_unverified_records(others.catalogs))
+    yield from (record.text for record in list_unverified_marks(others.catalogs))
     if restore.data.timeline.clone:
         yield "it becomes a separate cluster; its revisions are not raised, so clients of the original must not use it"
     elif not restore.data.revision_bump:

@@ -13,11 +13,11 @@ from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.data.cluster.state import ClusterState, data_dir_timeline_number, unmanaged_timeline_number
 from tasks.data.snapshots.capture.remote_auth import read_remote_database_auth
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_auth
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.members import UNUSED_AUTH, AuthStatus

@@ -23,11 +23,7 @@ from tasks.data.copies.common_revision import CommonRevision
 from tasks.data.copies.containment import Containment, Purpose, contains
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.hash_readers import HashReader, add_hashes_for, open_hash_reader
-from tasks.data.copies.host_copies import (
-    describe_members,
-    describe_read_data_dir,
-    explain_unreadable_dir,
-)
+from tasks.data.copies.host_copies import describe_members, describe_read_data_dir, explain_unreadable_dir
 from tasks.data.copies.inventory import Inventory
 from tasks.data.copies.restored_data import (
     RestoredState,
@@ -38,7 +34,7 @@ from tasks.data.copies.restored_data import (
 )
 from tasks.data.copies.stored_copies import StoredCopies, list_stored_copies
 from tasks.data.kubernetes.api_server import find_api_servers
-from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.catalog import open_repository
 from tasks.errors import EtcdFlowsError, InputError, SnapshotDamaged
 from tasks.machines.hosts.facts import DataDir
 from tasks.machines.hosts.static_pods import sort_kubernetes_versions

@@ -16,29 +16,19 @@ from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
 from tasks.data.cluster.data_dir_reader import DataDirCopy, DataDirReader
-from tasks.data.cluster.state import (
-    UNMANAGED_TIMELINE,
-    ClusterState,
-)
+from tasks.data.cluster.state import UNMANAGED_TIMELINE, ClusterState
 from tasks.data.copies.data_copy import DataCopy
 from tasks.data.copies.host_copies import describe_read_data_dir, read_running_members
 from tasks.data.copies.inventory import Inventory
+from tasks.data.copies.latest import find_skipped_newer_snapshots
 from tasks.data.copies.restore_choice import RestoreSurvey, choose_data_to_restore, copy_named_data_dir
 from tasks.data.copies.restored_data import compare_only_head
 from tasks.data.copies.survey import CopySurvey
 from tasks.data.snapshots.capture.tasks import save_snapshot
-from tasks.data.snapshots.catalog.find import find_named_snapshot, find_skipped_newer_snapshots
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.catalog import Catalog, find_named_snapshot
 from tasks.data.snapshots.database.unpacking import is_packed_file
-from tasks.errors import (
-    EtcdFlowsError,
-    Refused,
-    SnapshotDamaged,
-    SnapshotError,
-    StoreCorrupt,
-    join_remedies,
-)
+from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
+from tasks.errors import EtcdFlowsError, Refused, SnapshotDamaged, SnapshotError, StoreCorrupt, join_remedies
 from tasks.health.advice.newest_backup import summarize_backups
 from tasks.health.advice.restore import build_salvage_command, list_other_sources
 from tasks.machines.etcd.members import MemberStatus

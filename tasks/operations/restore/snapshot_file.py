@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.progress import emit
-from tasks.data.snapshots.download.rebuild import write_edited_snapshot
+from tasks.data.snapshots.segments.rebuild import write_edited_snapshot
 from tasks.operations.restore.contents import REVOKED_TTL_BY_LEASE_OPTION, is_near_quota, plan_database_changes
 from tasks.operations.restore.source import RestoreSource
 

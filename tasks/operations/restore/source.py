@@ -11,8 +11,7 @@ from pathlib import Path
 from tasks.base.config.cluster import Cluster
 from tasks.data.cluster.data_dir_reader import DataDirCopy
 from tasks.data.snapshots.capture.tasks import SavedSnapshot
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.newer_data import UnusableNewerData
+from tasks.data.snapshots.catalog import Catalog, UnusableNewerData
 from tasks.data.snapshots.database.contents import DatabaseContents
 from tasks.data.snapshots.format.manifest import ManifestMember, is_snapshot_id
 from tasks.machines.timelines.previous_copies import DataComparison, LoggedWrites, UnreadCopy

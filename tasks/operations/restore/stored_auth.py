@@ -8,12 +8,12 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.output.progress import emit
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
-from tasks.data.snapshots.catalog.segments import read_segment, segment_sort_key
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.database.contents import read_database_auth
 from tasks.data.snapshots.format.age_keys import load_decryption_keys
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS
+from tasks.data.snapshots.segments.files import read_segment, segment_sort_key
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError, SnapshotDamaged
 from tasks.machines.etcd.members import REFUSING_AUTH, AuthStatus
 from tasks.operations.restore.auth import AuthPlace, PreviousAuth

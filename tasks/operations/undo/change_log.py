@@ -18,7 +18,7 @@ from tasks.data.cluster.keyspace import Keyspace, current_keyspace
 from tasks.data.kubernetes.cleanup import find_replacing_controller
 from tasks.data.kubernetes.keys import parse_kubernetes_key, parse_kubernetes_metadata
 from tasks.data.kubernetes.writers import is_clock_key, is_internal_key, parse_renewal_time
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.failover import MemberClients
 from tasks.machines.etcd.rpc import KeyValue

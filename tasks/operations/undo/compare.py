@@ -10,14 +10,7 @@ from tasks.base.messages import Command, Message, Options, Wording
 from tasks.base.output.keys import format_key
 from tasks.base.output.units import plural
 from tasks.base.overrides import Override
-from tasks.data.cluster.keyspace import (
-    ChangesByPrefix,
-    KeyDiff,
-    Keyspace,
-    OldAndNewKey,
-    pair_by_key,
-    prefix_key_range,
-)
+from tasks.data.cluster.keyspace import ChangesByPrefix, KeyDiff, Keyspace, OldAndNewKey, pair_by_key, prefix_key_range
 from tasks.data.kubernetes.keys import (
     DEFAULT_KUBERNETES_PREFIX,
     KubernetesMetadata,
@@ -25,7 +18,7 @@ from tasks.data.kubernetes.keys import (
     parse_kubernetes_metadata,
     resource_key_prefixes,
 )
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import InputError, Refused, raise_if_errors
 from tasks.machines.etcd.rpc import KeyValue
 from tasks.operations.undo.allocations import (

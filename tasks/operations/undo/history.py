@@ -17,18 +17,18 @@ from tasks.base.messages import Message, Wording
 from tasks.base.output.units import plural
 from tasks.data.cluster.keyspace import KeyRange
 from tasks.data.kubernetes.keys import parse_kubernetes_metadata
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change, iter_current_segments
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.segments import (
+from tasks.data.snapshots.catalog import SnapshotRepository, extend_entry_to_last_change, open_repository
+from tasks.data.snapshots.download.fetch import prefetch_segments
+from tasks.data.snapshots.format.age_keys import DecryptionKeys, load_decryption_keys
+from tasks.data.snapshots.segments.chains import iter_current_segments
+from tasks.data.snapshots.segments.files import (
     ChangeSegment,
     SegmentContents,
     merge_periods,
     parse_record_revision,
     read_segment,
 )
-from tasks.data.snapshots.download.fetch import prefetch_segments
-from tasks.data.snapshots.format.age_keys import DecryptionKeys, load_decryption_keys
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.errors import EtcdFlowsError
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.failover import MemberClients

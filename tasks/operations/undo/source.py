@@ -17,10 +17,15 @@ from tasks.base.output.units import format_size
 from tasks.base.run import task
 from tasks.data.cluster.keyspace import Keyspace, keyspace_at, open_snapshot_keyspace
 from tasks.data.copies.latest import select_stored_state
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.pending_changes import open_repository_with_pending_changes
-from tasks.data.snapshots.catalog.recovery_target import RECOVERY_TARGET_PREFIXES, extend_entry_to_last_change
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
+from tasks.data.snapshots.catalog import (
+    Catalog,
+    CatalogEntry,
+    SnapshotRepository,
+    extend_entry_to_last_change,
+    open_repository,
+)
+from tasks.data.snapshots.download.pending_changes import open_repository_with_pending_changes
+from tasks.data.snapshots.segments.recovery_target import RECOVERY_TARGET_PREFIXES
 from tasks.errors import EtcdFlowsError, InputError
 from tasks.machines.etcd.connect import connect_to_members
 from tasks.machines.etcd.failover import MemberClients

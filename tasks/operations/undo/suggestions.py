@@ -15,7 +15,7 @@ from tasks.base.output.keys import format_key
 from tasks.data.cluster.keyspace import Keyspace
 from tasks.data.kubernetes.keys import parse_kubernetes_key
 from tasks.data.kubernetes.writers import hash_desired_state, is_internal_key
-from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.errors import EtcdFlowsError
 from tasks.operations.undo.change_log import ChangeLog
 from tasks.operations.undo.changes import Change

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.catalog.recovery_target import find_recovery_windows
-from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.catalog import open_repository
 from tasks.machines.etcd.connect import connect_to_members
 from tests.lab.system import wait_until
 from tests.support.etcd.loopback import NAMES, LoopbackCluster
@@ -172,7 +171,7 @@ DYING_CLI = """
 import os, sys
 from deployments.cli.main import main
 from tasks.machines.etcd import watch
-from tasks.data.snapshots.catalog.segment_backlog import SegmentWriter
+from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
 watch.MAX_WATCH_BUFFER_BYTES = 1
 write = SegmentWriter.write
 def write_and_die(writer, segment):
@@ -223,7 +222,7 @@ def test_an_interrupted_catch_up_does_not_make_the_backup_look_newer(continuousl
     (overview,) = members.run("status", code=1)["clusters"]  # its signing key is not listed
     assert overview["lost_seconds"] > seconds_since_snapshot
     with open_repository(members.cluster) as repository:
-        assert all(end < after_snapshot.timestamp() for _, end in find_recovery_windows(repository.catalogs[0]))
+        assert all(end < after_snapshot.timestamp() for _, end in repository.catalogs[0].recovery_windows)
 
     with members.continuous_backup():
         wait_until("it has caught up", lambda: stored_revision(members) >= newest, 120)

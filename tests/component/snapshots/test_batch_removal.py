@@ -8,8 +8,8 @@ from datetime import timedelta
 import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
-from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots.format.marks import Pin, write_mark
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import StoreError
 from tasks.machines.plans.model import Step
@@ -32,7 +32,9 @@ def plan_removal(store: S3Store, count: int) -> tuple[list[Manifest], tuple[Step
 
 def assert_has_only(store: S3Store, *manifests: Manifest) -> None:
     catalog = read_store_catalog(store)
-    assert {(entry.id, entry.problem) for entry in catalog.entries} == {(manifest.id, "") for manifest in manifests}
+    assert {(entry.id, entry.invalid_reason) for entry in catalog.entries} == {
+        (manifest.id, "") for manifest in manifests
+    }
     assert not catalog.orphans
 
 
@@ -41,7 +43,7 @@ def test_three_requests_hide_all_snapshots_but_one_that_was_just_pinned(
 ) -> None:
     store = make_s3_store(s3_server.make_bucket(lock=True), endpoint=s3_proxy.endpoint, ca=None)
     manifests, steps = plan_removal(store, 8)
-    write_sidecar(store, make_pin_sidecar(manifests[3], NOW, "audit"), KEY)
+    write_mark(store, Pin.create(manifests[3], NOW, "audit"), KEY)
     s3_proxy.clear()
     assert len(list(prune_store(store, steps))) == 6
     _listing, first, second = s3_proxy.requests

@@ -20,7 +20,7 @@ from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_snapshot
 from tasks.data.snapshots.capture.importing import ImportableDatabase, import_database
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget
-from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.download.store_copy import copy_snapshot
 from tasks.data.snapshots.format.manifest import Manifest
@@ -119,10 +119,9 @@ def test_a_real_snapshot_is_opened_and_compared_with_its_manifest(
     assert "not a complete database" in verify_and_record(page_broken, directory_store, version, tmp_path)
     entries = read_store_catalog(directory_store).entries
     assert [entry.verified for entry in entries] == [True, False, False, False]
-    (sidecar,) = entries[0].sidecars
-    assert sidecar.record
-    assert sidecar.record.contents
-    assert (sidecar.record.contents.revision, sidecar.record.contents.keys) == (valid.revision_max, 9)
+    (mark,) = entries[0].passed_verifications
+    assert mark.contents
+    assert (mark.contents.revision, mark.contents.keys) == (valid.revision_max, 9)
     assert [path for path in tmp_path.iterdir() if path.name.startswith("etcd-flows-scratch")] == []
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tasks.data.snapshots.database.contradictions import compare_keys
-from tasks.data.snapshots.download.rebuild import write_compacted_copy
+from tasks.data.snapshots.segments.rebuild import write_compacted_copy
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION, NEWEST_ETCD_VERSIONS
 from tests.support.etcd.members import raw_client, write_random_changes

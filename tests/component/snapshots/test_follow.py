@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tasks.data.snapshots.catalog.segments import SegmentContents, describe_revision_gap
+from tasks.data.snapshots.segments.files import SegmentContents, describe_revision_gap
 from tasks.errors import AccessDenied, EtcdFlowsError
 from tasks.machines.etcd import watch
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH

@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
-from tasks.data.snapshots.catalog.listing import read_catalog
+from tasks.data.snapshots.catalog import read_catalog
+from tasks.data.snapshots.format.marks import mark_to_json
+from tasks.data.snapshots.format.signing import SIGNATURE_LINE_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.robustness.data_files import read_values
 from tests.support.snapshots.frozen_stores import (
@@ -73,10 +75,15 @@ def test_the_stores_have_every_kind_of_object_and_none_is_ignored(release: str, 
         expected = unpack_frozen_store(name, tmp_path / name)
         store = DirectoryStore("local", tmp_path / name / "backups", "frozen")
         catalog = read_catalog(store, "frozen", expected["trusted_key"])
-        marks = {mark.key: mark.record for entry in catalog.entries for mark in entry.sidecars if not mark.ignored}
+        marks = {mark.key: mark.content for entry in catalog.entries for mark in entry.marks if not mark.ignored}
         assert sorted(marks) == [mark.key for mark in store.list("marks/")]
         assert [segment.key for segment in catalog.segments] == [segment.key for segment in store.list("changes/")]
-        kinds |= {mark.kind for mark in marks.values() if mark}
+        for key, mark in marks.items():
+            assert mark
+            kinds.add(mark.kind)
+            stored = json.loads(store.get(key)[:-SIGNATURE_LINE_BYTES])
+            written_again = {name: value for name, value in mark_to_json(mark).items() if name in stored}
+            assert json.dumps(written_again) == json.dumps(stored), "the same values, in the same order"
         for entry in catalog.entries:
             kinds |= {entry.kind, Path(entry.manifest.object).name, *(["bundle"] if entry.bundle else [])}
         for segment in catalog.segments:

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.repository import run_on_stores
+from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import run_on_stores
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.stores.probe import probe_store
 from tasks.data.snapshots.stores.s3 import S3Store

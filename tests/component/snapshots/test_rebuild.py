@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
 from tasks.data.snapshots.database.contents import append_checksum
-from tasks.data.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
+from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision, write_compacted_copy
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.verify.temporary_member import local_scratch_directory, serve_snapshot_temporarily
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.releases.etcd_versions import NEWEST_ETCD_VERSIONS

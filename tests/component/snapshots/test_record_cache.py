@@ -13,11 +13,11 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import RetentionSettings, SigningSettings
 from tasks.base.run import Run
-from tasks.data.snapshots.catalog.listing import find_vanished_snapshot
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, write_sidecar
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots.format.marks import Pin, write_mark
 from tasks.data.snapshots.stores.base import LastSeenRecord
+from tasks.data.snapshots.stores.manifests import find_vanished_snapshot
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.data.snapshots.verify.integrity import read_stores
 from tasks.errors import InputError, StoreError
@@ -89,7 +89,7 @@ def test_only_the_newest_manifest_and_new_records_are_read_again(site: Site) -> 
     site.cache_file.unlink()
     assert site.read() == cached
 
-    write_sidecar(site.store, make_pin_sidecar(site.manifests[0], NOW, "audit"), KEY)
+    write_mark(site.store, Pin.create(site.manifests[0], NOW, "audit"), KEY)
     assert site.read().entries[-1].pinned
     assert site.count_record_reads() == 2
 

@@ -29,9 +29,9 @@ from tasks.data.snapshots.database.bolt_file import (
     encode_meta_page,
 )
 from tasks.data.snapshots.database.contents import CHECKSUM_TRAILER_BYTES, append_checksum, read_database_contents
-from tasks.data.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.data.snapshots.salvage.pages import DamagedFile
 from tasks.data.snapshots.salvage.snapshot import salvage_database
+from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS
 from tasks.data.snapshots.verify.temporary_member import MEMBER_DB_PATH, TEMP_MEMBER_RESTORE_FLAGS
 from tasks.errors import InputError, SnapshotDamaged
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION

@@ -22,7 +22,7 @@ import pytest
 import yaml
 
 from tasks.base.config.release import RELEASES_VARIABLE
-from tasks.data.snapshots.catalog.segments import parse_segment_listing
+from tasks.data.snapshots.segments.files import parse_segment_listing
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.releases.etcd_versions import DEFAULT_ETCD_VERSION

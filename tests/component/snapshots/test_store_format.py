@@ -13,9 +13,9 @@ from typing import get_args
 
 import pytest
 
-from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment
-from tasks.data.snapshots.catalog.sidecars import Sidecar, SidecarKind
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
+from tasks.data.snapshots.format.marks import MARK_TYPES
+from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
 from tasks.machines.ssh.compression import zstd
 from tests.lab import releases
 from tests.support.robustness.data_files import read_values
@@ -70,7 +70,7 @@ def test_the_page_names_each_field_and_kind_that_is_written() -> None:
     _, segment = encode_segment(SegmentContents("1.a", 1, 1, 0.0, 1.0, (), {}, ()), None, KEY)
     names_by_section = {
         "Manifests": [*(field.name for field in fields(Manifest)), *get_args(SnapshotKind)],
-        "Marks": [*(field.name for field in fields(Sidecar)), *get_args(SidecarKind)],
+        "Marks": [name for mark in MARK_TYPES for name in (mark.kind, *(field.name for field in fields(mark)))],
         "Stored changes": json.loads(zstd.ZstdDecompressor().decompress(segment)),
     }
     for title, names in names_by_section.items():

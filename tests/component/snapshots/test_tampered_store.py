@@ -18,9 +18,9 @@ from tasks.base.config.current_cluster import use_cluster
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.base.local.state_dir import cluster_state_dir
 from tasks.data.cluster.authority import recover_ca
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository
-from tasks.data.snapshots.catalog.sidecars import make_failed_drill_sidecar, write_sidecar
+from tasks.data.snapshots.catalog import SnapshotRepository, open_repository
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, load_encryption_keys
+from tasks.data.snapshots.format.marks import FailedDrill, write_mark
 from tasks.data.snapshots.format.signing import load_or_create_signing_key
 from tasks.errors import EtcdFlowsError
 from tasks.health.checks.backups import assess_backups
@@ -172,8 +172,8 @@ def fill_store(members: LoopbackCluster) -> None:
         record_changes(members, 3)
         members.run("verify-snapshots")
         members.run("restore-drill")
-        failure = make_failed_drill_sidecar(catalog.entries[0].manifest, datetime.now(UTC), "etcd did not start")
-        write_sidecar(store, failure, key)
+        failure = FailedDrill.create(catalog.entries[0].manifest, datetime.now(UTC), "etcd did not start")
+        write_mark(store, failure, key)
 
 
 @pytest.fixture(scope="module")

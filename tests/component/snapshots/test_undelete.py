@@ -13,9 +13,9 @@ import pytest
 from deployments.cli.commands.doctor_access import store_catalog_finding
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.segments import encode_segment, merge_segments
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.manifest import manifest_key, shorten_snapshot_id
+from tasks.data.snapshots.segments.files import encode_segment, merge_segments
 from tasks.data.snapshots.stores.s3 import S3Store
 from tasks.errors import InputError, Refused
 from tasks.operations.backup.snapshot_removal import plan_prune, prune_store, review_retention

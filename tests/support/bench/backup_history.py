@@ -11,10 +11,11 @@ from pathlib import Path
 
 from deployments.cli.commands.demo import list_signing_key
 from tasks.base.config.cluster import Cluster
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.recovery_bundle import recovery_bundle_key
-from tasks.data.snapshots.catalog.sidecars import make_compared_sidecar, make_verification_sidecar, write_sidecar
+from tasks.data.copies.marks import make_compared_mark
+from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
+from tasks.data.snapshots.catalog import read_catalog
 from tasks.data.snapshots.format.manifest import manifest_key, manifest_to_json, snapshot_data_key
+from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import load_or_create_signing_key, load_trusted_public_keys, sign_json
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tests.lab.releases import VERSIONS
@@ -73,8 +74,8 @@ def extend_history(cluster: Cluster, store: SnapshotStore, total: int) -> None:
         store.put(manifest.object, data)
         store.put(recovery_bundle_key(snapshot_id), bundle)
         store.put(manifest_key(snapshot_id), sign_json(manifest_key(snapshot_id), manifest_to_json(manifest), key))
-        write_sidecar(store, make_verification_sidecar(manifest, "opened", now), key)
-        write_sidecar(store, make_compared_sidecar(manifest, manifest.started_at + INTERVAL, make_id(age - 1)), key)
+        write_mark(store, make_verification_mark(manifest, "opened", now), key)
+        write_mark(store, make_compared_mark(manifest, manifest.started_at + INTERVAL, make_id(age - 1)), key)
 
     with ThreadPoolExecutor(8) as writers:
         list(writers.map(add_backup, range(1, total - len(entries) + 1)))

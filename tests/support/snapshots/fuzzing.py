@@ -28,7 +28,6 @@ from tasks.data.snapshots.database.contents import (
     read_database_contents,
 )
 from tasks.data.snapshots.database.protobuf import iter_protobuf_fields
-from tasks.data.snapshots.download.rebuild import truncate_to_revision, write_compacted_copy
 from tasks.data.snapshots.replay import records
 from tasks.data.snapshots.replay.log_tail import LogTail
 from tasks.data.snapshots.replay.member_log import read_member_log
@@ -37,6 +36,7 @@ from tasks.data.snapshots.salvage.pages import DamagedFile
 from tasks.data.snapshots.salvage.reading import read_database, read_state
 from tasks.data.snapshots.salvage.verdict import SalvageEvidence, judge_result
 from tasks.data.snapshots.salvage.writing import write_snapshot
+from tasks.data.snapshots.segments.rebuild import truncate_to_revision, write_compacted_copy
 from tasks.errors import EtcdFlowsError
 from tasks.operations.restore.last_writes import LogPosition, find_obstacle, list_logged_writes
 from tests.support.snapshots.protobuf import encode_varint

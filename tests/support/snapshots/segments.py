@@ -6,7 +6,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment
+from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
 from tests.support.snapshots.protobuf import encode_varint

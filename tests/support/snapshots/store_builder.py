@@ -11,15 +11,9 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.sidecars import (
-    VerificationLevel,
-    make_pin_sidecar,
-    make_verification_sidecar,
-    write_sidecar,
-)
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, read_catalog
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key, manifest_to_json, snapshot_data_key
+from tasks.data.snapshots.format.marks import Pin, VerificationLevel, make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key, sign_json
 from tasks.data.snapshots.stores.base import SnapshotStore
 
@@ -107,13 +101,13 @@ def add_stored_snapshot(
     upload(store, manifest.object, stored_data)
     store.put(manifest_key(manifest.id), serialize_manifest(manifest, key))
     if level or failure:
-        write_sidecar(
+        write_mark(
             store,
-            make_verification_sidecar(manifest, level or "stored", taken + timedelta(hours=1), failure=failure),
+            make_verification_mark(manifest, level or "stored", taken + timedelta(hours=1), failure=failure),
             KEY,
         )
     if pinned:
-        write_sidecar(store, make_pin_sidecar(manifest, taken + timedelta(hours=1), "kept for the audit"), KEY)
+        write_mark(store, Pin.create(manifest, taken + timedelta(hours=1), "kept for the audit"), KEY)
     return manifest
 
 

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from tasks.data.snapshots.catalog.segments import short_signer_id
 from tasks.data.snapshots.format.signing import (
     SIGNATURE_LINE_BYTES,
     format_public_key,
     read_claimed_signer,
     sign_object,
 )
+from tasks.data.snapshots.segments.files import short_signer_id
 from tests.support.snapshots.store_builder import UNTRUSTED_KEY
 
 _ID_TIME = re.compile(r"\d{8}T\d{6}Z")

@@ -20,8 +20,8 @@ from tasks.data.copies.retention import assess_snapshots
 from tasks.data.copies.retention_rules import decide_retention
 from tasks.data.copies.stored_copies import list_stored_copies
 from tasks.data.copies.survey import CopySurvey
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.sidecars import VerificationStatus
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.status import BackupStatus
 from tasks.machines.etcd.members import HashKV, MemberStatus
 from tasks.machines.timelines.record import Timeline, TimelineSource, new_timeline
 from tests.support.config import etcd_specs
@@ -192,6 +192,6 @@ class TimelineHistory:
             hashkv=HashKV(revision, -1, data.hash_at(revision)) if self.has_hashes else None,
             **fields,
         )
-        self.entries[manifest.id] = CatalogEntry("local", manifest, (), VerificationStatus("stored"))
+        self.entries[manifest.id] = CatalogEntry("local", manifest, (), BackupStatus("stored"))
         self.contents[manifest.id] = data
         return manifest.id

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tasks.data.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
+from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import LockHeld
 from tasks.machines.etcd.members import REFUSING_AUTH, UNUSED_AUTH, AuthStatus

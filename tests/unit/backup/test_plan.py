@@ -17,8 +17,7 @@ from tasks.base.config.cluster import MemberEndpoint
 from tasks.base.config.snapshots import RetentionSettings, SnapshotSettings, StoreSettings
 from tasks.base.run import TaskCall
 from tasks.data.snapshots.capture.member import SnapshotCapture
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog import CatalogEntry, read_catalog
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import ensure_signing_key, load_trusted_public_keys
 from tasks.data.snapshots.stores.base import ObjectInfo, ObjectUpload

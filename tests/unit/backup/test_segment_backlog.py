@@ -15,14 +15,14 @@ from typing import Any
 import pytest
 
 from tasks.base.local.state_dir import cluster_state_dir
-from tasks.data.snapshots.catalog import segment_backlog
-from tasks.data.snapshots.catalog.segment_backlog import (
+from tasks.data.snapshots.capture import segment_backlog
+from tasks.data.snapshots.capture.segment_backlog import (
     SegmentWriter,
     list_backlog_segments,
     prepare_segment_backlog_dir,
     upload_segment_backlog,
 )
-from tasks.data.snapshots.catalog.segments import fingerprint_record, short_signer_id
+from tasks.data.snapshots.segments.files import fingerprint_record, short_signer_id
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError, StoreUnavailable
 from tasks.operations.backup.resume_point import find_resume_point
@@ -186,7 +186,7 @@ def test_a_run_that_is_killed_leaves_no_gap(tmp_path: Path, names: tuple[str, ..
 @pytest.mark.parametrize(
     ("changed", "value", "reason"),
     [
-        ("tasks.data.snapshots.catalog.segment_backlog.MAX_BACKLOG_BYTES", 0, "0 B is already waiting"),
+        ("tasks.data.snapshots.capture.segment_backlog.MAX_BACKLOG_BYTES", 0, "0 B is already waiting"),
         ("shutil.disk_usage", lambda _: SimpleNamespace(total=50 << 30, free=9 << 20), "only 9.0 MiB is free"),
     ],
 )

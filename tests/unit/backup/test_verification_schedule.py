@@ -14,12 +14,10 @@ import pytest
 
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
-from tasks.data.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.recovery_bundle import recovery_bundle_key
-from tasks.data.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
-from tasks.data.snapshots.catalog.repository import read_repository
-from tasks.data.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
+from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
+from tasks.data.snapshots.bundle.recovery_bundle import recovery_bundle_key
+from tasks.data.snapshots.catalog import CatalogEntry, read_repository
+from tasks.data.snapshots.format.marks import MISSING_KEY_ID, make_verification_mark, write_mark
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.integrity import VerificationResult, verify_snapshot_copy
@@ -115,13 +113,13 @@ def test_a_day_reads_a_seventh_each_run_goes_on_and_no_records_pile_up(
     assert later_runs == [[snapshot_id] for snapshot_id in (*ids[2:], *ids[:2])]
     assert all(report["ok"] for report in reports)
     entries = read_store_catalog(machine.local).entries
-    assert [(entry.level, len(entry.sidecars)) for entry in entries] == [("opened", 2)] * 14
+    assert [(entry.level, len(entry.marks)) for entry in entries] == [("opened", 2)] * 14
 
 
 def test_the_oldest_copy_has_the_first_turn_although_it_was_opened_last(machine: BackupMachine) -> None:
     machine.add_backup(2)
     oldest = machine.add_backup(50, level=None)
-    write_sidecar(machine.local, make_verification_sidecar(oldest, "opened", machine.now), KEY)
+    write_mark(machine.local, make_verification_mark(oldest, "opened", machine.now), KEY)
     assert list_read_ids(machine.verify("--store", "local")) == [oldest.id]
 
 
@@ -187,7 +185,7 @@ def test_a_damaged_part_is_recorded_once_and_leaves_the_snapshot_valid(
         report = machine.verify("--store", "local")
         assert (report["ok"], report["verified"][0]["ok"]) == (False, False)
     entry = only_snapshot(machine.local)
-    assert (entry.invalid_reason, entry.level, len(entry.sidecars)) == ("", "opened", 3)
+    assert (entry.invalid_reason, entry.level, len(entry.marks)) == ("", "opened", 3)
     (warning,) = machine.list_warnings()
     assert part in warning.text
     assert f"damaged {part}" in machine.run("snapshots list").stdout
@@ -244,11 +242,11 @@ def test_the_next_run_finds_a_forged_file_and_retention_then_keeps_the_snapshots
 @pytest.mark.parametrize("name", ["{id}/{pin}", "{id}/x/{pin}.json", "{id}.age/{pin}.json", "{id}/missing-key.json"])
 def test_ending_the_warning_about_an_added_record_ends_nothing_else(machine: BackupMachine, name: str) -> None:
     manifest = machine.add_backup(2, pinned=True)
-    (pin_id,) = only_snapshot(machine.local).verification.pins
+    (pin_id,) = only_snapshot(machine.local).status.pins
     machine.local.put("marks/" + name.format(id=manifest.id, pin=pin_id), b"")
     machine.run("snapshots acknowledge", manifest.id)
     entry = only_snapshot(machine.local)
-    assert (entry.verification.pins, is_accepted(entry, MISSING_KEY_ID)) == ((pin_id,), False)
+    assert (entry.status.pins, MISSING_KEY_ID in entry.status.ended_ids) == ((pin_id,), False)
 
 
 def test_a_damaged_bundle_does_not_keep_snapshots_from_being_copied(machine: BackupMachine) -> None:
@@ -264,7 +262,7 @@ def test_a_damaged_bundle_does_not_keep_snapshots_from_being_copied(machine: Bac
 def test_a_record_that_is_dated_in_the_future_hides_neither_age_nor_damage(machine: BackupMachine) -> None:
     machine.add_backup(2)
     manifest = machine.add_backup(40 * 24)
-    write_sidecar(machine.local, make_verification_sidecar(manifest, "opened", machine.now + 365 * DAY), KEY)
+    write_mark(machine.local, make_verification_mark(manifest, "opened", machine.now + 365 * DAY), KEY)
     assert "not read for more than 30 days in local" in machine.list_warnings()[0].text
     OBJECT_FAULTS["changed"](machine.get_path(manifest.object))
     machine.verify()
@@ -292,7 +290,7 @@ def test_a_store_that_deletes_nothing_gets_about_25_records_a_year_and_no_warnin
         assert list_overdue_copies(catalog, now) == []
         for entry in select_due_copies([catalog], KEYS, now).chosen:
             record_intact_snapshot(entry, store, compare_snapshot_copy(entry, store), {}, KEY, now, has_key=True)
-    assert 20 < len(only_snapshot(store).sidecars) < 30
+    assert 20 < len(only_snapshot(store).marks) < 30
 
 
 def test_a_machine_does_not_remove_the_records_of_another_one(tmp_path: Path) -> None:

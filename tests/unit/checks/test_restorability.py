@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from tasks.base.config.restore import DrillSettings
-from tasks.data.snapshots.catalog.sidecars import VerificationLevel, make_failed_drill_sidecar, write_sidecar
 from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.marks import FailedDrill, VerificationLevel, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.findings import stored_backup_findings
 from tasks.health.checks.backups import store_lag_findings
@@ -113,7 +113,7 @@ def test_stored_changes_have_to_be_recent_if_the_cluster_file_asks_for_them_or_a
 
 
 def fail_drill(store: DirectoryStore, manifest: Manifest, when: datetime) -> None:
-    write_sidecar(store, make_failed_drill_sidecar(manifest, when, "etcd does not start"), KEY)
+    write_mark(store, FailedDrill.create(manifest, when, "etcd does not start"), KEY)
 
 
 @pytest.mark.parametrize(

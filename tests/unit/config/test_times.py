@@ -14,7 +14,7 @@ from flows.declarations.clusters import BootstrapCluster
 from flows.declarations.options import FlowOptions
 from flows.runtime.option_times import check_option_times
 from tasks.base.config.times import parse_future_time, parse_past_time
-from tasks.data.snapshots.catalog.find import find_named_snapshot
+from tasks.data.snapshots.catalog import find_named_snapshot
 from tasks.errors import InputError
 from tasks.operations.undo.undo import parse_undo_range
 

@@ -11,10 +11,10 @@ import pytest
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.backup_pairs import list_uncompared_pairs
 from tasks.data.copies.data_copy import Difference
-from tasks.data.copies.marks import make_difference_mark
+from tasks.data.copies.marks import make_compared_mark, make_difference_mark, make_equal_mark
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.snapshots.catalog.sidecars import make_compared_sidecar, make_equal_sidecar, write_sidecar
 from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.marks import write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.machines.etcd.members import HashKV
 from tasks.machines.timelines.record import TimelineSource, new_timeline
@@ -88,19 +88,19 @@ def test_backups_of_two_timelines_are_no_pair_even_with_one_cluster_id(store: Di
 def test_a_difference_makes_no_further_pairs_not_even_once_the_cluster_has_refuted_it(store: DirectoryStore) -> None:
     _, second, _ = add_backups(store, {}, {}, {})
     split = make_difference_mark(second, Difference("hash"), NOW)
-    write_sidecar(store, split, KEY)
+    write_mark(store, split, KEY)
     assert list_pairs(store) == []
-    write_sidecar(store, make_equal_sidecar(second, NOW, second.etcd_cluster_id, 200, [split.id]), KEY)
+    write_mark(store, make_equal_mark(second, NOW, second.etcd_cluster_id, 200, [split.id]), KEY)
     assert list_pairs(store) == [(100, 200)]
 
 
 def test_retention_keeps_both_backups_until_they_were_compared_or_reach_max_age(store: DirectoryStore) -> None:
     first, second, third, newest = add_backups(store, {}, {}, {}, {})
-    write_sidecar(store, make_compared_sidecar(second, NOW, third.id), KEY)
-    write_sidecar(store, make_compared_sidecar(third, NOW, newest.id), KEY)
+    write_mark(store, make_compared_mark(second, NOW, third.id), KEY)
+    write_mark(store, make_compared_mark(third, NOW, newest.id), KEY)
     assert list_kept_ids(store) == {first.id, second.id, newest.id}
     assert list_kept_ids(store, max_age=timedelta(hours=1)) == {newest.id}
-    write_sidecar(store, make_compared_sidecar(first, NOW, second.id), KEY)
+    write_mark(store, make_compared_mark(first, NOW, second.id), KEY)
     assert list_kept_ids(store) == {newest.id}
 
 

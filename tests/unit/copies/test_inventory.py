@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from tasks.data.copies.data_copy import CopyKind, DataCopy, Difference
 from tasks.data.copies.inventory import Decision, build_inventory, list_restore_decisions
 from tasks.data.copies.stored_copies import list_stored_copies
+from tasks.data.snapshots.catalog.status import derive_status
 from tasks.machines.etcd.members import HashKV
 from tests.support.members.member_facts import CURRENT_TIMELINE
 from tests.support.timelines.histories import CREATION, TimelineHistory
@@ -385,7 +386,8 @@ def test_a_lower_revision_is_remembered_after_the_marked_snapshot_is_damaged() -
     newest_id = history.back_up()
     history.reset(0)
     history.check()
-    history.entries[newest_id] = replace(history.entries[newest_id], problem="its data is missing")
+    newest = history.entries[newest_id]
+    history.entries[newest_id] = replace(newest, status=derive_status(newest.manifest, (), None))
     history.write(20)
     missing = history.check()
     assert missing

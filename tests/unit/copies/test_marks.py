@@ -11,10 +11,10 @@ import pytest
 from tasks.data.copies.data_copy import Difference
 from tasks.data.copies.inventory import ClusterRevision
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.copies.marks import list_missed_marks, list_revision_marks, make_difference_mark
+from tasks.data.copies.marks import list_missed_marks, list_revision_marks, make_difference_mark, make_equal_mark
 from tasks.data.copies.stored_copies import list_stored_copies
-from tasks.data.snapshots.catalog.sidecars import Sidecar, make_equal_sidecar, write_sidecar
 from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.marks import Mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.operations.backup.resume_point import find_resume_point
 from tests.support.snapshots.segments import add_segments, make_changes
@@ -37,12 +37,12 @@ def add_backup(store: DirectoryStore, hours_ago: int, revision: int) -> Manifest
     return add_stored_snapshot(store, NOW - hours_ago * HOUR, 1, revision_min=revision, revision_max=revision, keys=1)
 
 
-def write_all(store: DirectoryStore, marks: Iterable[Sidecar]) -> None:
+def write_all(store: DirectoryStore, marks: Iterable[Mark]) -> None:
     for mark in marks:
-        write_sidecar(store, mark, KEY)
+        write_mark(store, mark, KEY)
 
 
-def record_reset(store: DirectoryStore, backup: Manifest) -> list[Sidecar]:
+def record_reset(store: DirectoryStore, backup: Manifest) -> list[Mark]:
     """An hour ago, a run that could read only this store has seen the revision 50."""
     cluster_revision = ClusterRevision(backup.etcd_cluster_id, (NOW - HOUR).timestamp(), 50)
     marks = list_revision_marks([read_store_catalog(store)], cluster_revision, NOW)
@@ -60,9 +60,9 @@ def test_an_equal_hash_of_a_snapshot_says_nothing_about_the_changes_after_it(sto
     add_segments(store, make_changes(100, 120, NOW - 4 * HOUR, lineage=f"{backup.etcd_cluster_id}.{backup.id}"))
     split_ids = [mark.id for mark in record_reset(store, backup)]
     assert list_different_names(store) == {backup.id, f"{backup.id}@120"}
-    write_all(store, [make_equal_sidecar(backup, NOW, backup.etcd_cluster_id, 100, split_ids)])
+    write_all(store, [make_equal_mark(backup, NOW, backup.etcd_cluster_id, 100, split_ids)])
     assert list_different_names(store) == {f"{backup.id}@120"}
-    write_all(store, [make_equal_sidecar(backup, NOW, backup.etcd_cluster_id, 120, split_ids)])
+    write_all(store, [make_equal_mark(backup, NOW, backup.etcd_cluster_id, 120, split_ids)])
     assert list_different_names(store) == set()
 
 
@@ -78,7 +78,7 @@ def test_a_mark_covers_the_earlier_backups_in_a_store_that_was_down(
 def test_a_store_that_was_down_gets_the_marks_that_it_has_missed(
     store: DirectoryStore, other_store: DirectoryStore
 ) -> None:
-    def list_marks_to_copy() -> list[Sidecar]:
+    def list_marks_to_copy() -> list[Mark]:
         catalogs = [read_store_catalog(store), read_store_catalog(other_store)]
         stored = list_stored_copies(catalogs)
         return list_missed_marks(catalogs, stored.take_inventory(NOW), stored)

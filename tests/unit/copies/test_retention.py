@@ -11,10 +11,10 @@ import pytest
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.data_copy import Difference
 from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies.lost_keys import find_newly_lost_keys
 from tasks.data.copies.marks import make_difference_mark
-from tasks.data.snapshots.catalog.lost_keys import find_newly_lost_keys
-from tasks.data.snapshots.catalog.sidecars import write_sidecar
 from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.marks import write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused
 from tasks.operations.backup.snapshot_removal import review_retention
@@ -98,7 +98,7 @@ def test_a_snapshot_with_a_recorded_difference_outlasts_max_age_until_a_confirma
 ) -> None:
     marked, newest = add_backup(store, 80, 100), add_backup(store, 50, 200)
     assert kept_ids(store) == {newest.id}
-    write_sidecar(store, make_difference_mark(marked, difference, NOW), KEY)
+    write_mark(store, make_difference_mark(marked, difference, NOW), KEY)
     assert kept_ids(store) == {marked.id, newest.id}
     confirmed = add_backup(store, 0, 210, is_confirmed=True)
     assert kept_ids(store) == {confirmed.id}

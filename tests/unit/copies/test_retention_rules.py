@@ -20,7 +20,7 @@ from tasks.data.copies.retention_rules import (
     RetentionDecisions,
     decide_retention,
 )
-from tasks.data.snapshots.catalog.backup_age import is_future_dated, max_backup_age_for_cron
+from tasks.data.snapshots.backup_age import is_future_dated, max_backup_age_for_cron
 from tasks.data.snapshots.format.manifest import SnapshotKind
 
 NOW = datetime(2026, 11, 24, 14, 30, tzinfo=UTC)

@@ -11,10 +11,9 @@ import pytest
 
 from deployments.cli.commands.history_values import print_changes
 from tasks.base.messages import Wording
-from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.data.snapshots.catalog.repository import SnapshotRepository
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.segments import encode_segment
+from tasks.data.snapshots.catalog import SnapshotRepository, extend_entry_to_last_change
+from tasks.data.snapshots.segments.files import encode_segment
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import InputError, StoreError
 from tasks.machines.etcd.failover import MemberClients

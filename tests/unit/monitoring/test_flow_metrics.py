@@ -20,8 +20,8 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.monitoring import MonitoringSettings
 from tasks.base.config.restore import DrillSettings
 from tasks.base.config.snapshots import StoreSettings
-from tasks.data.snapshots.catalog.listing import read_catalog
-from tasks.data.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
+from tasks.data.snapshots.catalog import read_catalog
+from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import EtcdFlowsError
 from tasks.machines.ssh.shell import close_all_connections, open_shell
@@ -170,10 +170,10 @@ def test_a_failed_restore_drops_the_durations_of_an_earlier_one() -> None:
 def test_drills_run_elsewhere_are_found_in_the_stores(store: DirectoryStore) -> None:
     assert last_drill_metrics([read_store_catalog(store)]) is None
     manifest = add_stored_snapshot(store, NOW)
-    write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW, seconds=12.0), KEY)
-    write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW + HOUR, failure="a key is missing"), KEY)
-    write_sidecar(
-        store, make_verification_sidecar(manifest, "restored", NOW + 2 * HOUR, seconds=1.0), UNTRUSTED_KEY
+    write_mark(store, make_verification_mark(manifest, "restored", NOW, seconds=12.0), KEY)
+    write_mark(store, make_verification_mark(manifest, "restored", NOW + HOUR, failure="a key is missing"), KEY)
+    write_mark(
+        store, make_verification_mark(manifest, "restored", NOW + 2 * HOUR, seconds=1.0), UNTRUSTED_KEY
     )  # forged
     metrics = last_drill_metrics([read_store_catalog(store)])
     assert values_by_name(metrics) == {

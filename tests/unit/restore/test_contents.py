@@ -15,7 +15,7 @@ from tasks.base.config.secrets import SecretRef
 from tasks.base.overrides import Override
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.data.snapshots.database.contents import DatabaseContents, DatabaseLease, PasswordUser, read_database_contents
-from tasks.data.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
+from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS, write_edited_snapshot
 from tasks.errors import Refused
 from tasks.machines.etcd.members import AuthStatus
 from tasks.operations.restore.auth import PreviousAuth

@@ -123,7 +123,7 @@ def test_a_copy_without_history_is_the_same_in_every_process(tmp_path: Path) -> 
             editor.replace(name, [(b"key", name)])
         editor.commit()
     code = (
-        "import sys, pathlib, tasks.data.snapshots.download.rebuild as r; r.write_compacted_copy(*map(pathlib.Path, "
+        "import sys, pathlib, tasks.data.snapshots.segments.rebuild as r; r.write_compacted_copy(*map(pathlib.Path, "
         "sys.argv[1:]))"
     )
     contents = set()

@@ -1,4 +1,4 @@
-"""The catalog and its sidecars: which snapshots are valid, and how a selector finds one."""
+"""The catalog and its marks: which snapshots are valid, and how a selector finds one."""
 
 from __future__ import annotations
 
@@ -8,18 +8,11 @@ from typing import Any
 
 import pytest
 
-from tasks.data.copies.latest import find_snapshot
+from tasks.data.copies.latest import find_skipped_newer_snapshots, find_snapshot
 from tasks.data.snapshots.capture.member import SnapshotCapture, build_source_facts
 from tasks.data.snapshots.capture.upload import BackupRequest, UploadTarget, store_snapshot
-from tasks.data.snapshots.catalog.find import find_skipped_newer_snapshots
-from tasks.data.snapshots.catalog.sidecars import (
-    VerifiedContents,
-    make_pin_sidecar,
-    make_unpin_sidecar,
-    make_verification_sidecar,
-    write_sidecar,
-)
 from tasks.data.snapshots.format.manifest import manifest_key, new_snapshot_id
+from tasks.data.snapshots.format.marks import Pin, Unpin, VerifiedContents, make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -114,7 +107,7 @@ def test_missing_and_truncated_data_is_detected(store: DirectoryStore) -> None:
     missing, truncated = add_stored_snapshot(store, NOW), add_stored_snapshot(store, NOW, 1)
     store.delete(missing.object)
     store.put(truncated.object, b"short")
-    problems = {entry.id: entry.problem for entry in read_store_catalog(store).entries}
+    problems = {entry.id: entry.invalid_reason for entry in read_store_catalog(store).entries}
     assert problems == {
         missing.id: "its data is missing",
         truncated.id: f"its data has 5 bytes instead of {truncated.object_bytes}",
@@ -135,49 +128,47 @@ def test_data_without_a_manifest_is_an_orphan(store: DirectoryStore) -> None:
 
 def test_a_pin_is_ended_by_the_unpin_that_names_it_whatever_the_clocks_say(store: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store, NOW)
-    write_sidecar(store, make_pin_sidecar(manifest, NOW, "audit"), KEY)
-    pins = only_snapshot(store).verification.pins
+    write_mark(store, Pin.create(manifest, NOW, "audit"), KEY)
+    pins = only_snapshot(store).status.pins
     assert len(pins) == 1
-    write_sidecar(store, make_pin_sidecar(manifest, NOW + HOUR, "another one's"), KEY)
-    write_sidecar(store, make_unpin_sidecar(manifest, NOW - HOUR, pins, "done"), KEY)
+    write_mark(store, Pin.create(manifest, NOW + HOUR, "another one's"), KEY)
+    write_mark(store, Unpin.create(manifest, NOW - HOUR, "done", ends=pins), KEY)
     assert only_snapshot(store).pinned, "the second pin is in force"
-    write_sidecar(store, make_unpin_sidecar(manifest, NOW - HOUR, only_snapshot(store).verification.pins, "done"), KEY)
+    write_mark(store, Unpin.create(manifest, NOW - HOUR, "done", ends=only_snapshot(store).status.pins), KEY)
     assert not only_snapshot(store).pinned
 
 
-def test_untrusted_sidecars_can_pin_but_not_verify_or_unpin(store: DirectoryStore) -> None:
+def test_untrusted_marks_can_pin_but_not_verify_or_unpin(store: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store, NOW, pinned=True)
-    write_sidecar(store, make_verification_sidecar(manifest, "restored", NOW), UNTRUSTED_KEY)
-    write_sidecar(store, make_verification_sidecar(manifest, "opened", NOW, failure="forged alarm"), UNTRUSTED_KEY)
-    write_sidecar(store, make_unpin_sidecar(manifest, NOW, only_snapshot(store).verification.pins, "ha"), UNTRUSTED_KEY)
+    write_mark(store, make_verification_mark(manifest, "restored", NOW), UNTRUSTED_KEY)
+    write_mark(store, make_verification_mark(manifest, "opened", NOW, failure="forged alarm"), UNTRUSTED_KEY)
+    write_mark(store, Unpin.create(manifest, NOW, "ha", ends=only_snapshot(store).status.pins), UNTRUSTED_KEY)
     entry = only_snapshot(store)
     assert (entry.level, entry.pinned, entry.invalid_reason) == ("stored", True, "")
-    assert len([sidecar for sidecar in entry.sidecars if "is not trusted here" in sidecar.ignored]) == 3
+    assert len([mark for mark in entry.marks if "is not trusted here" in mark.ignored]) == 3
     other_snapshot = add_stored_snapshot(store, NOW + HOUR)
-    write_sidecar(store, make_pin_sidecar(other_snapshot, NOW, "keep"), UNTRUSTED_KEY)
+    write_mark(store, Pin.create(other_snapshot, NOW, "keep"), UNTRUSTED_KEY)
     assert read_store_catalog(store).entries[0].pinned
 
 
-def test_a_sidecar_moved_to_another_snapshot_is_ignored(store: DirectoryStore) -> None:
+def test_a_mark_moved_to_another_snapshot_is_ignored(store: DirectoryStore) -> None:
     valid, other_snapshot = add_stored_snapshot(store, NOW, level="opened"), add_stored_snapshot(store, NOW + HOUR)
     (stored_object,) = store.list(f"marks/{valid.id}/")
     store.put(stored_object.key.replace(valid.id, other_snapshot.id), store.get(stored_object.key))
     entries = {entry.id: entry for entry in read_store_catalog(store).entries}
     assert entries[valid.id].verified
     assert not entries[other_snapshot.id].verified
-    assert [sidecar.ignored for sidecar in entries[other_snapshot.id].sidecars] == [
-        "modified after the trusted key signed it"
-    ]
+    assert [mark.ignored for mark in entries[other_snapshot.id].marks] == ["modified after the trusted key signed it"]
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b'{"mark": {"format": "etcd-flows-mark/1"}}'])
-def test_an_unreadable_sidecar_is_listed_and_counts_as_a_pin(store: DirectoryStore, content: bytes) -> None:
+def test_an_unreadable_mark_is_listed_and_counts_as_a_pin(store: DirectoryStore, content: bytes) -> None:
     manifest = add_stored_snapshot(store, NOW)
     store.put(f"marks/{manifest.id}/verification-x.json", content)
-    assert only_snapshot(store).verification.pins == ("verification-x",), "it may have said that a drill has failed"
-    assert [bool(sidecar.ignored) for sidecar in only_snapshot(store).sidecars] == [True]
+    assert only_snapshot(store).status.pins == ("verification-x",), "it may have said that a drill has failed"
+    assert [bool(mark.ignored) for mark in only_snapshot(store).marks] == [True]
     store.put(f"marks/{manifest.id}/pin-x.json", content)
-    assert "pin-x" in only_snapshot(store).verification.pins
+    assert "pin-x" in only_snapshot(store).status.pins
 
 
 @pytest.mark.parametrize(
@@ -200,11 +191,12 @@ def test_a_failed_verification_is_cleared_only_by_one_at_least_as_thorough(
     manifest = add_stored_snapshot(store, NOW)
     for number, (reached, failure) in enumerate(steps):
         contents = VerifiedContents(5, 1, 77, 3) if reached != "stored" else None
-        sidecar = make_verification_sidecar(
+        mark = make_verification_mark(
             manifest, reached, NOW + number * HOUR, failure=failure, contents=contents, seconds=1.5
         )
-        write_sidecar(store, sidecar, KEY)
-    assert (only_snapshot(store).level, only_snapshot(store).verification.failure) == (level, expected_failure)
+        write_mark(store, mark, KEY)
+    entry = only_snapshot(store)
+    assert (entry.level, entry.invalid_reason.removeprefix("failed verification: ")) == (level, expected_failure)
 
 
 # Selecting a snapshot
@@ -314,7 +306,7 @@ def test_of_two_copies_the_better_verified_one_is_chosen(store: DirectoryStore, 
     add_stored_snapshot(second_store, NOW)
     catalogs = [read_store_catalog(store), read_store_catalog(second_store)]
     assert find_snapshot(catalogs, "latest").store == "local"
-    write_sidecar(second_store, make_verification_sidecar(manifest, "opened", NOW), KEY)
+    write_mark(second_store, make_verification_mark(manifest, "opened", NOW), KEY)
     catalogs = [read_store_catalog(store), read_store_catalog(second_store)]
     assert find_snapshot(catalogs, "latest").store == "offsite"
     store.delete(manifest.object)
@@ -340,7 +332,7 @@ class ReadCountingStore(DirectoryStore):
         return super().get(key, limit)
 
 
-def test_oversized_manifests_and_sidecars_are_listed_but_not_read(tmp_path: Path) -> None:
+def test_oversized_manifests_and_marks_are_listed_but_not_read(tmp_path: Path) -> None:
     store = ReadCountingStore("local", tmp_path, "prod-a")
     valid = add_stored_snapshot(store, NOW)
     store.put(manifest_key("20270101T000000Z-00000000"), b" " * (MAX_SMALL_OBJECT_BYTES + 1))

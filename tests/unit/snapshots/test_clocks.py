@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
-from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.find import find_skipped_newer_snapshots
-from tasks.data.snapshots.catalog.listing import find_recoverable_snapshots
+from tasks.data.copies.latest import find_skipped_newer_snapshots, find_snapshot
+from tasks.data.snapshots.catalog import find_recoverable_snapshots
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import Refused

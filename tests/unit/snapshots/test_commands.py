@@ -17,8 +17,8 @@ from click.testing import Result
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tasks.base.config.load import load_cluster
-from tasks.data.snapshots.catalog.choices import build_snapshot_list
-from tasks.data.snapshots.catalog.repository import open_repository
+from tasks.data.snapshots.catalog import open_repository
+from tasks.data.snapshots.display.choices import build_snapshot_list
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.integrity import record_verification, verify_snapshot_copy

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from tasks.data.snapshots.catalog.segments import merge_segments
+from tasks.data.snapshots.segments.files import merge_segments
 from tasks.machines.etcd.client import EtcdClient
 from tasks.machines.etcd.members import AuthStatus
 from tasks.operations.backup.change_watcher import ChangeWatcher, ClockJumped, HistoryReplaced

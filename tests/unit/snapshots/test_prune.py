@@ -13,12 +13,12 @@ import pytest
 from tasks.base.config.cluster import Cluster
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings, SigningSettings
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.find import summarize_catalog
-from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, make_unpin_sidecar, write_sidecar
-from tasks.data.snapshots.catalog.unverified_records import list_unverified_records
+from tasks.data.snapshots.display.snapshots import summarize_catalog
 from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.format.marks import Pin, Unpin, write_mark
 from tasks.data.snapshots.stores.base import ObjectInfo
 from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
 from tasks.errors import InputError, Refused, StoreMissing, StoreUnavailable
 from tasks.machines.plans.model import Plan
 from tasks.operations.backup.pruning import apply_retention, review_stores
@@ -100,9 +100,9 @@ def test_an_interrupted_removal_is_finished_by_a_later_prune(
     store: DirectoryStore, tmp_path: Path, removals: int
 ) -> None:
     old = add_stored_snapshot(store, NOW - 3 * DAY, level="stored")
-    pin = make_pin_sidecar(old, NOW, "audit")
-    pin_key = write_sidecar(store, pin, KEY)
-    write_sidecar(store, make_unpin_sidecar(old, NOW, [pin.id], ""), KEY)
+    pin = Pin.create(old, NOW, "audit")
+    pin_key = write_mark(store, pin, KEY)
+    write_mark(store, Unpin.create(old, NOW, ends=(pin.id,)), KEY)
     store.put(f"bundles/{old.id}.age", b"bundle")
     kept_manifests = [add_stored_snapshot(store, NOW - age * DAY) for age in (2, 1)]
     plan = plan_for(store)
@@ -152,7 +152,7 @@ def test_a_pin_that_came_after_the_plan_saves_the_snapshot(store: DirectoryStore
     for age in (2, 1):
         add_stored_snapshot(store, NOW - age * DAY)
     plan = plan_for(store)
-    write_sidecar(store, make_pin_sidecar(old, NOW, "wait!"), KEY)
+    write_mark(store, Pin.create(old, NOW, "wait!"), KEY)
     assert not apply_prune_step(store, plan.steps[0])
     assert old.id in {entry.id for entry in read_store_catalog(store).entries}
 
@@ -213,7 +213,7 @@ def test_invalid_snapshots_are_reported_and_removed_only_by_id(store: DirectoryS
 
 
 @pytest.mark.parametrize("failure", ["", "its data was modified"])
-def test_an_unreadable_sidecar_causes_no_removal(store: DirectoryStore, failure: str) -> None:
+def test_an_unreadable_mark_causes_no_removal(store: DirectoryStore, failure: str) -> None:
     """It may record that the newest snapshot has failed verification, or that an old one is the only valid one."""
     verified, newest = (
         add_stored_snapshot(store, NOW - 40 * DAY, level="opened"),
@@ -225,7 +225,7 @@ def test_an_unreadable_sidecar_causes_no_removal(store: DirectoryStore, failure:
     with unreadable_objects(*(info.key for info in store.list(f"marks/{marked.id}/"))):
         review = review_store(store, last)
     assert review.decisions.ids_to_remove == ()
-    (record,) = list_unverified_records([review.catalog])
+    (record,) = list_unverified_marks([review.catalog])
     assert (record.snapshot, "Input/output error" in record.reason) == (marked.id, True)
 
 

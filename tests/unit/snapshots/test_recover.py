@@ -17,9 +17,9 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.load import load_cluster
 from tasks.base.config.values import PathContext
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.data.snapshots.catalog.recovered_cluster_file import BackupLocation, recover_cluster_file
-from tasks.data.snapshots.catalog.recovery_bundle import CLIENT_CERTIFICATE_FILES, RecoveryBundle, recovery_bundle_key
-from tasks.data.snapshots.catalog.repository import read_repository
+from tasks.data.snapshots.bundle.recovered_cluster_file import BackupLocation, recover_cluster_file
+from tasks.data.snapshots.bundle.recovery_bundle import CLIENT_CERTIFICATE_FILES, RecoveryBundle, recovery_bundle_key
+from tasks.data.snapshots.catalog import read_repository
 from tasks.data.snapshots.format.manifest import Manifest
 from tasks.data.snapshots.format.signing import format_public_key, sign_object
 from tasks.data.snapshots.stores.directory import DirectoryStore
@@ -30,11 +30,7 @@ from tests.support.kubernetes.control_plane import make_control_plane_files
 from tests.support.snapshots.bundles import cluster_with_ca, make_bundle
 from tests.support.snapshots.encryption import IDENTITY, KEYS
 from tests.support.snapshots.segments import add_segments, make_changes
-from tests.support.snapshots.store_builder import (
-    TRUSTED,
-    UNTRUSTED_KEY,
-    add_stored_snapshot,
-)
+from tests.support.snapshots.store_builder import TRUSTED, UNTRUSTED_KEY, add_stored_snapshot
 
 YESTERDAY = datetime.now(UTC).replace(microsecond=0) - timedelta(days=1)
 OLD_CLUSTER_FILE = b"""# ours

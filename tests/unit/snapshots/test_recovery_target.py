@@ -12,26 +12,16 @@ import pytest
 
 from tasks.base.config.snapshots import RetentionSettings
 from tasks.data.copies.latest import find_snapshot
-from tasks.data.snapshots.catalog.find import describe_rebuilt_state
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import (
-    find_base_snapshot_ids,
-    find_recovery_windows,
-    iter_current_segments,
-    parse_recovery_target,
-)
-from tasks.data.snapshots.catalog.segment_backlog import SegmentWriter
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.segments import (
-    encode_segment,
-    fingerprint_record,
-    parse_record_revision,
-    read_segment,
-)
+from tasks.data.snapshots.capture.segment_backlog import SegmentWriter
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile
 from tasks.data.snapshots.database.contents import append_checksum
+from tasks.data.snapshots.display.snapshots import describe_rebuilt_state
 from tasks.data.snapshots.download.fetch import download_snapshot
-from tasks.data.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
+from tasks.data.snapshots.segments.chains import iter_current_segments
+from tasks.data.snapshots.segments.files import encode_segment, fingerprint_record, parse_record_revision, read_segment
+from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget, parse_recovery_target
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import EtcdFlowsError, InputError, Refused, SnapshotDamaged
 from tasks.operations.backup import resume_point
@@ -119,7 +109,7 @@ def test_a_snapshot_of_a_corrupt_cluster_is_the_last_choice(store: DirectoryStor
     valid_base = add_base_snapshot(store, NOW - 59.5 * MINUTE, 250)
     add_base_snapshot(store, NOW - 59.2 * MINUTE, 300, **alarm)
     assert {select(store, text).id for text in texts} == {valid_base}
-    assert find_base_snapshot_ids(read_store_catalog(store)) == {valid_base}
+    assert read_store_catalog(store).base_snapshot_ids == {valid_base}
     add_base_snapshot(store, NOW, 600, compacted=500, **alarm)
     later_base = add_base_snapshot(store, NOW + MINUTE, 700, compacted=500)
     assert select(store, "at revision 550").id == later_base
@@ -134,11 +124,11 @@ def test_recovery_windows_start_at_base_snapshots_that_retention_keeps(store: Di
     begin, end = (NOW - 60 * MINUTE).timestamp(), (NOW - 20 * MINUTE).timestamp()
     snapshot_seconds = 4  # seconds for each snapshot
     catalog = read_store_catalog(store)
-    assert find_recovery_windows(catalog) == [
+    assert catalog.recovery_windows == [
         (begin + snapshot_seconds, begin + 120),
         (end + snapshot_seconds, end + 60),
     ]
-    assert find_base_snapshot_ids(catalog) == {first, second}
+    assert catalog.base_snapshot_ids == {first, second}
     newest = RetentionSettings(last=1, hourly=0, daily=0, weekly=0, monthly=0)
     assert set(review_retention(store, catalog, newest, NOW).decisions.ids_to_keep) == {first, second}, (
         "changes begin with them"
@@ -176,7 +166,7 @@ def test_changes_are_found_by_time_after_a_clock_was_ahead(store: DirectoryStore
     with pytest.raises(InputError, match="after the newest"):
         select(store, at_time(corrected + 6 * MINUTE))
     catalog = read_store_catalog(store)
-    assert [end for _, end in find_recovery_windows(catalog)] == [(corrected + 5 * MINUTE).timestamp()], (
+    assert [end for _, end in catalog.recovery_windows] == [(corrected + 5 * MINUTE).timestamp()], (
         "the alert depends on it"
     )
     point = find_resume_point([catalog], LINEAGE, NOW)
@@ -234,7 +224,7 @@ def test_a_restore_without_etcd_flows_starts_a_new_lineage(store: DirectoryStore
     for _ in range(2):
         assert replayed_state(at_time(NOW - 27.5 * MINUTE)) == (before, 1000, {b"\n\1k\x18\1"})
         assert replayed_state(at_time(NOW - 18.5 * MINUTE)) == (after, 950, {b"\n\1k\x18\2"})
-        assert find_base_snapshot_ids(read_store_catalog(store)) == {before, after}
+        assert read_store_catalog(store).base_snapshot_ids == {before, after}
         for revision in (906, 940):
             with pytest.raises(Refused, match="more than once"):
                 select(store, f"at revision {revision}")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from tasks.data.snapshots.catalog.retired_keys import PLAIN_DATA, read_retired_keys
+from tasks.data.snapshots.capture.retired_keys import PLAIN_DATA, read_retired_keys
 from tasks.data.snapshots.format.signing import format_public_key
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tests.support.snapshots.store_builder import KEY, UNTRUSTED_KEY, add_stored_snapshot

@@ -9,14 +9,10 @@ from pathlib import Path
 import pytest
 
 from tasks.base.config.snapshots import ContinuousBackupSettings, RetentionSettings
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import (
-    find_base_snapshot_ids,
-    find_recovery_windows,
-    find_segments_before_base,
-)
-from tasks.data.snapshots.catalog.segments import ChangeSegment
-from tasks.data.snapshots.catalog.sidecars import derive_verification_status
+from tasks.data.copies.change_retention import find_segments_before_base
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
+from tasks.data.snapshots.catalog.status import derive_status
+from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.operations.backup.snapshot_removal import find_expired_segments, review_retention
 from tests.support.snapshots.store_builder import make_manifest
@@ -44,7 +40,7 @@ def with_snapshot(catalog: Catalog, timestamp: int, changes_per_hour: int = 1, c
     manifest = make_manifest(
         datetime.fromtimestamp(timestamp + clock, UTC), b"", revision_min=revision, revision_max=revision
     )
-    entry = CatalogEntry("local", manifest, (), derive_verification_status(manifest, ()))
+    entry = CatalogEntry("local", manifest, (), derive_status(manifest, (), manifest.object_bytes))
     return replace(catalog, entries=(entry, *catalog.entries))
 
 
@@ -59,7 +55,7 @@ def test_the_time_that_can_be_restored_does_not_shrink(tmp_path: Path) -> None:
         assert find_expired_segments(catalog, CONTINUOUS, now) == expired
         catalog = replace(catalog, segments=tuple(segment for segment in catalog.segments if segment not in expired))
         catalog = catalog.without_snapshots(review_retention(store, catalog, settings, now).decisions.ids_to_remove)
-        ((begin, end),) = find_recovery_windows(catalog)
+        ((begin, end),) = catalog.recovery_windows
         lengths.append((end - begin) / DAY)
     assert min(lengths[28:]) > 6.99
     assert max(lengths) < 8.3, "old changes are removed"
@@ -83,7 +79,7 @@ def test_old_segments_and_base_snapshots_do_not_pile_up(
         expired = find_segments_before_base(catalog, KEEP.total_seconds(), now.timestamp())
         catalog = replace(catalog, segments=tuple(segment for segment in catalog.segments if segment not in expired))
         catalog = catalog.without_snapshots(review_retention(store, catalog, settings, now).decisions.ids_to_remove)
-        assert find_recovery_windows(catalog)[-1][1] == timestamp + 6 * HOUR
+        assert catalog.recovery_windows[-1][1] == timestamp + 6 * HOUR
     assert len(catalog.segments) <= 8.5 * 24
     assert len(catalog.entries) <= 12 + 8
 
@@ -94,7 +90,7 @@ def test_the_first_snapshot_is_kept_although_later_ones_have_earlier_times() -> 
     first = catalog.entries[0].id
     for hours in (5, 6):
         catalog = with_snapshot(catalog, begin + hours * HOUR, clock=-DAY)
-    assert first in find_base_snapshot_ids(catalog)
+    assert first in catalog.base_snapshot_ids
 
 
 def test_neither_a_wrong_clock_nor_an_outage_makes_changes_old() -> None:

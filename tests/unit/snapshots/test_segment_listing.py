@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks.data.copies.change_retention import find_possible_base_snapshot_ids
 from tasks.data.copies.latest import find_snapshot, list_unusable_newer_data
-from tasks.data.snapshots.catalog.recovery_target import find_possible_base_snapshot_ids
-from tasks.data.snapshots.catalog.segment_listing import read_segment_listing
-from tasks.data.snapshots.catalog.segments import SegmentContents, encode_segment
 from tasks.data.snapshots.format.signing import format_public_key
+from tasks.data.snapshots.segments.files import SegmentContents, encode_segment
+from tasks.data.snapshots.segments.listing import read_segment_listing
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
@@ -84,7 +84,7 @@ def test_only_the_ends_of_an_undisturbed_lineage_are_read(tmp_path: Path) -> Non
 def test_too_many_segments_leave_snapshots_usable_and_are_packed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tasks.data.snapshots.catalog.segment_listing.MAX_LISTED_OBJECTS", 10)
+    monkeypatch.setattr("tasks.data.snapshots.segments.listing.MAX_LISTED_OBJECTS", 10)
     store = DirectoryStore("local", tmp_path, "prod-a")
     add_base_snapshot(store, NOW, 10)
     later_base = add_base_snapshot(store, NOW + timedelta(days=1), 25)

@@ -15,10 +15,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from tasks.base.config.load import load_cluster
-from tasks.data.snapshots.catalog.segment_backlog import prepare_segment_backlog_dir
-from tasks.data.snapshots.catalog.segments import encode_segment, read_segment
+from tasks.data.snapshots.capture.segment_backlog import prepare_segment_backlog_dir
 from tasks.data.snapshots.format.manifest import manifest_key
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key, is_signed_by, sign_object
+from tasks.data.snapshots.segments.files import encode_segment, read_segment
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.errors import StoreError
 from tasks.machines.pki.certificates import private_key_to_pem
@@ -78,7 +78,7 @@ class SignedStore:
         catalog = read_store_catalog(self.store, trusted)
         changes = {segment.until: read_segment(segment, self.store, None) for segment in catalog.segments}
         entries = [
-            replace(entry, signer="", sidecars=tuple(replace(sidecar, signer="") for sidecar in entry.sidecars))
+            replace(entry, signer="", marks=tuple(replace(mark, signer="") for mark in entry.marks))
             for entry in catalog.entries
         ]
         return entries, catalog.ignored, changes

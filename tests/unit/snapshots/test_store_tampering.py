@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 
 from tasks.data.copies.latest import find_snapshot, list_unusable_newer_data
-from tasks.data.snapshots.catalog.find import lost_snapshots_remedy
-from tasks.data.snapshots.catalog.segments import encode_segment, parse_segment_listing, read_segment
-from tasks.data.snapshots.catalog.sidecars import make_failed_drill_sidecar, make_verification_sidecar, write_sidecar
-from tasks.data.snapshots.catalog.unverified_records import list_unverified_records
+from tasks.data.snapshots.catalog import lost_snapshots_remedy
 from tasks.data.snapshots.download.store_copy import copy_signed_objects, copy_snapshot
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.format.marks import FailedDrill, make_verification_mark, write_mark
+from tasks.data.snapshots.segments.files import encode_segment, parse_segment_listing, read_segment
 from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES
 from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
 from tasks.errors import ManifestError, Refused, StoreError, StoreMissing
 from tests.support.skips import NOT_RUN
 from tests.support.snapshots.segments import LINEAGE, add_base_snapshot, add_segments, make_changes
@@ -107,7 +107,7 @@ def test_links_in_a_store_are_not_followed(store: DirectoryStore, tmp_path: Path
     assert {info.key for info in store.list("")} == {
         manifest_key(manifest.id),
         manifest.object,
-        *(f"marks/{manifest.id}/{pin}.json" for pin in only_snapshot(store).verification.pins),
+        *(f"marks/{manifest.id}/{pin}.json" for pin in only_snapshot(store).status.pins),
     }
     with pytest.raises(StoreError, match="symbolic links are not followed"):
         store.put("restores/new.json", b"{}")
@@ -214,9 +214,9 @@ def test_a_listing_with_too_many_objects_is_refused(store: DirectoryStore, monke
 
 def test_a_harmless_record_can_not_take_the_place_of_a_failed_drill(store: DirectoryStore) -> None:
     manifest = add_stored_snapshot(store, NOW)
-    failure = make_failed_drill_sidecar(manifest, NOW, "etcd did not start")
-    write_sidecar(store, replace(make_verification_sidecar(manifest, "restored", NOW), id=failure.id), UNTRUSTED_KEY)
-    assert [record.snapshot for record in list_unverified_records([read_store_catalog(store)])] == [manifest.id]
+    failure = FailedDrill.create(manifest, NOW, "etcd did not start")
+    write_mark(store, replace(make_verification_mark(manifest, "restored", NOW), id=failure.id), UNTRUSTED_KEY)
+    assert [record.snapshot for record in list_unverified_marks([read_store_catalog(store)])] == [manifest.id]
 
 
 def test_a_time_does_not_pass_over_a_backup_whose_manifest_was_emptied(store: DirectoryStore) -> None:

@@ -15,13 +15,13 @@ from flows.restore_drill import drill_selected_state, run_drill
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.config.secrets import Secret, SecretRef
 from tasks.base.output.progress import ProgressEvent, subscribe_to_progress
-from tasks.data.snapshots.catalog.repository import read_repository
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.sidecars import VerifiedContents
+from tasks.data.snapshots.catalog import read_repository
 from tasks.data.snapshots.download.store_copy import copy_snapshot, find_snapshots_to_copy
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import Manifest, manifest_key
+from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.format.signing import SIGNING_KEY_FILE
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.directory import DirectoryStore
 from tasks.data.snapshots.verify.integrity import VerificationResult, record_verification, verify_snapshot_copy
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
@@ -91,11 +91,9 @@ def test_the_contents_of_an_opened_snapshot_are_recorded(store: DirectoryStore) 
     assert verification.level == "opened"
     assert only_snapshot(store).level == "opened", "the store has the record"
     assert only_snapshot(store).verified_at == (NOW + HOUR).timestamp()
-    assert [
-        sidecar.record.contents
-        for sidecar in only_snapshot(store).sidecars
-        if sidecar.record and sidecar.record.contents
-    ] == [VerifiedContents(1005, 900, 77, 42)]
+    assert [mark.contents for mark in only_snapshot(store).passed_verifications if mark.contents] == [
+        VerifiedContents(1005, 900, 77, 42)
+    ]
 
 
 def test_modified_bytes_mark_a_copy_as_damaged_until_it_passes_again(store: DirectoryStore) -> None:
@@ -174,7 +172,7 @@ def test_a_wrong_key_an_unavailable_store_or_a_missing_directory_is_not_damage(
     with unreadable_objects(entry.manifest.object), pytest.raises(StoreError, match="Input/output error"):
         verify_snapshot_copy(entry, store, KEYS, inspector=fake_inspector())
     assert verify_snapshot_copy(entry, store, KEYS, inspector=fake_inspector()).damage == ""
-    assert only_snapshot(store).sidecars == ()
+    assert only_snapshot(store).marks == ()
 
 
 # Copies

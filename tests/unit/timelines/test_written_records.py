@@ -17,10 +17,10 @@ from tasks.base.config.values import ClusterName, MemberName
 from tasks.base.untrusted_input import build_validated
 from tasks.data.cluster.state import UNMANAGED_TIMELINE, unmanaged_timeline_number
 from tasks.data.snapshots.capture.upload import sign_manifest
-from tasks.data.snapshots.catalog.listing import parse_manifest
-from tasks.data.snapshots.catalog.sidecars import make_pin_sidecar, make_verification_sidecar, write_sidecar
 from tasks.data.snapshots.format.manifest import manifest_key
+from tasks.data.snapshots.format.marks import Pin, make_verification_mark, write_mark
 from tasks.data.snapshots.stores.directory import DirectoryStore
+from tasks.data.snapshots.stores.manifests import parse_manifest
 from tasks.errors import InputError, Refused
 from tasks.machines.hosts.adoption_record import PREVIOUS_SETUP_FORMAT, PreviousSetup
 from tasks.machines.hosts.facts import HostFacts
@@ -86,9 +86,9 @@ def test_marks_and_locks_are_read_as_written(tmp_path_factory: pytest.TempPathFa
     store, now = DirectoryStore("local", tmp_path_factory.mktemp("store"), "prod-a"), datetime.now(UTC)
     store_builder.add_stored_snapshot(store, store_builder.NOW)
     manifest = store_builder.only_snapshot(store).manifest
-    write_sidecar(store, make_pin_sidecar(manifest, now, text), KEY)
-    write_sidecar(store, make_verification_sidecar(manifest, "opened", now, failure=text), KEY)
-    assert [sidecar.ignored for sidecar in store_builder.only_snapshot(store).sidecars] == ["", ""]
+    write_mark(store, Pin.create(manifest, now, text), KEY)
+    write_mark(store, make_verification_mark(manifest, "opened", now, failure=text), KEY)
+    assert [mark.ignored for mark in store_builder.only_snapshot(store).marks] == ["", ""]
     owner = new_lock_owner("run", "flow", "prod-a", text)
     assert build_validated(LockOwner, **json.loads(json.dumps(asdict(owner)))) == owner
 

@@ -22,7 +22,6 @@ from typing import Literal
 
 from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts
 from tasks.data.snapshots.capture.upload import BackupRequest, StoredSnapshot, UploadTarget, store_snapshot
-from tasks.data.snapshots.catalog.sidecars import make_verification_sidecar, write_sidecar
 from tasks.data.snapshots.database.bolt_file import BoltFile
 from tasks.data.snapshots.database.contents import (
     CHECKSUM_TRAILER_BYTES,
@@ -34,6 +33,7 @@ from tasks.data.snapshots.database.contents import (
 )
 from tasks.data.snapshots.database.unpacking import detect_file_format, not_a_database_error
 from tasks.data.snapshots.format.manifest import SnapshotKind, new_snapshot_id
+from tasks.data.snapshots.format.marks import make_verification_mark, write_mark
 from tasks.data.snapshots.verify.temporary_member import SnapshotInspection
 from tasks.errors import InputError, SnapshotDamaged, StoreError
 
@@ -110,10 +110,10 @@ def import_database(
     stored = store_snapshot(request, target, capture, new_snapshot_id(started_at), started_at)
     for name, manifest in stored.manifests.items():
         try:
-            mark = make_verification_sidecar(
+            mark = make_verification_mark(
                 manifest, "opened", datetime.now(UTC), contents=inspection.contents, seconds=inspection.seconds
             )
-            write_sidecar(target.stores[name], mark, target.signing_key)
+            write_mark(target.stores[name], mark, target.signing_key)
         except StoreError as error:
             stored.failed[name] = error
     return stored

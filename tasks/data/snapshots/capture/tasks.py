@@ -22,9 +22,9 @@ from tasks.data.snapshots.capture.upload import (
     capture_to_stores,
     store_snapshot,
 )
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind, new_snapshot_id
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import HostError, SnapshotError
 from tasks.machines.etcd.connect import MemberAddress, find_reachable_members
 from tasks.machines.hosts.lock import ClusterLock

@@ -22,20 +22,13 @@ from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit, report_if_slow
 from tasks.base.run import current_run
 from tasks.base.untrusted_input import to_printable_text, unreadable_record_error
+from tasks.data.snapshots.bundle.recovery_bundle import make_recovery_bundle, recovery_bundle_key
 from tasks.data.snapshots.capture.control_plane import ControlPlaneBackup, read_control_plane_backup
 from tasks.data.snapshots.capture.fanout import DeferredUpload, all_stores_failed_error
-from tasks.data.snapshots.capture.member import (
-    SnapshotCapture,
-    SnapshotSourceFacts,
-)
+from tasks.data.snapshots.capture.member import SnapshotCapture, SnapshotSourceFacts
 from tasks.data.snapshots.capture.pipeline import TransferStats, UploadProgress, stream_snapshot_to_stores
-from tasks.data.snapshots.capture.progress import (
-    BackupProgressReporter,
-)
-from tasks.data.snapshots.catalog.listing import find_vanished_snapshot, parse_manifest
-from tasks.data.snapshots.catalog.recovery_bundle import make_recovery_bundle, recovery_bundle_key
-from tasks.data.snapshots.catalog.repository import open_cluster_stores
-from tasks.data.snapshots.catalog.withheld_uploads import (
+from tasks.data.snapshots.capture.progress import BackupProgressReporter
+from tasks.data.snapshots.capture.withheld_uploads import (
     check_any_store_gets_data,
     check_store_gets_data,
     load_upload_keys,
@@ -59,6 +52,8 @@ from tasks.data.snapshots.format.signing import (
     sign_json,
 )
 from tasks.data.snapshots.stores.base import ObjectUpload, SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
+from tasks.data.snapshots.stores.manifests import find_vanished_snapshot, parse_manifest
 from tasks.errors import EtcdFlowsError, ManifestError, SnapshotError, StoreConflict, StoreError
 from tasks.machines.etcd.connect import MemberAddress, ReachableMembers
 from tasks.machines.etcd.errors import LoginFailed, is_auth_error

@@ -1,1 +1,54 @@
-"""A cluster's stores and their contents: snapshots, segments and recovery bundles, and how to find and prune them."""
+"""What the stores have: their snapshots and changes, the status of each backup, and which state a selector names.
+
+Other code imports only the names below; ``make lint`` checks that. Start with :func:`open_repository`, which has a
+:class:`Catalog` for each store, and a :class:`CatalogEntry` for each snapshot in it.
+"""
+
+from tasks.data.snapshots.catalog.deleted import (
+    describe_lost_snapshots,
+    find_deleted_changes,
+    find_recoverable_snapshots,
+    lost_snapshots_remedy,
+)
+from tasks.data.snapshots.catalog.find import (
+    check_nothing_newer_deleted,
+    check_snapshot_listed,
+    find_named_snapshot,
+    no_snapshot_error,
+)
+from tasks.data.snapshots.catalog.listing import read_catalog, read_original_catalog
+from tasks.data.snapshots.catalog.missing_keys import list_copies_without_key_evidence, note_missing_keys
+from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, CatalogState, IgnoredManifest
+from tasks.data.snapshots.catalog.newer_data import UnusableNewerData, newer_data_errors
+from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
+from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_repository, read_repository
+from tasks.data.snapshots.catalog.run_signers import trust_signers_for_run
+from tasks.data.snapshots.catalog.status import DAMAGE_KINDS, StoredMark
+
+__all__ = [
+    "DAMAGE_KINDS",
+    "Catalog",
+    "CatalogEntry",
+    "CatalogState",
+    "IgnoredManifest",
+    "SnapshotRepository",
+    "StoredMark",
+    "UnusableNewerData",
+    "check_nothing_newer_deleted",
+    "check_snapshot_listed",
+    "describe_lost_snapshots",
+    "extend_entry_to_last_change",
+    "find_deleted_changes",
+    "find_named_snapshot",
+    "find_recoverable_snapshots",
+    "list_copies_without_key_evidence",
+    "lost_snapshots_remedy",
+    "newer_data_errors",
+    "no_snapshot_error",
+    "note_missing_keys",
+    "open_repository",
+    "read_catalog",
+    "read_original_catalog",
+    "read_repository",
+    "trust_signers_for_run",
+]

@@ -1,277 +1,37 @@
-"""Find the snapshot that the operator asks for, and show the catalogs of all stores as a table. Pure."""
+"""Find the snapshot that the operator asks for. Pure."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
-from textwrap import shorten
+from datetime import datetime
 
-from tasks.base.config.current_cluster import get_current_cluster
 from tasks.base.config.times import parse_past_time
-from tasks.base.messages import NO_COMMAND, Command, Message, Wording, join_messages
-from tasks.base.output.blocks import Table
-from tasks.base.output.units import format_age, format_date, format_size, format_time, plural, replace_unprintable
-from tasks.data.snapshots.catalog.damage import list_unrepaired_records
+from tasks.base.messages import Command, Message, Wording
+from tasks.base.output.units import format_time, plural
+from tasks.data.snapshots.catalog.deleted import describe_lost_snapshots, is_newest_only_ignored, lost_snapshots_remedy
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.recovery_target import (
-    RECOVERY_TARGET_PREFIXES,
-    RebuiltState,
     extend_entry_to_last_change,
     extend_entry_to_target,
-    find_recovery_windows,
     find_snapshot_for_target,
     last_stored_time_before,
+)
+from tasks.data.snapshots.format.manifest import check_name_unambiguous, is_name_of_snapshot, parse_snapshot_id_time
+from tasks.data.snapshots.format.marks import VERIFICATION_LEVELS
+from tasks.data.snapshots.segments.recovery_target import (
+    RECOVERY_TARGET_PREFIXES,
+    RecoveryTarget,
     parse_recovery_target,
 )
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.sidecars import VERIFICATION_LEVELS
-from tasks.data.snapshots.format.manifest import (
-    CORRUPT_ALARM_NOTE,
-    Manifest,
-    check_name_unambiguous,
-    is_name_of_snapshot,
-    parse_snapshot_id_time,
-    shorten_snapshot_id,
-)
 from tasks.errors import InputError, Refused
-
-#: Maximum characters for the reason of a snapshot, and for what is wrong with it; ``snapshots show`` prints all.
-MAX_TABLE_NOTE_CHARS = 60
-
-#: Copies of one snapshot, in the order of the stores.
-SnapshotCopies = tuple[CatalogEntry, ...]
-
-
-def group_snapshot_copies(catalogs: Iterable[Catalog]) -> list[SnapshotCopies]:
-    """Group the copies of each snapshot, newest first. Copies with the same id but different data are separate."""
-    groups: dict[tuple[str, str], list[CatalogEntry]] = {}
-    for catalog in catalogs:
-        for entry in catalog.entries:
-            groups.setdefault((entry.id, entry.manifest.db_sha256), []).append(entry)
-    return [tuple(groups[key]) for key in sorted(groups, key=lambda key: (groups[key][0].taken_at, key), reverse=True)]
-
-
-def format_revision_range(manifest: Manifest) -> str:
-    """Format a snapshot's revision; as ``MIN..MAX`` if it is not known exactly."""
-    exact = manifest.revision_min == manifest.revision_max
-    return str(manifest.revision_max) if exact else f"{manifest.revision_min}..{manifest.revision_max}"
-
-
-def describe_verification(copy: CatalogEntry, now: datetime) -> str:
-    """Describe a copy's verification level and its age ("opened, 2 h ago"); "-" for an invalid copy."""
-    if copy.invalid_reason:
-        return "-"
-    if copy.verified_at is None:
-        return copy.level
-    return f"{copy.level}, {format_time_ago(now, datetime.fromtimestamp(copy.verified_at, UTC))}"
-
-
-def format_time_since(now: datetime, then: datetime) -> str:
-    """Format the time from ``then`` to ``now`` as an age."""
-    return format_age((now - then).total_seconds())
-
-
-def format_time_ago(now: datetime, then: datetime) -> str:
-    """Format the time since ``then`` with "ago"; without it if a wrong clock put ``then`` in the future."""
-    return f"{format_time_since(now, then)} ago" if then <= now else format_time_since(now, then)
-
-
-def build_snapshots_table(groups: Sequence[SnapshotCopies], now: datetime) -> Table:
-    """Build the table of ``snapshots list``: one row per snapshot, in the given order."""
-    headings = ("snapshot", "age", "kind", "keys", "verified", "stores", "time (UTC)", "size", "revision", "reason")
-    rows = [_snapshot_row(copies, now) for copies in groups]
-    return Table.of(headings, rows, narrow_columns=("snapshot", "age", "keys", "time (UTC)", "reason"))
-
-
-def _snapshot_row(copies: SnapshotCopies, now: datetime) -> tuple[str, ...]:
-    manifest, key_count = copies[0].manifest, count_snapshot_keys(copies)
-    return (
-        shorten_snapshot_id(manifest.id),
-        format_time_since(now, copies[0].taken_at),
-        manifest.kind,
-        "-" if key_count is None else str(key_count),
-        _describe_verification_of_copies(copies, now),
-        ", ".join(copy.store for copy in copies),
-        f"{copies[0].taken_at:%Y-%m-%d %H:%M:%S}",
-        format_size(manifest.db_bytes),
-        format_revision_range(manifest),
-        describe_snapshot(copies),
-    )
-
-
-def count_snapshot_keys(copies: SnapshotCopies) -> int | None:
-    """Return a snapshot's number of keys, from its manifest or from a verification; None if neither has it."""
-    records = [sidecar.record for copy in copies for sidecar in copy.sidecars if not sidecar.ignored]
-    counts = [copies[0].manifest.keys, *(record.contents.keys for record in records if record and record.contents)]
-    return next((count for count in counts if count is not None), None)
-
-
-def describe_snapshot(copies: SnapshotCopies) -> str:
-    """Say in a few words why a snapshot was taken, what is wrong with it, and whether it is pinned; may be empty."""
-    manifest = copies[0].manifest
-    notes = [
-        "OUTVOTED" if any(copy.is_outvoted for copy in copies) else "",
-        _shorten_note(manifest.reason),
-        CORRUPT_ALARM_NOTE if manifest.alarm else "",
-        join_by_store([(copy.store, _describe_problems(copy)) for copy in copies]),
-        "pinned" if any(copy.pinned for copy in copies) else "",
-    ]
-    return "; ".join(note for note in notes if note)
-
-
-def _describe_problems(copy: CatalogEntry) -> str:
-    if copy.invalid_reason:
-        return _shorten_note(copy.invalid_reason)
-    problems = sorted({record.kind.replace("-", " ") for record in list_unrepaired_records(copy)})
-    if copy.is_key_missing:
-        problems.append("age key missing")
-    return ", ".join(problems)
-
-
-def _shorten_note(text: str) -> str:
-    return shorten(replace_unprintable(text), MAX_TABLE_NOTE_CHARS, placeholder=" ...")
-
-
-def join_by_store(texts_by_store: list[tuple[str, str]]) -> str:
-    """Return one text if it is the same for all stores, otherwise ``STORE: TEXT`` for each store."""
-    texts = {text for _, text in texts_by_store}
-    if len(texts) == 1:
-        return texts.pop()
-    return "; ".join(f"{store}: {text}" for store, text in texts_by_store if text)
-
-
-def _describe_verification_of_copies(copies: SnapshotCopies, now: datetime) -> str:
-    """How far, and when, the copies were verified; if all have the same level, the time is the earliest."""
-    if len({(copy.level, copy.invalid_reason) for copy in copies}) > 1:
-        return join_by_store([(copy.store, describe_verification(copy, now)) for copy in copies])
-    return describe_verification(min(copies, key=lambda copy: copy.verified_at or 0.0), now)
-
-
-def summarize_catalog(catalog: Catalog) -> Message:
-    """Summarize one store in one line: its snapshots, their size, the newest one, recovery windows and losses."""
-    stored_bytes = sum(entry.bytes for entries in catalog.objects.values() for entry in entries)
-    newest = "no valid backup"
-    if catalog.newest_backup:
-        newest = f"the newest backup is from {format_time(catalog.newest_backup.taken_at)}"
-    summary = (
-        f"{catalog.store} ({catalog.where}): {plural(len(catalog.entries), 'snapshot')}, {format_size(stored_bytes)}, "
-        f"{_describe_verified_snapshots(catalog)}; {newest}"
-    )
-    return join_messages(
-        "; ", (part for part in (summary, describe_recovery_windows(catalog), describe_lost_snapshots(catalog)) if part)
-    )
-
-
-def _describe_verified_snapshots(catalog: Catalog) -> str:
-    verified_count = sum(entry.verified and not entry.invalid_reason for entry in catalog.entries)
-    text = f"{verified_count} verified"
-    if catalog.verified_since:
-        text += f" on or after {format_date(catalog.verified_since)}"
-    if keyless_count := sum(entry.is_key_missing for entry in catalog.entries):
-        text += f", {keyless_count} whose age key is missing"
-    return text
-
-
-def describe_recovery_windows(catalog: Catalog) -> str:
-    """Describe the time ranges that allow point-in-time recovery; empty if no changes are stored."""
-    # Both ends can be restored as they are printed, so the start is rounded up.
-    windows = [(math.ceil(start), end) for start, end in find_recovery_windows(catalog)]
-    ranges = ", and from ".join(f"{format_time(start)} to {format_time(end)}" for start, end in windows if start <= end)
-    return f"point-in-time recovery is possible from {ranges}" if ranges else ""
-
-
-def describe_rebuilt_state(entry: CatalogEntry, rebuilt: RebuiltState | None) -> tuple[str, ...]:
-    """Return notes for the operator about a state that was rebuilt for a recovery target; none for a plain snapshot."""
-    if entry.recovery_target is None or rebuilt is None:
-        return ()
-    origin = (
-        f"snapshot {entry.id} and the changes after it" if entry.segments else f"the history in snapshot {entry.id}"
-    )
-    known_until = RecoveryTarget(time=rebuilt.time)
-    state = f"the state at {entry.recovery_target}" if rebuilt.is_time_exact else f"the state at {known_until} or later"
-    notes = [f"revision {rebuilt.revision}, {state}, from {origin}"]
-    if not rebuilt.is_time_exact:
-        consequence = "may be missing" if entry.recovery_target.time else "may be included"
-        notes.append(f"the time is approximate: changes after {known_until} have no recorded time, and {consequence}")
-    elif entry.recovery_target.is_latest:
-        notes.append(
-            "it has all key changes up to then, including deletions; to restore an earlier state, give its time: "
-            "'at 2026-12-01 14:30 UTC'"
-        )
-    if not (entry.recovery_target.time or rebuilt.time):
-        notes.append(f"its time was not recorded; it is from before {RecoveryTarget(time=entry.manifest.started)}")
-    if rebuilt.later_changes_by_prefix:
-        prefix_counts = [item for item in rebuilt.later_changes_by_prefix.items() if item[0]]
-        most_changed = sorted(prefix_counts, key=lambda item: (-item[1], item[0]))[:3]
-        prefixes = ", ".join(
-            f"{replace_unprintable(prefix.decode(errors='backslashreplace'))} ({count})"
-            for prefix, count in most_changed
-        )
-        prefix_note = f", mostly in {prefixes}" if prefixes else ""
-        notes.append(f"{plural(sum(rebuilt.later_changes_by_prefix.values()), 'key')} changed after that{prefix_note}")
-    return tuple(notes)
-
-
-def describe_lost_snapshots(catalog: Catalog) -> Wording:
-    """Describe the snapshots that the store no longer lists; empty if none are known."""
-    if catalog.state == "deleted":
-        if not catalog.deleted:
-            until = RecoveryTarget(time=catalog.deleted_changes[-1].ended)
-            return f"the newest changes, until {until}, were deleted in the store, and can be recovered"
-        count = plural(len(catalog.deleted), "deleted or damaged snapshot")
-        return f"{count} can be recovered (newest: {catalog.deleted[0].id})"
-    if catalog.missing:
-        if _is_newest_only_ignored(catalog):
-            return f"the newest snapshot that this machine has seen there can't be used any more: {catalog.missing.id}"
-        subject = "the newest snapshots" if catalog.entries else "all snapshots that were stored there"
-        location = f" (in {catalog.missing.where})" if catalog.missing.where != catalog.where else ""
-        return f"{subject} are missing; the newest was {catalog.missing.id}{location}"
-    if catalog.state == "unknown":
-        return Message("it is unknown whether snapshots were deleted: ", catalog.version_listing_error)
-    return ""
-
-
-def _is_newest_only_ignored(catalog: Catalog) -> bool:
-    """Whether the newest snapshot that this machine has seen is still listed; its record may have only the time."""
-    return any(catalog.missing and ignored.id.startswith(catalog.missing.id) for ignored in catalog.ignored)
-
-
-def lost_snapshots_remedy(catalog: Catalog) -> Wording:
-    """Return the command that recovers the store's deleted snapshots, or other advice if that is not possible."""
-    if catalog.state == "deleted":
-        return Command("snapshots undelete", "--plan")
-    if catalog.missing and catalog.missing.mount:
-        mount_point = catalog.missing.mount
-        return f"if the snapshots are on another disk, mount it at {mount_point}; otherwise find out who removed them"
-    copy_command = build_store_copy_command(catalog.store)
-    copy_advice = Message(copy_command.in_backticks, " copies them from another store, and ") if copy_command else ""
-    return Message(
-        "find out who removed them; ", copy_advice, Command("snapshot-backup").in_backticks, " takes a new one"
-    )
-
-
-def build_store_copy_command(store: str) -> Command:
-    """Return the command that fills a store from another one; empty if the cluster has no other store."""
-    cluster = get_current_cluster()
-    other_stores = [settings.name for settings in cluster.snapshots.stores if settings.name != store] if cluster else []
-    return Command("snapshots copy", "--from", other_stores[0], "--to", store) if other_stores else NO_COMMAND
-
-
-_RESTORE_BY_ID_HINT = "restore it by its id if you need its data"
-#: Kinds that are restored only by their id, and why.
-RESTORE_BY_ID_ONLY_REASONS = {
-    "safety": f"taken before data was replaced or discarded; {_RESTORE_BY_ID_HINT}",
-    "imported": f"imported; {_RESTORE_BY_ID_HINT}",
-    "salvaged": f"salvaged from a damaged database; {_RESTORE_BY_ID_HINT}",
-}
 
 
 def find_named_snapshot(catalogs: Sequence[Catalog], selector: str, *, damaged: bool = False) -> CatalogEntry:
     """Find the snapshot that a selector names: its best verified copy, or of equal ones that in the first store.
 
-    ``at`` names a recovery target (:mod:`tasks.data.snapshots.catalog.recovery_target`): the result includes the
+    ``at`` names a recovery target (:mod:`.recovery_target`): the result includes the
     changes up to that revision or time. ``before`` considers only valid scheduled and manual backups of the cluster
     itself.
 
@@ -298,31 +58,6 @@ def find_named_snapshot(catalogs: Sequence[Catalog], selector: str, *, damaged: 
     name, _, revision = selector.partition("@")
     entry = _find_by_id(catalogs, name, damaged=damaged)
     return _select_revision(catalogs, entry, parse_recovery_target(f"revision {revision}")) if revision else entry
-
-
-def find_skipped_newer_snapshots(catalogs: Iterable[Catalog], chosen: CatalogEntry) -> list[tuple[CatalogEntry, str]]:
-    """List the snapshots newer than the chosen one that were skipped, each with the reason; newest first."""
-    skipped = {}
-    for catalog in catalogs:
-        for entry in catalog.entries:
-            if entry.manifest.started > chosen.as_of and (reason := _skip_reason(entry, chosen)):
-                skipped[entry.store, entry.id] = (entry, reason)
-    return sorted(skipped.values(), key=lambda pair: pair[0].taken_at, reverse=True)
-
-
-def _skip_reason(entry: CatalogEntry, chosen: CatalogEntry) -> str:
-    """Explain why a newer snapshot does not count as the latest; empty if it could."""
-    if entry.invalid_reason:
-        return entry.invalid_reason
-    if entry.manifest.alarm:
-        return f"{CORRUPT_ALARM_NOTE}; {_RESTORE_BY_ID_HINT}"
-    if entry.kind in RESTORE_BY_ID_ONLY_REASONS:
-        return RESTORE_BY_ID_ONLY_REASONS[entry.kind]
-    if entry.manifest.revision_max < chosen.manifest.revision_min:
-        return (
-            f"has a newer time, but an older revision than {chosen.id}: its member had no quorum, or a clock was wrong"
-        )
-    return ""
 
 
 def _select_revision(catalogs: Sequence[Catalog], entry: CatalogEntry, target: RecoveryTarget) -> CatalogEntry:
@@ -415,7 +150,7 @@ def _time_sort_key(entry: CatalogEntry) -> tuple[datetime, str]:
 
 def _no_snapshot_remedy(catalogs: Sequence[Catalog], later_backups: Sequence[CatalogEntry]) -> Wording:
     for lost in catalogs:
-        if lost.state == "deleted" or (lost.missing and not _is_newest_only_ignored(lost)):
+        if lost.state == "deleted" or (lost.missing and not is_newest_only_ignored(lost)):
             return Message(f"{lost.store}: ", describe_lost_snapshots(lost), ". ", lost_snapshots_remedy(lost))
     remedies = [manifest.remedy for catalog in catalogs for manifest in catalog.ignored if manifest.remedy]
     if remedies and not _all_entries(catalogs):
@@ -456,7 +191,7 @@ def _find_by_id(catalogs: Sequence[Catalog], name: str, *, damaged: bool) -> Cat
     best = _best_copy(copies)
     if best.invalid_reason and not damaged:
         remedy: Wording = "use another snapshot"
-        if not best.problem:  # a later verification may pass
+        if best.list_problems("failed-verification"):  # a later verification may pass
             remedy = Message(remedy, ", or check this one again: ", Command("verify-snapshots", "--snapshot", best.id))
         raise Refused(f"snapshot {best.id} in {best.store}: {best.invalid_reason}", remedy=remedy)
     return best

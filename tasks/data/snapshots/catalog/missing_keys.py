@@ -27,7 +27,8 @@ def note_missing_keys(catalogs: Sequence[Catalog], settings: SnapshotSettings) -
     missing = _find_missing_recipients(entries, settings)
 
     def note(entry: CatalogEntry) -> CatalogEntry:
-        return replace(entry, is_key_missing=True) if entry.manifest.recipients in missing else entry
+        is_news = entry.manifest.recipients in missing and not entry.is_key_missing
+        return replace(entry, status=entry.status.with_missing_key()) if is_news else entry
 
     return tuple(replace(catalog, entries=tuple(map(note, catalog.entries))) for catalog in catalogs)
 
@@ -52,13 +53,20 @@ def _select_without(all_recipients: Collection[Recipients], public_keys: Collect
 
 def _was_key_seen_since_change(recipients: Recipients, entries: Sequence[CatalogEntry]) -> bool:
     own_entries = [entry for entry in entries if entry.manifest.recipients == recipients]
-    changed_at = find_times_of_key_changes(entries).get(recipients)
+    changed_at = _find_times_of_key_changes(entries).get(recipients)
     if changed_at is None:  # no backup was taken since
         changed_at = max(entry.manifest.started for entry in own_entries)
-    return was_key_seen_since(own_entries, changed_at)
+    return _was_key_seen_since(own_entries, changed_at)
 
 
-def find_times_of_key_changes(entries: Iterable[CatalogEntry]) -> dict[Recipients, float]:
+def list_copies_without_key_evidence(entries: Sequence[CatalogEntry]) -> list[CatalogEntry]:
+    """Return the copies with earlier recipients that no machine with their key has verified since those changed."""
+    key_changes = _find_times_of_key_changes(entries)
+    earlier = (entry for entry in entries if entry.manifest.recipients in key_changes)
+    return [entry for entry in earlier if not _was_key_seen_since([entry], key_changes[entry.manifest.recipients])]
+
+
+def _find_times_of_key_changes(entries: Iterable[CatalogEntry]) -> dict[Recipients, float]:
     """Return, for the recipients of earlier backups, the Unix time of the first backup after their last one."""
     manifests = sorted((entry.manifest for entry in entries), key=lambda manifest: manifest.started)
     times = {earlier.recipients: later.started for earlier, later in pairwise(manifests) if earlier.recipients}
@@ -67,8 +75,8 @@ def find_times_of_key_changes(entries: Iterable[CatalogEntry]) -> dict[Recipient
     return times
 
 
-def was_key_seen_since(entries: Iterable[CatalogEntry], time: float) -> bool:
+def _was_key_seen_since(entries: Iterable[CatalogEntry], time: float) -> bool:
     """Whether a machine had the key of these snapshots when it last verified one, and that was after a Unix time."""
-    records = (record for entry in entries for record in entry.passed_verifications if record.reader)
-    last_by_reader = {record.reader: record for record in sorted(records, key=lambda record: record.at)}
-    return any(record.has_key and record.at > time for record in last_by_reader.values())
+    marks = (mark for entry in entries for mark in entry.passed_verifications if mark.reader)
+    last_by_reader = {mark.reader: mark for mark in sorted(marks, key=lambda mark: mark.at)}
+    return any(mark.has_key and mark.at > time for mark in last_by_reader.values())

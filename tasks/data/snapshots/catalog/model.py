@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
+from itertools import groupby
 from typing import Literal
 
 from tasks.base.messages import Wording
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget, SegmentChain
-from tasks.data.snapshots.catalog.segment_listing import IgnoredSegment
-from tasks.data.snapshots.catalog.segments import ChangeSegment
-from tasks.data.snapshots.catalog.sidecars import (
-    VERIFICATION_LEVELS,
-    Sidecar,
-    StoredSidecar,
-    VerificationLevel,
-    VerificationStatus,
-    list_splits,
-    list_valid_records,
-    sidecar_key_prefix,
+from tasks.data.snapshots.catalog.status import (
+    DAMAGE_KINDS,
+    INVALID_KINDS,
+    BackupProblem,
+    BackupStatus,
+    M,
+    ProblemKind,
+    StoredMark,
+    select_marks,
 )
 from tasks.data.snapshots.format.manifest import Manifest, SnapshotKind
+from tasks.data.snapshots.format.marks import Mark, Verification, VerificationLevel, list_splits, mark_key_prefix
+from tasks.data.snapshots.segments.chains import SegmentChain, list_chains
+from tasks.data.snapshots.segments.files import ChangeSegment
+from tasks.data.snapshots.segments.listing import IgnoredSegment
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import LastSeenSnapshot, ObjectInfo
 
 CatalogState = Literal["present", "deleted", "missing", "unknown", "empty"]
@@ -34,12 +38,10 @@ class CatalogEntry:
 
     store: str
     manifest: Manifest
-    sidecars: tuple[StoredSidecar, ...] = field(repr=False)  # all its sidecars, including ignored ones
-    verification: VerificationStatus
-    problem: str = ""  # what is wrong with its data according to the listing; empty if nothing
+    marks: tuple[StoredMark, ...] = field(repr=False)  # including ignored ones
+    status: BackupStatus
     bundle: bool = False  # whether it has a recovery bundle
     signer: str = ""  # the public key that has signed its manifest
-    is_key_missing: bool = False  # see tasks.data.snapshots.catalog.missing_keys; only a repository knows that
     recovery_target: RecoveryTarget | None = None  # the requested state, if it is not the snapshot's own
     # The changes that lead to the requested state, if it is later than the snapshot
     segment_chain: SegmentChain | None = field(default=None, repr=False, compare=False)
@@ -114,42 +116,61 @@ class CatalogEntry:
 
     @property
     def level(self) -> VerificationLevel:
-        """The verification level that it has reached; that it was opened does not count once its key is missing."""
-        if self.is_key_missing:
-            return min(self.verification.level, "stored", key=VERIFICATION_LEVELS.index)
-        return self.verification.level
+        """The verification level that it has reached."""
+        return self.status.level
 
     @property
     def verified(self) -> bool:
         """Whether it was opened or restored successfully (design.md#verification)."""
-        return VERIFICATION_LEVELS.index(self.level) >= VERIFICATION_LEVELS.index("opened")
+        return self.level in ("opened", "restored")
 
     @property
     def verified_at(self) -> float | None:
         """Unix time of the latest successful verification."""
-        return self.verification.verified_at
-
-    @property
-    def passed_verifications(self) -> list[Sidecar]:
-        """The records of the verifications that it has passed."""
-        return [record for record in list_valid_records(self.sidecars) if record.kind == "verification" and record.ok]
+        return self.status.verified_at
 
     @property
     def pinned(self) -> bool:
         """Whether it has an active pin."""
-        return bool(self.verification.pins)
+        return bool(self.status.pins)
+
+    def list_marks(self, mark_type: type[M]) -> list[M]:
+        """Return its marks of one type that count."""
+        return select_marks(self.marks, mark_type)
+
+    @property
+    def passed_verifications(self) -> list[Verification]:
+        """The verifications that it has passed."""
+        return [verification for verification in self.list_marks(Verification) if verification.ok]
+
+    def list_problems(self, *kinds: ProblemKind) -> list[BackupProblem]:
+        """Return its problems of these kinds, including accepted ones."""
+        return [problem for problem in self.status.problems if problem.kind in kinds]
+
+    def list_warnings(self, *kinds: ProblemKind) -> list[BackupProblem]:
+        """Return its problems of these kinds that the operator has not accepted."""
+        return [problem for problem in self.list_problems(*kinds) if problem.id not in self.status.ended_ids]
+
+    @property
+    def unaccepted_damage(self) -> list[BackupProblem]:
+        """The damage that the operator is warned of. For an invalid snapshot, its other parts don't matter."""
+        return self.list_warnings(*(INVALID_KINDS if self.invalid_reason else DAMAGE_KINDS))
 
     @property
     def invalid_reason(self) -> str:
         """What is wrong with its data, so that it does not count as a backup; empty if it is valid."""
-        return self.problem or (
-            f"failed verification: {self.verification.failure}" if self.verification.failure else ""
-        )
+        problems = self.status.problems and self.list_problems(*INVALID_KINDS)
+        return problems[0].reason if problems else ""
 
     @property
+    def is_key_missing(self) -> bool:
+        """Whether no age key is known to decrypt it (:mod:`.missing_keys`); only a repository knows that."""
+        return bool(self.list_problems("missing-key"))
+
+    @cached_property
     def is_outvoted(self) -> bool:
         """Whether a mark says that it is the data of one member, from which a majority of the members differed."""
-        splits = list_splits(list_valid_records(self.sidecars), self.manifest.revision_min)
+        splits = list_splits(self.list_marks(Mark), self.manifest.revision_min)
         return any(split.difference == "outvoted" for split in splits)
 
     @property
@@ -197,12 +218,12 @@ class Catalog:
     missing: LastSeenSnapshot | None = field(default=None, compare=False)
     # Changes after the newest snapshot that were deleted, and can be recovered
     deleted_changes: tuple[ChangeSegment, ...] = field(default=(), repr=False)
-    # The segments whose names are believed; see tasks.data.snapshots.catalog.segment_listing.
+    # The segments whose names are believed; see tasks.data.snapshots.segments.listing.
     segments: tuple[ChangeSegment, ...] = field(default=(), repr=False)
     ignored_segments: tuple[IgnoredSegment, ...] = field(default=(), repr=False)
     has_all_segments: bool = True  # False if the store has too many to list them
 
-    @property
+    @cached_property
     def newest_backup(self) -> CatalogEntry | None:
         """The newest valid backup of the cluster itself, by which freshness is judged (design.md#backup-age)."""
         return next((entry for entry in self.entries if entry.is_regular_backup), None)
@@ -212,6 +233,42 @@ class Catalog:
         """Unix time at or after which each verified snapshot was last read; None if none is verified."""
         times = (entry.verified_at for entry in self.entries if entry.verified and not entry.invalid_reason)
         return min(filter(None, times), default=None)
+
+    @cached_property
+    def chains(self) -> list[tuple[SegmentChain, list[CatalogEntry]]]:
+        """Each chain of changes, with the snapshots that it follows, by revision; of earlier ones only the newest."""
+        valid_entries = [entry for entry in self.entries if self.segments and entry.is_selectable]
+        valid_entries.sort(key=lambda entry: (entry.manifest.revision_min, entry.taken_at))
+        chains = []
+        for chain in list_chains(self.segments):
+            entries = [entry for entry in valid_entries if chain.follows_snapshot(entry.manifest)]
+            began = min(segment.began for segment in chain.segments)
+            while len(entries) > 1 and max(entry.manifest.finished for entry in entries[:2]) < began:
+                del entries[0]
+            chains.append((chain, entries))
+        return chains
+
+    @property
+    def recovery_windows(self) -> list[tuple[float, float]]:
+        """Start and end (Unix time) of each range that allows point-in-time recovery, earliest first."""
+        windows = list[tuple[float, float]]()
+        for chain, entries in self.chains:
+            start = min((entry.manifest.finished for entry in entries), default=math.inf)
+            if start <= chain.last.ended:
+                windows.append((start, max(start, chain.last.complete_until)))
+        return sorted(windows)
+
+    @property
+    def base_snapshot_ids(self) -> set[str]:
+        """The ids of the snapshots that stored changes are replayed onto: the first of each day (UTC).
+
+        One would be enough, but then old changes could only be removed together with all newer ones.
+        """
+        return {
+            min(same_day, key=lambda entry: entry.manifest.alarm).id
+            for _, entries in self.chains
+            for _, same_day in groupby(entries, lambda entry: entry.taken_at.date())
+        }
 
     @property
     def state(self) -> CatalogState:
@@ -258,7 +315,7 @@ class Catalog:
 
     def list_pin_keys(self, snapshot_id: str) -> list[str]:
         """Return the keys of the objects that have the name of a pin of a snapshot, whether or not it has ended."""
-        prefix = f"{sidecar_key_prefix(snapshot_id)}pin-"
+        prefix = f"{mark_key_prefix(snapshot_id)}pin-"
         return [info.key for info in self.objects.get(snapshot_id, ()) if info.key.startswith(prefix)]
 
     def without_snapshots(self, snapshot_ids: Collection[str]) -> Catalog:

@@ -12,13 +12,11 @@ from typing import Self
 
 from tasks.base.messages import Command, Message
 from tasks.base.output.units import plural
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.find import lost_snapshots_remedy
+from tasks.data.snapshots.catalog.deleted import lost_snapshots_remedy
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import find_unrestorable_chains
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.segments import ChangeSegment
 from tasks.data.snapshots.format.manifest import parse_snapshot_id_time
+from tasks.data.snapshots.segments.files import ChangeSegment
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 from tasks.data.snapshots.stores.base import MAX_LISTED_OBJECTS
 from tasks.errors import Refused
 
@@ -54,24 +52,6 @@ def newer_data_errors(catalogs: Sequence[Catalog], latest: CatalogEntry | None) 
             _describe_unrestorable_changes,
         ):
             errors += [error.in_store(catalog.store) for error in describe(catalog, catalogs, latest)]
-    return errors
-
-
-def newer_bundle_errors(catalogs: Sequence[Catalog], newest: CatalogEntry) -> list[UnusableNewerData]:
-    """Like :func:`newer_data_errors`, for the signs of a backup with a newer cluster file and CA."""
-    now, errors = datetime.now(UTC), newer_data_errors(catalogs, newest)
-    # If all are dated in the future, it is this machine's clock that is wrong.
-    is_clock_plausible = not is_future_dated(newest.taken_at, now)
-    usable_ids = _list_usable_ids(catalogs)
-    for catalog in catalogs:
-        for entry in catalog.deleted:
-            if entry.id not in usable_ids and entry.taken_at > newest.taken_at:
-                text = f"{entry.id} in {catalog.store} is newer than {newest.id}, but was deleted or damaged"
-                errors.append(UnusableNewerData(text, remedy="with a cluster file, `snapshots undelete` recovers it"))
-        for entry in catalog.entries:
-            if is_clock_plausible and is_future_dated(entry.taken_at, now):
-                text = f"{entry.id} in {catalog.store} may be newer than {newest.id}: it is dated in the future"
-                errors.append(UnusableNewerData(text, remedy="find out when it was taken"))
     return errors
 
 
@@ -175,8 +155,8 @@ def _describe_unrestorable_changes(
     lead = 0.0 if latest and latest.store == catalog.store else _OTHER_STORE_LEAD_SECONDS
     later = [
         chain.last
-        for chain in find_unrestorable_chains(catalog)
-        if _may_have_later_changes(catalog, chain.last, latest, lead)
+        for chain, followed_snapshots in catalog.chains
+        if not followed_snapshots and _may_have_later_changes(catalog, chain.last, latest, lead)
     ]
     if later:
         until = RecoveryTarget(time=max(segment.ended for segment in later))

@@ -1,64 +1,23 @@
-"""Open and read the stores of a cluster in parallel. If one fails, the others are still used."""
+"""Read the catalogs of all stores in parallel. If one fails, the others are still used."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import as_completed, wait
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from tasks.base.config.cluster import Cluster
-from tasks.base.local.state_dir import cluster_state_dir
 from tasks.base.messages import Message, Options
 from tasks.data.snapshots.catalog.listing import read_catalog
 from tasks.data.snapshots.catalog.missing_keys import note_missing_keys
 from tasks.data.snapshots.catalog.model import Catalog
 from tasks.data.snapshots.catalog.recovery_target import extend_entry_to_last_change
-from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
-from tasks.data.snapshots.format.signing import (
-    load_signing_key,
-    load_trusted_public_keys,
-)
-from tasks.data.snapshots.stores.base import SnapshotStore, unresponsive_store_error
-from tasks.data.snapshots.stores.kinds import create_store_client
-from tasks.errors import (
-    DirectoryMissing,
-    InputError,
-    Refused,
-    StoreElsewhere,
-    StoreError,
-    join_remedies,
-    raise_if_errors,
-)
-from tasks.machines.parallel import start_in_daemon_thread
-
-T = TypeVar("T")
-
-
-def create_store_clients(cluster: Cluster) -> dict[str, SnapshotStore]:
-    """Create a client for each store of a cluster, by name. Sends no requests."""
-    state_dir = cluster_state_dir(cluster)
-    return {
-        settings.name: create_store_client(settings, cluster.name, state_dir) for settings in cluster.snapshots.stores
-    }
-
-
-@contextmanager
-def open_cluster_stores(cluster: Cluster, only: str = "") -> Iterator[dict[str, SnapshotStore]]:
-    """Open the store named ``only``, or all stores if that is empty; close them when the block ends.
-
-    Raises:
-        InputError: The cluster file has no such store, or none at all.
-    """
-    stores = select_stores(create_store_clients(cluster), only)
-    try:
-        yield stores
-    finally:
-        for store in stores.values():
-            store.close()
+from tasks.data.snapshots.format.signing import load_signing_key, load_trusted_public_keys
+from tasks.data.snapshots.segments.chains import SegmentIndex
+from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
+from tasks.errors import DirectoryMissing, Refused, StoreElsewhere, StoreError, join_remedies, raise_if_errors
 
 
 @dataclass(frozen=True)
@@ -150,7 +109,7 @@ def read_repository(
     """Read the catalogs of all stores in parallel. A store that fails is listed in ``failed`` of the result.
 
     Args:
-        patience: See :func:`run_on_stores`.
+        patience: See :func:`~tasks.data.snapshots.stores.cluster_stores.run_on_stores`.
         use_cache: See :func:`~tasks.data.snapshots.catalog.listing.read_catalog`.
     """
 
@@ -166,32 +125,6 @@ def read_repository(
 
     catalogs, failed = run_on_stores(stores, read, patience)
     return SnapshotRepository(cluster, stores, note_missing_keys(list(catalogs.values()), cluster.snapshots), failed)
-
-
-def run_on_stores(
-    stores: Mapping[str, SnapshotStore], work: Callable[[SnapshotStore], T], patience: float | None = None
-) -> tuple[dict[str, T], dict[str, StoreError]]:
-    """Do work in all stores in parallel; return the results and the errors, by store.
-
-    Args:
-        patience: Seconds to wait for the others once it has succeeded in one store; they then count as failed. None:
-            wait until each has responded or timed out.
-    """
-    futures = {name: start_in_daemon_thread(partial(work, store), f"store-{name}") for name, store in stores.items()}
-    for future in as_completed(futures.values()):
-        if future.exception() is None:
-            break
-    unfinished = wait(futures.values(), patience).not_done
-    results, errors = dict[str, T](), dict[str, StoreError]()
-    for name, future in futures.items():
-        if future in unfinished:
-            errors[name] = unresponsive_store_error(name)
-            continue
-        try:
-            results[name] = future.result()
-        except StoreError as error:
-            errors[name] = error
-    return results, errors
 
 
 def _find_directory(cluster: Cluster, store_name: str) -> Path | None:
@@ -211,22 +144,3 @@ def _check_directory_on_this_machine(cluster: Cluster, store_name: str) -> None:
     directory = _find_directory(cluster, store_name)
     if directory and cluster.snapshots.signing.trusted_keys and not load_signing_key(cluster):
         raise StoreElsewhere(store_name, directory)
-
-
-def select_stores(stores: Mapping[str, SnapshotStore], only: str) -> dict[str, SnapshotStore]:
-    """Return the store named ``only``, or all stores if that is empty.
-
-    Raises:
-        InputError: There is no such store, or none at all.
-    """
-    if not stores:
-        raise InputError(
-            "no store for snapshots is configured in the cluster file",
-            remedy="add snapshots.stores",
-        )
-    if only and only not in stores:
-        raise InputError(
-            f"the cluster file has no store {only[:60]!r}; it has {', '.join(stores)}",
-            remedy=Message("use one of these with ", Options("--store")),
-        )
-    return {name: store for name, store in stores.items() if only in ("", name)}

@@ -13,10 +13,8 @@ from dataclasses import replace
 
 from tasks.base.messages import Command, Message, Options
 from tasks.base.run import warn_once
-from tasks.data.snapshots.catalog.listing import PARALLEL_STORE_READS
 from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
 from tasks.data.snapshots.catalog.repository import SnapshotRepository, read_repository
-from tasks.data.snapshots.catalog.segments import MAX_SEGMENT_BYTES
 from tasks.data.snapshots.format.signing import (
     build_untrusted_signer_error,
     format_line_to_add,
@@ -25,7 +23,8 @@ from tasks.data.snapshots.format.signing import (
     parse_signer_fingerprint,
     read_claimed_signer,
 )
-from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, SnapshotStore
+from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
+from tasks.data.snapshots.stores.base import MAX_SMALL_OBJECT_BYTES, PARALLEL_STORE_READS, SnapshotStore
 from tasks.data.snapshots.stores.kinds import create_store_client
 from tasks.errors import InputError, StoreError
 from tasks.machines.parallel import ContextThreadPool

@@ -147,7 +147,7 @@ class DatabaseEdits:
     revision: int = 0  # the revision of these deletions; greater than the newest
     clear_alarms: bool = False
     disable_auth: bool = False  # whether to turn authentication off; users and roles are kept
-    # Whether to keep only the newest record of each key, see :mod:`tasks.data.snapshots.download.rebuild`.
+    # Whether to keep only the newest record of each key, see :mod:`tasks.data.snapshots.segments.rebuild`.
     drop_history: bool = False
     admins: tuple[str, ...] = ()  # users that get the role root and no password: they log in with their certificates
     password_admin: PasswordUser | None = field(default=None, repr=False)  # gets the role root and this password

@@ -23,16 +23,7 @@ from tasks.base.local.durable import rename_durably, write_back_early
 from tasks.base.local.output_files import check_name_unused
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import ProgressMeter
-from tasks.data.snapshots.catalog.listing import PARALLEL_STORE_READS
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import RebuiltState
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.segment_listing import read_segment_listing
-from tasks.data.snapshots.catalog.segments import (
-    ChangeSegment,
-    SegmentContents,
-    read_segment,
-)
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.database.contents import (
     CHECKSUM_TRAILER_BYTES,
     SECTOR_BYTES,
@@ -41,11 +32,14 @@ from tasks.data.snapshots.database.contents import (
     append_checksum,
     check_local_disk_space,
 )
-from tasks.data.snapshots.download.rebuild import replay_changes_to_target, truncate_to_revision
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, missing_age_key_remedy
 from tasks.data.snapshots.format.codec import decode_snapshot_stream
 from tasks.data.snapshots.format.manifest import Manifest
-from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents, read_segment
+from tasks.data.snapshots.segments.listing import read_segment_listing
+from tasks.data.snapshots.segments.rebuild import replay_changes_to_target, truncate_to_revision
+from tasks.data.snapshots.segments.recovery_target import RebuiltState, RecoveryTarget
+from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, SnapshotStore
 from tasks.errors import (
     ChangesUnreadable,
     DecryptionError,

@@ -2,7 +2,7 @@
 
 A copy is identical byte for byte, including the signed manifest, so it can be trusted like the original. Only what a
 trusted key signed is copied. The manifest does not show how the *target* store verified the data: that is recorded in
-a sidecar. So a copy keeps the verification level of its original.
+a mark. So a copy keeps the verification level of its original.
 
 Each store has its own retention: the next prune there removes a copy that no rule keeps, unless it is pinned. Active
 pins are copied too, and so are the results of comparisons with the cluster.
@@ -17,20 +17,20 @@ from datetime import datetime
 
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import ProgressMeter, emit
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_bundle import read_intact_bundle, recovery_bundle_key
-from tasks.data.snapshots.catalog.segments import MAX_SEGMENT_BYTES
-from tasks.data.snapshots.catalog.sidecars import (
-    COMPARISON_KINDS,
-    VERIFICATION_LEVELS,
-    VerificationLevel,
-    list_valid_records,
-    make_verification_sidecar,
-    write_sidecar,
-)
+from tasks.data.snapshots.bundle.recovery_bundle import read_intact_bundle, recovery_bundle_key
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.download.fetch import VerifyingSnapshotReader
 from tasks.data.snapshots.format.manifest import manifest_from_json, manifest_key
+from tasks.data.snapshots.format.marks import (
+    VERIFICATION_LEVELS,
+    Equal,
+    Split,
+    VerificationLevel,
+    make_verification_mark,
+    write_mark,
+)
 from tasks.data.snapshots.format.signing import SigningKey, verify_signed_json, verify_signed_object
+from tasks.data.snapshots.segments.files import MAX_SEGMENT_BYTES
 from tasks.data.snapshots.stores.base import SnapshotStore, collect_listing
 from tasks.errors import ManifestError, StoreConflict, StoreCorrupt, StoreMissing
 
@@ -71,7 +71,7 @@ def copy_snapshot(
 
     Args:
         target_catalog: The target's catalog.
-        key: Signs the sidecar that records the verification of the copy.
+        key: Signs the mark that records the verification of the copy.
         now: Returns the current time.
 
     Raises:
@@ -99,9 +99,9 @@ def copy_snapshot(
         proof = upload.commit(manifest.object_sha256)
     if entry.bundle:
         _copy_bundle(entry, source, target)
-    comparison_ids = [record.id for record in list_valid_records(entry.sidecars) if record.kind in COMPARISON_KINDS]
-    for mark in entry.sidecars:  # before the manifest, or retention could remove it
-        if mark.record and mark.id in (*entry.verification.pins, *comparison_ids):
+    comparison_ids = [mark.id for mark in (*entry.list_marks(Split), *entry.list_marks(Equal))]
+    for mark in entry.marks:  # before the manifest, or retention could remove it
+        if mark.content and mark.id in (*entry.status.pins, *comparison_ids):
             with suppress(ManifestError):  # one that no trusted key signed stays where it is
                 signed = source.get(mark.key)
                 verify_signed_object(mark.key, signed, trusted)
@@ -110,9 +110,9 @@ def copy_snapshot(
         with suppress(StoreConflict):  # ids are unique, so another run has stored it in the meantime
             target.put(manifest_key(entry.id), document, only_new=True)
     level: VerificationLevel = max("stored", entry.level, key=VERIFICATION_LEVELS.index)
-    sidecar = make_verification_sidecar(manifest, level, now())
+    verification = make_verification_mark(manifest, level, now())
     reason = f"copied from {source.name} ({entry.level}), all bytes compared"
-    write_sidecar(target, replace(sidecar, reason=reason, is_for_copy=True), key)
+    write_mark(target, replace(verification, reason=reason, is_for_copy=True), key)
     return CopiedSnapshot(entry.id, source.name, target.name, manifest.object_bytes, proof)
 
 

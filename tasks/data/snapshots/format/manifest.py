@@ -108,7 +108,7 @@ class Manifest:
         for_changes: Whether continuous-backup took it, as the start of the changes that it stores.
         is_comparable: Whether the machine that took it can also read it, and so compare it with the backup before it
             (:mod:`tasks.data.copies.backup_pairs`). None if nothing is to be compared, and in releases up to 0.2.0.
-        bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.data.snapshots.catalog.recovery_bundle`); empty if
+        bundle_sha256: SHA-256 of the recovery bundle (:mod:`tasks.data.snapshots.bundle.recovery_bundle`); empty if
             there is none.
         bundled_ca: Fingerprint of the CA whose key that bundle has; empty if it has none.
         has_kubernetes_keys: Whether that bundle has the files of a control plane.

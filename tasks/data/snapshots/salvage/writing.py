@@ -16,11 +16,11 @@ from tasks.data.snapshots.database.contents import (
     append_checksum,
     encode_salvage_mark,
 )
-from tasks.data.snapshots.download.rebuild import FALLBACK_LEASE_TTL_SECONDS, append_records, encode_lease
 from tasks.data.snapshots.replay.selection import Buckets
 from tasks.data.snapshots.salvage.items import get_revision
 from tasks.data.snapshots.salvage.reading import Reading
 from tasks.data.snapshots.salvage.verdict import Salvage
+from tasks.data.snapshots.segments.rebuild import FALLBACK_LEASE_TTL_SECONDS, append_records, encode_lease
 from tasks.errors import SnapshotError
 
 UNCHANGED_STATE = "the input was only read, and no snapshot was written"

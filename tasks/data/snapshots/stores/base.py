@@ -99,6 +99,8 @@ def collect_listing(entries: Iterable[ObjectInfo]) -> list[ObjectInfo]:
     return listing
 
 
+#: Small objects to read in parallel: as many as the S3 client keeps connections (see s3_bucket).
+PARALLEL_STORE_READS = 16
 #: Maximum bytes of an object that is read into memory, unless its reader allows more.
 MAX_SMALL_OBJECT_BYTES = 1 << 20
 

@@ -9,16 +9,16 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding, FindingLevel
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.units import format_time, plural
-from tasks.data.snapshots.catalog.backup_age import max_backup_age_for_cron
-from tasks.data.snapshots.catalog.damage import MISSING_KEY_ID, is_accepted, is_unreadable, list_unaccepted_damage
-from tasks.data.snapshots.catalog.drills import list_recorded_drills
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry, IgnoredManifest
-from tasks.data.snapshots.catalog.unverified_records import list_unverified_records
+from tasks.data.snapshots.backup_age import max_backup_age_for_cron
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, IgnoredManifest
 from tasks.data.snapshots.format.age_keys import load_decryption_keys, missing_age_key_remedy
 from tasks.data.snapshots.format.manifest import shorten_snapshot_id
+from tasks.data.snapshots.format.marks import MISSING_KEY_ID
+from tasks.data.snapshots.verify.drills import list_recorded_drills
 from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot
 from tasks.data.snapshots.verify.key_copies import is_key_known_elsewhere, key_copy_findings
 from tasks.data.snapshots.verify.rotation import MAX_UNREAD_DAYS, list_overdue_copies
+from tasks.data.snapshots.verify.unverified_marks import list_unverified_marks
 from tasks.errors import InputError
 
 #: Name of the check whose findings say whether a restore would work.
@@ -28,7 +28,7 @@ RESTORE_CHECK = "restore"
 def stored_backup_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iterator[Finding]:
     """Yield what is known against the backups, and whether anyone can decrypt them. Reads nothing from a store."""
     now = datetime.now(UTC)
-    for record in list_unverified_records(catalogs):
+    for record in list_unverified_marks(catalogs):
         yield Finding("warning", RESTORE_CHECK, record.text, None, record.remedy(cluster))
     yield from _drill_findings(cluster, catalogs, now)
     yield from decryption_findings(cluster, catalogs)
@@ -142,7 +142,7 @@ def _missing_key_findings(cluster: Cluster, catalogs: Sequence[Catalog]) -> Iter
     entries.sort(key=lambda entry: entry.id, reverse=True)
     for recipients in dict.fromkeys(entry.manifest.recipients for entry in entries):
         copies = [entry for entry in entries if entry.manifest.recipients == recipients]
-        if any(is_accepted(copy, MISSING_KEY_ID) for copy in copies):
+        if any(MISSING_KEY_ID in copy.status.ended_ids for copy in copies):
             continue
         text = (
             f"no known age key decrypts {_name_backups(copies)}: {' or '.join(recipients)} was replaced, and "
@@ -168,16 +168,16 @@ def damage_findings(
     """
     for catalog in catalogs:
         entries = (entry for entry in catalog.entries if snapshot_ids is None or entry.id in snapshot_ids)
-        damaged = [entry for entry in entries if list_unaccepted_damage(entry)]
+        damaged = [entry for entry in entries if entry.unaccepted_damage]
         if invalid := [entry for entry in damaged if entry.invalid_reason]:
             remedy = _advise_on_damaged_snapshots(cluster, catalog, catalogs, invalid)
             yield _report_damage(cluster, catalog, invalid, "can't be restored", remedy)
-        if unreadable := [entry for entry in damaged if not entry.invalid_reason and is_unreadable(entry)]:
+        if unreadable := [entry for entry in damaged if not entry.invalid_reason and entry.list_problems("unreadable")]:
             verify = Command("verify-snapshots", "--store", catalog.store, cluster=cluster)
             acceptance = _advise_acceptance(cluster, unreadable[0])
             remedy = Message("correct that, and run ", verify.in_backticks, "; ", acceptance)
             yield _report_damage(cluster, catalog, unreadable, "could not be read", remedy)
-        if valid := [entry for entry in damaged if not entry.invalid_reason and not is_unreadable(entry)]:
+        if valid := [entry for entry in damaged if not entry.invalid_reason and not entry.list_problems("unreadable")]:
             remedy = Message("the snapshots themselves are valid; ", _advise_acceptance(cluster, valid[0]))
             yield _report_damage(cluster, catalog, valid, "can be restored only in part", remedy)
 
@@ -185,7 +185,7 @@ def damage_findings(
 def _report_damage(
     cluster: Cluster, catalog: Catalog, copies: Sequence[CatalogEntry], consequence: str, remedy: Message
 ) -> Finding:
-    reasons = "; ".join(damage.reason for damage in list_unaccepted_damage(copies[0]))
+    reasons = "; ".join(damage.reason for damage in copies[0].unaccepted_damage)
     text = f"damaged in {catalog.store}: {_name_backups(copies)} {consequence}. {copies[0].id}: {reasons}"
     newest = catalog.newest_backup
     if newest is None or newest.taken_at <= copies[0].taken_at:

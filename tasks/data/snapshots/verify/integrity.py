@@ -18,17 +18,11 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.config.release import ReleaseSpec
 from tasks.base.messages import Message, Wording
 from tasks.base.run import task
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, read_repository
-from tasks.data.snapshots.catalog.sidecars import (
-    VerificationLevel,
-    VerifiedContents,
-    make_verification_sidecar,
-    write_sidecar,
-)
+from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository, read_repository
 from tasks.data.snapshots.download.fetch import download_snapshot
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest
+from tasks.data.snapshots.format.marks import VerificationLevel, VerifiedContents, make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import SigningKey, load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
 from tasks.data.snapshots.verify.temporary_member import (
@@ -122,10 +116,10 @@ def record_verification(
 ) -> None:
     """Store a verification result as a signed mark next to the snapshot."""
     contents = None if entry.recovery_target else result.contents  # at another moment they are not the snapshot's
-    mark = make_verification_sidecar(
+    mark = make_verification_mark(
         entry.manifest, result.level, now, failure=result.damage, contents=contents, seconds=result.seconds
     )
-    write_sidecar(store, mark, key)
+    write_mark(store, mark, key)
 
 
 def make_snapshot_inspector(release: ReleaseSpec) -> SnapshotInspector:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from tasks.base.config.cluster import Cluster
 from tasks.base.findings import Finding
 from tasks.base.messages import Command, Message
-from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.catalog import CatalogEntry
 
 
 def is_key_known_elsewhere(cluster: Cluster, entries: Sequence[CatalogEntry]) -> bool:
@@ -44,5 +44,5 @@ def key_copy_findings(
 
 def _was_opened_elsewhere(entry: CatalogEntry) -> bool:
     """Whether another machine than the one that has taken a backup has decrypted it. Each has its own signing key."""
-    openings = {record.id for record in entry.passed_verifications if record.is_opening and not record.is_for_copy}
-    return any(sidecar.id in openings and sidecar.signer != entry.signer for sidecar in entry.sidecars)
+    openings = {mark.id for mark in entry.passed_verifications if mark.is_opening and not mark.is_for_copy}
+    return any(mark.id in openings and mark.signer != entry.signer for mark in entry.marks)

@@ -14,14 +14,11 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import groupby, pairwise
 
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.damage import is_unreadable, list_unaccepted_damage, list_unrepaired_records
-from tasks.data.snapshots.catalog.missing_keys import find_times_of_key_changes, was_key_seen_since
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.recovery_target import find_base_snapshot_ids
-from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
-from tasks.data.snapshots.catalog.segments import ChangeSegment
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry, list_copies_without_key_evidence
 from tasks.data.snapshots.format.age_keys import DecryptionKeys
+from tasks.data.snapshots.segments.chains import SegmentIndex
+from tasks.data.snapshots.segments.files import ChangeSegment
 from tasks.data.snapshots.verify.integrity import can_decrypt_snapshot
 
 #: Each copy is read once in this many days. Each day has its share, so that the work is spread evenly.
@@ -75,16 +72,13 @@ def select_due_copies(catalogs: Sequence[Catalog], keys: DecryptionKeys | None, 
     to_open = [entry for entry in valid if not entry.verified and can_decrypt_snapshot(entry.manifest, keys)]
     shares = {catalog.store: _compute_share(catalog, now) for catalog in catalogs}
     changes_by_store = {catalog.store: assign_segments(catalog) for catalog in catalogs}
-    key_changes = find_times_of_key_changes(valid)
+    without_evidence = {(entry.store, entry.id) for entry in list_copies_without_key_evidence(valid)}
 
     def lacks_evidence_of_key(entry: CatalogEntry) -> bool:
-        changed_at = key_changes.get(entry.manifest.recipients)
-        return bool(
-            changed_at and can_decrypt_snapshot(entry.manifest, keys) and not was_key_seen_since([entry], changed_at)
-        )
+        return (entry.store, entry.id) in without_evidence and can_decrypt_snapshot(entry.manifest, keys)
 
     def has_turn(entry: CatalogEntry) -> bool:
-        if list_unaccepted_damage(entry) or lacks_evidence_of_key(entry):  # the advice is to run verify-snapshots
+        if entry.unaccepted_damage or lacks_evidence_of_key(entry):  # the advice is to run verify-snapshots
             return True
         if _measure_unread_time(entry, now) < _compute_pause(entry):
             return False
@@ -115,7 +109,7 @@ def select_named_copies(entries: Sequence[CatalogEntry], keys: DecryptionKeys | 
 def list_overdue_copies(catalog: Catalog, now: datetime) -> list[CatalogEntry]:
     """Return the valid copies that should have been read again long ago, unless it is known why they were not."""
     limit = timedelta(days=MAX_UNREAD_DAYS)
-    entries = [entry for entry in _list_valid_entries(catalog) if not is_unreadable(entry)]
+    entries = [entry for entry in _list_valid_entries(catalog) if not entry.list_problems("unreadable")]
     return [entry for entry in entries if _measure_unread_time(entry, now) > limit]
 
 
@@ -137,7 +131,7 @@ def assign_segments(catalog: Catalog) -> dict[str, AssignedChanges]:
     Retention keeps a base as long as its changes, and so the record of their damage. Each segment belongs to exactly
     one snapshot: the oldest base also gets those before it; without any base, the oldest snapshot gets all.
     """
-    valid_entries, base_ids = _list_valid_entries(catalog), find_base_snapshot_ids(catalog)
+    valid_entries, base_ids = _list_valid_entries(catalog), catalog.base_snapshot_ids
     oldest_first = [entry for entry in reversed(valid_entries) if entry.id in base_ids] or valid_entries[-1:]
     start_times = [entry.manifest.started for entry in oldest_first]
     segments_by_id: dict[str, list[ChangeSegment]] = {entry.id: [] for entry in oldest_first}
@@ -187,17 +181,17 @@ def _is_due(entry: CatalogEntry, changes: AssignedChanges, now: datetime) -> boo
     """Whether a copy is read even if the run has had its share."""
     was_never_read = entry.verified_at is None
     lacks_bundle = entry.manifest.has_bundle and not entry.bundle
-    is_bundle_recorded = any(record.kind == "damaged-bundle" for record in list_unrepaired_records(entry))
+    is_bundle_recorded = bool(entry.list_problems("damaged-bundle"))
     is_late = _measure_unread_time(entry, now) >= timedelta(days=ROTATION_DAYS)
     # Their damage has to be known before retention removes the later snapshots of that day.
-    read_at = max((record.at for record in entry.passed_verifications if record.reader), default=0.0)
+    read_at = max((mark.at for mark in entry.passed_verifications if mark.reader), default=0.0)
     has_new_changes = any(segment.stored_at > read_at for segment in changes.segments)
     return was_never_read or is_late or has_new_changes or (lacks_bundle and not is_bundle_recorded)
 
 
 def _measure_unread_time(entry: CatalogEntry, now: datetime) -> timedelta:
     """The time since a copy was stored or last read."""
-    times = [entry.manifest.finished, *(record.at for record in entry.passed_verifications)]
+    times = [entry.manifest.finished, *(mark.at for mark in entry.passed_verifications)]
     last_time = _select_latest(times, now, default=now.timestamp())
     return timedelta(seconds=max(0.0, now.timestamp() - last_time))
 
@@ -207,8 +201,8 @@ def _find_last_turn(entry: CatalogEntry, now: datetime) -> float:
 
     Its opening does not count: a run opens the newest first, so the oldest would then have the last turn.
     """
-    comparisons = (record for record in entry.passed_verifications if record.reader and not record.is_opening)
-    return _select_latest([entry.manifest.started, *(record.at for record in comparisons)], now, default=0.0)
+    comparisons = (mark for mark in entry.passed_verifications if mark.reader and not mark.is_opening)
+    return _select_latest([entry.manifest.started, *(mark.at for mark in comparisons)], now, default=0.0)
 
 
 def _select_latest(times: Iterable[float], now: datetime, default: float) -> float:
@@ -217,10 +211,10 @@ def _select_latest(times: Iterable[float], now: datetime, default: float) -> flo
 
 
 def _compute_pause(entry: CatalogEntry) -> timedelta:
-    """How long a copy is left out of the rotation: not at all, unless its store refuses to delete superseded sidecars.
+    """How long a copy is left out of the rotation: not at all, unless its store refuses to delete superseded marks.
 
     Every catalog reads all of them. So the pause doubles with each that is left, and a year adds about 25.
     """
-    sources = [(record.reader, record.level) for record in entry.passed_verifications if record.reader]
+    sources = [(mark.reader, mark.level) for mark in entry.passed_verifications if mark.reader]
     superseded_count = len(sources) - len(set(sources))
     return timedelta(days=2 ** min(superseded_count, _MAX_PAUSE_DOUBLINGS) - 1)

@@ -11,21 +11,13 @@ from functools import partial
 
 from tasks.base.output.progress import ProgressMeter
 from tasks.base.output.units import describe_revisions, format_time, plural
-from tasks.data.snapshots.catalog.damage import list_damage_records, list_unrepaired_records
-from tasks.data.snapshots.catalog.listing import PARALLEL_STORE_READS
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.recovery_bundle import describe_bundle_damage
-from tasks.data.snapshots.catalog.segments import ChangeSegment, read_signed_segment_bytes
-from tasks.data.snapshots.catalog.sidecars import (
-    SidecarKind,
-    make_damage_sidecar,
-    make_verification_sidecar,
-    sidecar_key,
-    write_sidecar,
-)
+from tasks.data.snapshots.bundle.recovery_bundle import describe_bundle_damage
+from tasks.data.snapshots.catalog import CatalogEntry
 from tasks.data.snapshots.download.fetch import VerifyingSnapshotReader
+from tasks.data.snapshots.format.marks import Damage, DamagedBundle, DamagedChanges, make_verification_mark, write_mark
 from tasks.data.snapshots.format.signing import SigningKey, format_public_key
-from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.segments.files import ChangeSegment, read_signed_segment_bytes
+from tasks.data.snapshots.stores.base import PARALLEL_STORE_READS, SnapshotStore
 from tasks.data.snapshots.verify.integrity import VerificationResult
 from tasks.data.snapshots.verify.rotation import AssignedChanges
 from tasks.errors import ManifestError, StoreCorrupt, StoreError, StoreMissing, StoreUnavailable
@@ -33,8 +25,8 @@ from tasks.machines.parallel import ContextThreadPool
 
 _MAX_LISTED_GAPS = 3
 
-#: What is wrong with a snapshot's bundle and changes, by the kind of sidecar that records it.
-DamagedParts = Mapping[SidecarKind, str]
+#: What is wrong with a snapshot's bundle and changes, by the type of the mark that records it.
+DamagedParts = Mapping[type[Damage], str]
 
 
 def compare_snapshot_copy(entry: CatalogEntry, store: SnapshotStore) -> VerificationResult:
@@ -61,8 +53,8 @@ def find_damaged_parts(entry: CatalogEntry, changes: AssignedChanges, store: Sna
         StoreUnavailable: The store does not respond.
     """
     reasons: DamagedParts = {
-        "damaged-bundle": describe_bundle_damage(entry, store),
-        "damaged-changes": _describe_damage_of_changes(changes.segments, store) or _describe_gaps(changes.gaps),
+        DamagedBundle: describe_bundle_damage(entry, store),
+        DamagedChanges: _describe_damage_of_changes(changes.segments, store) or _describe_gaps(changes.gaps),
     }
     return {kind: reason for kind, reason in reasons.items() if reason}
 
@@ -107,29 +99,28 @@ def record_intact_snapshot(
     *,
     has_key: bool,
 ) -> None:
-    """Record that a snapshot has passed, and the state of its other parts; then remove the records that this replaces.
+    """Record that a snapshot has passed, and the state of its other parts; then remove the marks that this replaces.
 
     Args:
         has_key: Whether this machine could decrypt the snapshot.
 
     Raises:
-        StoreError: The store does not accept a record.
+        StoreError: The store does not accept a mark.
     """
-    new_records = [make_damage_sidecar(kind, entry.manifest, now, reason) for kind, reason in damaged_parts.items()]
-    current_damage = {(record.kind, record.reason) for record in new_records}
-    lasting = [record for record in list_unrepaired_records(entry) if (record.kind, record.reason) in current_damage]
-    for record in new_records:  # first, so that no interruption leaves only the good news
-        if all(earlier.kind != record.kind for earlier in lasting):
-            write_sidecar(store, record, key)
-    # This includes records that were ended before: the record that has ended them is removed below.
-    ended_ids = tuple(record.id for record in list_damage_records(entry) if record not in lasting)
+    lasting_ids = set[str]()
+    for mark_type, reason in damaged_parts.items():  # first, so that no interruption leaves only the good news
+        damage = mark_type.create(entry.manifest, now, reason)
+        if known_ids := {known.id for known in entry.list_problems(damage.kind) if known.reason == damage.reason}:
+            lasting_ids |= known_ids
+        else:
+            write_mark(store, damage, key)
+    # This includes marks that were ended before: the verification that has ended them is removed below.
+    ended_ids = tuple(damage.id for damage in entry.list_marks(Damage) if damage.id not in lasting_ids)
     reader = format_public_key(key)
-    passed = make_verification_sidecar(
-        entry.manifest, result.level, now, contents=result.contents, seconds=result.seconds
-    )
-    write_sidecar(store, replace(passed, ends=ended_ids, reader=reader, has_key=has_key), key)
-    for record in entry.passed_verifications:
+    passed = make_verification_mark(entry.manifest, result.level, now, contents=result.contents, seconds=result.seconds)
+    write_mark(store, replace(passed, ends=ended_ids, reader=reader, has_key=has_key), key)
+    for earlier in entry.passed_verifications:
         # The verifications of other machines stay: they may not trust this one.
-        if (record.reader, record.level) == (reader, result.level):
+        if (earlier.reader, earlier.level) == (reader, result.level):
             with suppress(StoreError):  # it is locked; the next verification tries again
-                store.delete(sidecar_key(entry.id, record.id))
+                store.delete(earlier.key)

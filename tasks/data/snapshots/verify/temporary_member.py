@@ -35,8 +35,8 @@ from pydantic_core import from_json
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
 from tasks.base.polling import poll_for
-from tasks.data.snapshots.catalog.sidecars import VerifiedContents
 from tasks.data.snapshots.database.contents import check_local_disk_space, disable_auth_and_nospace
+from tasks.data.snapshots.format.marks import VerifiedContents
 from tasks.data.snapshots.verify.unprivileged import UnprivilegedLaunch, can_drop_root
 from tasks.errors import HostError, SnapshotDamaged, SnapshotError
 from tasks.machines.etcd.members import HashKV, last_error_line

@@ -17,8 +17,7 @@ from tasks.base.local.state_dir import cluster_state_dir, make_private_dir, writ
 from tasks.base.messages import Command, Message, Wording
 from tasks.base.output.progress import emit
 from tasks.base.output.units import format_size
-from tasks.data.snapshots.catalog.segments import ChangeSegment, SegmentContents, encode_segment, parse_segment_key
-from tasks.data.snapshots.catalog.withheld_uploads import check_store_gets_data, find_withheld_stores
+from tasks.data.snapshots.capture.withheld_uploads import check_store_gets_data, find_withheld_stores
 from tasks.data.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt
 from tasks.data.snapshots.format.signing import (
@@ -28,6 +27,7 @@ from tasks.data.snapshots.format.signing import (
     sign_object,
     verify_signed_object,
 )
+from tasks.data.snapshots.segments.files import ChangeSegment, SegmentContents, encode_segment, parse_segment_key
 from tasks.data.snapshots.stores.base import SnapshotStore, unresponsive_store_error
 from tasks.errors import ManifestError, PkiError, StoreError, StoreUnavailable, UploadWithheld
 from tasks.machines.parallel import start_in_daemon_thread

@@ -13,12 +13,12 @@ from tasks.base.config.encryption import ENCRYPTION_CHOICE_REMEDY
 from tasks.base.config.snapshots import SnapshotSettings
 from tasks.base.messages import Command, Message
 from tasks.base.overrides import Override
-from tasks.data.snapshots.catalog.model import Catalog
-from tasks.data.snapshots.catalog.repository import open_cluster_stores, run_on_stores
-from tasks.data.snapshots.catalog.retired_keys import PLAIN_DATA, find_retired_keys, read_retired_keys
+from tasks.data.snapshots.capture.retired_keys import PLAIN_DATA, find_retired_keys, read_retired_keys
+from tasks.data.snapshots.catalog import Catalog
 from tasks.data.snapshots.format.age_keys import EncryptionKeys, load_encryption_keys, load_recipients
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
 from tasks.data.snapshots.stores.base import SnapshotStore
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores, run_on_stores
 from tasks.errors import InputError, StoreError, UploadWithheld
 
 #: Seconds to wait for a store that does not respond, if another one has.

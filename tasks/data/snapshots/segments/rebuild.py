@@ -14,9 +14,6 @@ from itertools import chain
 from pathlib import Path
 
 from tasks.base.output.progress import report_if_slow
-from tasks.data.snapshots.catalog.recovery_target import RebuiltState
-from tasks.data.snapshots.catalog.segment_chains import RecoveryTarget
-from tasks.data.snapshots.catalog.segments import SegmentContents, parse_record_revision
 from tasks.data.snapshots.database.bolt_file import BoltEditor, BoltFile, BoltItem, create_empty_bolt_file
 from tasks.data.snapshots.database.contents import (
     COMPACTION_META_KEYS,
@@ -30,6 +27,8 @@ from tasks.data.snapshots.database.contents import (
     read_compacted_revision,
 )
 from tasks.data.snapshots.database.messages import KeyValue, Lease, parse_message
+from tasks.data.snapshots.segments.files import SegmentContents, parse_record_revision
+from tasks.data.snapshots.segments.recovery_target import RebuiltState, RecoveryTarget
 from tasks.errors import Refused, SnapshotError
 
 #: TTL in seconds for a lease that ended after the target, so that its own TTL is unknown. Short, since its keys, such

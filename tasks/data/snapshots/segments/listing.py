@@ -16,14 +16,14 @@ from dataclasses import dataclass, field
 from itertools import islice, pairwise
 
 from tasks.base.messages import Wording
-from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
-from tasks.data.snapshots.catalog.segments import (
+from tasks.data.snapshots.format.signing import SIGNATURE_LINE_BYTES
+from tasks.data.snapshots.segments.chains import SegmentIndex
+from tasks.data.snapshots.segments.files import (
     SEGMENT_KEY_PREFIX,
     ChangeSegment,
     parse_segment_listing,
     read_signed_segment_bytes,
 )
-from tasks.data.snapshots.format.signing import SIGNATURE_LINE_BYTES
 from tasks.data.snapshots.stores.base import MAX_LISTED_OBJECTS, SnapshotStore, VersionHistory
 from tasks.errors import ManifestError, StoreCorrupt, StoreError, StoreMissing
 from tasks.machines.parallel import ContextThreadPool

@@ -42,8 +42,7 @@ from tasks.base.local import state_dir
 from tasks.base.messages import Command, Message
 from tasks.base.output.progress import emit
 from tasks.base.output.units import plural
-from tasks.data.snapshots.catalog.model import CatalogEntry
-from tasks.data.snapshots.catalog.repository import SnapshotRepository
+from tasks.data.snapshots.catalog import CatalogEntry, SnapshotRepository
 from tasks.data.snapshots.format.age_keys import DecryptionKeys, EncryptionKeys
 from tasks.data.snapshots.format.codec import SnapshotCodec, compress_and_encrypt, decrypt_and_decompress
 from tasks.data.snapshots.format.versions import check_object_format

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Command, Message
-from tasks.data.snapshots.catalog.model import Catalog, CatalogEntry
-from tasks.data.snapshots.catalog.sidecars import Sidecar
+from tasks.data.snapshots.catalog import Catalog, CatalogEntry
 from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.format.marks import Pin
 
 #: A loss is large if it is more than half of the keys, and at least this many: a few keys with leases come and go.
 MIN_LOST_KEYS = 20
@@ -81,10 +81,10 @@ def list_reported_lost_keys(catalogs: Sequence[Catalog]) -> list[LostKeys]:
         for catalog in catalogs
         for entry in catalog.entries
         for pin in _find_automatic_pins(entry)
-        if pin.id in entry.verification.pins
+        if pin.id in entry.status.pins
     }
     return [LostKeys(snapshot_id, reasons[snapshot_id]) for snapshot_id in sorted(reasons, reverse=True)]
 
 
-def _find_automatic_pins(entry: CatalogEntry) -> list[Sidecar]:
-    return [stored.record for stored in entry.sidecars if stored.record and stored.record.is_for_lost_keys]
+def _find_automatic_pins(entry: CatalogEntry) -> list[Pin]:
+    return [pin for pin in entry.list_marks(Pin) if pin.is_for_lost_keys]

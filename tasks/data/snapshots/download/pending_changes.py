@@ -10,15 +10,15 @@ from tasks.base.config.cluster import Cluster
 from tasks.base.messages import Message
 from tasks.base.output.progress import emit
 from tasks.base.run import current_run
-from tasks.data.snapshots.catalog.repository import SnapshotRepository, open_cluster_stores, open_repository
-from tasks.data.snapshots.catalog.run_signers import trust_signers_for_run
-from tasks.data.snapshots.catalog.segment_backlog import (
+from tasks.data.snapshots.capture.segment_backlog import (
     list_backlog_segments,
     prepare_segment_backlog_dir,
     upload_permitted_backlog,
 )
-from tasks.data.snapshots.catalog.segment_chains import SegmentIndex
+from tasks.data.snapshots.catalog import SnapshotRepository, open_repository, trust_signers_for_run
 from tasks.data.snapshots.format.signing import load_trusted_public_keys
+from tasks.data.snapshots.segments.chains import SegmentIndex
+from tasks.data.snapshots.stores.cluster_stores import open_cluster_stores
 from tasks.errors import EtcdFlowsError
 
 #: Seconds for the backlog of one store. If it was unavailable for a day, continuous-backup uploads the rest.

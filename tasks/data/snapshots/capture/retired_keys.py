@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.listing import parse_manifest, read_catalog
-from tasks.data.snapshots.catalog.model import CatalogEntry
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.catalog import CatalogEntry, read_catalog
 from tasks.data.snapshots.format.manifest import IMPORTED_KINDS, Manifest
 from tasks.data.snapshots.stores.base import SnapshotStore, collect_listing
+from tasks.data.snapshots.stores.manifests import parse_manifest
 from tasks.errors import ManifestError, StoreCorrupt, StoreMissing
 
 #: Stands for the key of unencrypted backups: once they are encrypted, plain data is retired like a key.

@@ -1,38 +1,20 @@
-"""Recovery targets, and the chains of stored changes that lead from a snapshot to them. Pure."""
+"""The chains of stored changes that lead from a snapshot to later states. Pure."""
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
-from dataclasses import dataclass
-from datetime import UTC, datetime
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, groupby
+from operator import attrgetter
 
-from tasks.data.snapshots.catalog.segments import ChangeSegment, segment_sort_key
 from tasks.data.snapshots.format.manifest import Manifest
+from tasks.data.snapshots.segments.files import ChangeSegment, segment_sort_key
+from tasks.data.snapshots.segments.recovery_target import RecoveryTarget
 
 #: Seconds by which a time may be wrong: changes are seen later than they are made, and times are rounded.
 SEGMENT_TIME_SLACK_SECONDS = 1.0
-
-
-@dataclass(frozen=True)
-class RecoveryTarget:
-    """The state of the key space to recover, given by revision or by time."""
-
-    revision: int = 0  # the newest revision of that state; 0 if it is given by its time
-    # Unix time; the state is that of the last revision at or before it. With a revision: see is_latest.
-    time: float = 0.0
-
-    @property
-    def is_latest(self) -> bool:
-        """Whether this is the newest stored state: later revisions in the snapshot itself are kept."""
-        return bool(self.revision and self.time)
-
-    def __str__(self) -> str:
-        if not self.time:
-            return f"revision {self.revision}"
-        return f"{datetime.fromtimestamp(self.time, UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 class SegmentChain:
@@ -120,6 +102,20 @@ class SegmentIndex(tuple[ChangeSegment, ...]):
             groups[-1].append(segment)
             reached = max(reached, segment.until)
         return tuple(map(SegmentChain, groups))
+
+
+def list_chains(segments: Iterable[ChangeSegment]) -> tuple[SegmentChain, ...]:
+    """Return the chains of any segments."""
+    return (segments if isinstance(segments, SegmentIndex) else SegmentIndex(segments)).chains
+
+
+def iter_current_segments(segments: Collection[ChangeSegment]) -> Iterator[tuple[ChangeSegment, int]]:
+    """Yield the segments of one cluster id, each with the last revision that no later lineage has replaced."""
+    end = sys.maxsize
+    ordered = sorted(segments, key=attrgetter("lineage"), reverse=True)
+    for lineage_segments in (list(group) for _, group in groupby(ordered, attrgetter("lineage"))):
+        yield from ((segment, end) for segment in lineage_segments if segment.after < end)
+        end = min(end, *(segment.after for segment in lineage_segments))
 
 
 def _covers_snapshot(manifest: Manifest, segment: ChangeSegment, behind_since: float) -> bool:

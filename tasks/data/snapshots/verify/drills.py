@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from tasks.data.snapshots.catalog.backup_age import is_future_dated
-from tasks.data.snapshots.catalog.model import Catalog
+from tasks.data.snapshots.backup_age import is_future_dated
+from tasks.data.snapshots.catalog import Catalog
+from tasks.data.snapshots.format.marks import FailedDrill, Mark, Verification
 
 
 class DrillRecord(NamedTuple):
@@ -24,13 +25,14 @@ def list_recorded_drills(catalogs: Iterable[Catalog]) -> list[DrillRecord]:
     """Return all drills, newest first; without those that are dated in the future, which would hide all later ones."""
     records_by_id = dict[str, DrillRecord]()  # several stores may have the same record
     for entry in (entry for catalog in catalogs for entry in catalog.entries):
-        for sidecar in entry.sidecars:
-            signed = sidecar.record
-            if not signed or sidecar.ignored or signed.level != "restored" or signed.is_for_copy:
+        for mark in entry.list_marks(Mark):
+            seconds, problem = 0.0, mark.reason or "no reason was recorded"
+            if isinstance(mark, Verification) and mark.level == "restored" and not mark.is_for_copy:
+                seconds, problem = mark.seconds, "" if mark.ok else problem
+            elif not isinstance(mark, FailedDrill):
                 continue
-            problem = "" if signed.ok else signed.reason or "no reason was recorded"
-            ended_at = datetime.fromtimestamp(signed.at, UTC)
-            records_by_id[signed.id] = DrillRecord(ended_at, entry.id, entry.manifest.db_bytes, signed.seconds, problem)
+            ended_at = datetime.fromtimestamp(mark.at, UTC)
+            records_by_id[mark.id] = DrillRecord(ended_at, entry.id, entry.manifest.db_bytes, seconds, problem)
     now = datetime.now(UTC)
     records = [record for record in records_by_id.values() if not is_future_dated(record.ended_at, now)]
     return sorted(records, key=lambda record: record.ended_at, reverse=True)

@@ -19,7 +19,7 @@ import yaml
 from tasks.base.config.values import PathContext
 from tasks.base.config.yaml_reader import YamlLoader
 from tasks.base.output.units import plural
-from tasks.data.snapshots.catalog.recovery_bundle import CLIENT_CERTIFICATE_FILES, RECOVERED_STATE_DIR, RecoveryBundle
+from tasks.data.snapshots.bundle.recovery_bundle import CLIENT_CERTIFICATE_FILES, RECOVERED_STATE_DIR, RecoveryBundle
 from tasks.errors import InputError
 from tasks.machines.hosts.control_plane_files import ControlPlaneFiles
 

@@ -1,0 +1,1 @@
+"""Recovery bundles: what a new machine needs in addition to a snapshot."""
