@@ -14,9 +14,10 @@ import click
 
 from deployments.cli.output import print_message
 from deployments.cli.ssh_config import SshClientConfig
+from tasks.base.config.ssh_public_key import SshPublicKey
 from tasks.base.config.values import PathContext
 from tasks.errors import HostUnreachable, InputError
-from tasks.machines.ssh.host_keys import SshPublicKey, parse_known_hosts
+from tasks.machines.ssh.host_keys import add_known_host, parse_known_hosts
 from tasks.machines.ssh.openssh import (
     AUTHENTICATION_SECONDS,
     HOST_KEY_REFUSAL,
@@ -61,7 +62,10 @@ def trust_host(config: SshClientConfig) -> TrustedHostKeys:
     else:
         _confirm_host_key(config.known_hosts_name, key)
     if user_files:
-        _append_line(user_files[0], line)
+        try:
+            add_known_host(user_files[0], config.known_hosts_name, line.strip())
+        except OSError as error:  # ssh logs in nevertheless, and so can we: the cluster file gets the key
+            print_message(f"warning: could not write {user_files[0]}: {error.strerror}", "warning", stderr=True)
     return TrustedHostKeys((key,), is_new=True)
 
 
@@ -118,13 +122,3 @@ def _confirm_host_key(name: str, key: SshPublicKey) -> None:
     except click.Abort:  # also without a terminal
         remedy = "compare the fingerprints, then run this again in a terminal"
         raise InputError(f"the SSH key of {name} was not confirmed", remedy=remedy) from None
-
-
-def _append_line(file: Path, line: str) -> None:
-    try:
-        file.parent.mkdir(mode=0o700, exist_ok=True)
-        has_open_line = file.is_file() and file.read_bytes()[-1:] not in (b"", b"\n")
-        with file.open("a") as stream:
-            stream.write(("\n" if has_open_line else "") + line)
-    except OSError as error:  # ssh logs in nevertheless, and so can we: the cluster file gets the key
-        print_message(f"warning: could not write {file}: {error.strerror}", "warning", stderr=True)

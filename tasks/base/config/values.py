@@ -8,14 +8,12 @@ end up in a log.
 
 from __future__ import annotations
 
-import base64
-import binascii
 import ipaddress
 import math
 import os
 import re
-import struct
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -39,6 +37,7 @@ from tasks.base.config.paths import check_local_path
 from tasks.base.config.problems import InvalidConfigValue as InvalidConfigValue
 from tasks.base.config.schedule import validate_cron
 from tasks.base.config.secrets import SecretRef
+from tasks.base.config.ssh_public_key import parse_ssh_public_key
 from tasks.base.config.units import format_duration_setting, parse_duration, parse_size
 from tasks.base.config.yaml_reader import (
     SECRET_REFERENCE_PATTERN,
@@ -363,17 +362,13 @@ def validate_public_host_key(value: str) -> str:
         "the line in /etc/ssh/ssh_host_ed25519_key.pub on the host, or a line that `ssh-keyscan HOST` prints, without "
         "the host's name"
     )
-    key_type, _, rest = value.strip().partition(" ")
+    key_type = value.strip().partition(" ")[0]
     if not _KEY_TYPES.fullmatch(key_type):
         raise InvalidConfigValue("this is not a public host key", hint)
-    encoded = (rest.split() or [""])[0]
-    try:
-        blob = base64.b64decode(encoded, validate=True)
-    except (binascii.Error, ValueError):
-        blob = b""
-    if not blob.startswith(struct.pack(">I", len(key_type)) + key_type.encode()) or len(blob) < len(key_type) + 20:
-        raise InvalidConfigValue("this public host key is truncated or damaged", hint)
-    return f"{key_type} {encoded}"
+    with suppress(ValueError):
+        if len((key := parse_ssh_public_key(value)).blob) >= len(key_type) + 20:
+            return key.line
+    raise InvalidConfigValue("this public host key is truncated or damaged", hint)
 
 
 def coerce_single_line(value: Any) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shlex
 import stat
@@ -12,10 +11,10 @@ from pathlib import Path
 
 from tasks.base.config.cluster import Cluster
 from tasks.base.local.durable import fsync_directory, rename_durably
+from tasks.base.local.file_locks import hold_lock_file, try_lock
 from tasks.base.local.no_links import inherit_owner, open_regular_file, pin_directory
 from tasks.base.messages import Wording
 from tasks.base.output.progress import emit
-from tasks.base.polling import poll_for
 from tasks.errors import InputError, LockHeld, PkiError
 
 #: Called when a change of a directory is complete, while it is still locked; by directory
@@ -188,8 +187,7 @@ def write_file_atomically(path: Path, data: bytes, mode: int, *, replace: bool =
 @contextmanager
 def lock_directory(directory: Path) -> Iterator[None]:
     """Lock the directory against other processes on this machine. The lock ends with the process."""
-    with open_regular_file(directory / ".lock", create_mode=0o600) as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with hold_lock_file(directory / ".lock"):
         yield
         if on_change := state_dir_change_hooks.get(directory):
             on_change()
@@ -223,14 +221,9 @@ def hold_local_command_lock(directory: Path, command: str, timeout: float = 0.0)
             remedy="make pki.state_dir writable for this user",
         ) from error
     with file:
-        for attempt in poll_for(timeout, interval=1):
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if attempt == 0 and timeout > 0:
-                    emit("info", f"waiting for another {command} of this cluster to end")
-        else:
+        if timeout > 0 and not try_lock(file):
+            emit("info", f"waiting for another {command} of this cluster to end")
+        if not try_lock(file, timeout):
             raise LockHeld(
                 f"another {command} of this cluster is running on this machine",
                 state="nothing was touched",

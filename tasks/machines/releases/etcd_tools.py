@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 import platform
@@ -15,6 +14,7 @@ from io import BytesIO
 from pathlib import Path
 
 from tasks.base.config.release import RELEASE_ARCH_BY_MACHINE, ReleaseSpec
+from tasks.base.local.file_locks import hold_lock_file
 from tasks.errors import InputError, ReleaseError
 from tasks.machines.releases.etcd_versions import (
     ETCD_BINARIES,
@@ -141,8 +141,7 @@ def ensure_local_etcd_binaries(release: ReleaseSpec) -> LocalEtcdBinaries:
     bin_dir = cached_release.tarball.parent / "bin"
     try:
         bin_dir.mkdir(exist_ok=True)
-        with (bin_dir / ".lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with hold_lock_file(bin_dir / ".lock"):
             binaries = {name: cached_release.binaries[name] for name in ETCD_BINARIES}
             if not all(_has_checksum(bin_dir / name, info) for name, info in binaries.items()):
                 _unpack_binaries(cached_release, bin_dir, binaries)

@@ -7,7 +7,6 @@ the checksum from its checksum file. So a second run needs no network. Tarballs 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import re
@@ -24,6 +23,7 @@ from pydantic_core import from_json
 
 from tasks.base.config.ownership import describe_foreign_control
 from tasks.base.config.release import ReleaseSpec
+from tasks.base.local.file_locks import hold_lock_file
 from tasks.base.output.progress import ProgressMeter
 from tasks.errors import ReleaseError
 from tasks.machines.releases.sources import (
@@ -90,8 +90,7 @@ def fetch_product_release(product: ReleaseProduct, release: ReleaseSpec, arch: s
                 f"no program is taken from the cache {release.cache}, since {problem}",
                 remedy=f"run this as its owner, or set {product.key}.release.cache to a directory of your own",
             )
-        with (release.cache / f".lock-{product.top_directory(release.version, arch)}").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with hold_lock_file(release.cache / f".lock-{product.top_directory(release.version, arch)}"):
             return _fetch_under_lock(release, ReleaseRequest(product, release.version, arch))
     except OSError as error:
         raise ReleaseError(

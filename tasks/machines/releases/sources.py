@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import random
 import re
 import ssl
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,6 +13,7 @@ from pathlib import Path
 from typing import IO
 from urllib.parse import urlsplit
 
+from tasks.base.backoff import make_backoff
 from tasks.base.bounded_http import MAX_RESPONSE_BYTES, discard_redirect_body
 from tasks.base.config.release import RELEASES_VARIABLE
 from tasks.base.output.progress import ProgressMeter, warn_about_retry
@@ -161,36 +160,35 @@ def download_release_file(
         ReleaseError: The file can't be read or exceeds ``max_bytes``, or the download was interrupted too often.
     """
     attempts = _ATTEMPTS if retry else 1
-    for attempt in range(1, attempts + 1):
+    shown_location = _redact_query(location)
+
+    def copy() -> None:
         output.seek(0)
         output.truncate()
-        try:
-            for chunk, total in _read_chunks(location, product_key):
-                if output.tell() + len(chunk) > max_bytes:
-                    raise ReleaseError(
-                        f"{_redact_query(location)} is larger than {max_bytes >> 20} MiB, so it is no part of "
-                        "a release",
-                        remedy=f"correct {product_key}.release.source",
-                    )
-                output.write(chunk)
-                if meter:
-                    meter.update(output.tell(), total)
-                if probe:
-                    break
-        except _TransientDownloadError as error:
-            if attempt == attempts:
-                repetitions = f" ({attempts} attempts)" if retry else ""
+        for chunk, total in _read_chunks(location, product_key):
+            if output.tell() + len(chunk) > max_bytes:
                 raise ReleaseError(
-                    f"{_redact_query(location)} can't be downloaded: {error}{repetitions}",
-                    remedy="check this machine's network and proxy (HTTPS_PROXY, NO_PROXY), or set "
-                    f"{RELEASES_VARIABLE} or {product_key}.release.source to a mirror or a directory",
-                ) from error
-            # Jitter, so that workers that were interrupted together do not retry together.
-            delay = _FIRST_WAIT * 2 ** (attempt - 1) * random.uniform(0.5, 1.5)  # noqa: S311
-            warn_about_retry(f"download {_redact_query(location)}", str(error), attempt + 1, attempts, delay)
-            time.sleep(delay)
-        else:
-            return
+                    f"{shown_location} is larger than {max_bytes >> 20} MiB, so it is no part of a release",
+                    remedy=f"correct {product_key}.release.source",
+                )
+            output.write(chunk)
+            if meter:
+                meter.update(output.tell(), total)
+            if probe:
+                break
+
+    def warn(error: BaseException, attempt: int, delay: float) -> None:
+        warn_about_retry(f"download {shown_location}", str(error), attempt, attempts, delay)
+
+    try:
+        make_backoff(_TransientDownloadError, attempts, _FIRST_WAIT, warn)(copy)
+    except _TransientDownloadError as error:
+        repetitions = f" ({attempts} attempts)" if retry else ""
+        raise ReleaseError(
+            f"{shown_location} can't be downloaded: {error}{repetitions}",
+            remedy="check this machine's network and proxy (HTTPS_PROXY, NO_PROXY), or set "
+            f"{RELEASES_VARIABLE} or {product_key}.release.source to a mirror or a directory",
+        ) from error
 
 
 def _read_chunks(location: str, product_key: str) -> Iterator[tuple[bytes, int | None]]:

@@ -13,7 +13,6 @@ import os
 import shlex
 import socket
 import struct
-import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
@@ -21,8 +20,10 @@ from typing import Any, NoReturn
 import fabric
 import paramiko
 
+from tasks.base.backoff import make_backoff
 from tasks.base.config.cluster import Host, JumpHost, SshSettings, bracket_ipv6
 from tasks.base.config.secrets import SecretRef, resolve_secret
+from tasks.base.config.ssh_public_key import SshPublicKey, parse_ssh_public_key
 from tasks.errors import AccessDenied, HostUnreachable, InputError
 from tasks.machines.ssh import host_keys
 from tasks.machines.ssh.errors import SshTarget, classify_ssh_error
@@ -36,8 +37,8 @@ SSH_KEEPALIVE_SECONDS = 15  # seconds; also keeps NAT entries alive
 #: Unacknowledged data for this long means that the connection is dead (tcp(7), TCP_USER_TIMEOUT).
 TCP_USER_TIMEOUT_MS = 30_000
 JUMP_HOST_PREFIX = "the jump host "  # prefix of its address in messages; the errors are about the host behind it
-#: Seconds between attempts to open a session; sshd frees a session shortly after its channel has closed.
-SESSION_RETRY_DELAYS = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
+#: sshd frees a session only shortly after its channel has closed.
+_retry_session = make_backoff(paramiko.ChannelException, attempts=7, first_wait=0.05)
 #: ``tcpi_min_rtt`` of ``struct tcp_info`` in linux/tcp.h, in microseconds.
 _TCP_MIN_ROUND_TRIP = struct.Struct("=148xI")
 
@@ -140,7 +141,7 @@ def _is_in_agent(path: Path) -> bool:
     with contextlib.closing(paramiko.Agent()) as agent:
         blobs = [key.blob for key in agent.get_keys()]
     try:
-        return host_keys.parse_ssh_public_key(Path(f"{path}.pub").read_text()).blob in blobs
+        return parse_ssh_public_key(Path(f"{path}.pub").read_text()).blob in blobs
     except (OSError, ValueError):
         return bool(blobs)
 
@@ -153,7 +154,7 @@ class VerifyingHostKeyPolicy(paramiko.MissingHostKeyPolicy):  # type: ignore[mis
 
     def missing_host_key(self, client: Any, hostname: str, key: Any) -> None:
         """Called by paramiko before anything is sent to the host."""
-        presented_key = host_keys.SshPublicKey(key.get_name(), key.asbytes())
+        presented_key = SshPublicKey(key.get_name(), key.asbytes())
         host_keys.check_host_key_size(self._trust, presented_key, key.get_bits())
         host_keys.verify_host_key(self._trust, presented_key)
 
@@ -276,14 +277,7 @@ class VerifiedConnection(fabric.Connection):  # type: ignore[misc]
         Raises:
             SSHException: The host allows no further session now, or the connection has ended.
         """
-        for pause in (*SESSION_RETRY_DELAYS, None):
-            try:
-                return super().create_session()
-            except paramiko.ChannelException:
-                if pause is None:
-                    raise
-                time.sleep(pause)
-        raise AssertionError("unreachable")
+        return _retry_session(super().create_session)
 
     def close(self) -> None:
         """Close this connection and those to its jump hosts."""
@@ -306,7 +300,7 @@ def read_verified_host_keys(login: SshLogin) -> list[str]:
         keys, hop = list[str](), connection
         while hop:
             key = hop.transport.get_remote_server_key()
-            keys.append(host_keys.SshPublicKey(key.get_name(), key.asbytes()).line)
+            keys.append(SshPublicKey(key.get_name(), key.asbytes()).line)
             hop = hop.gateway
         return keys
 

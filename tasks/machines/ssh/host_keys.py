@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-import fcntl
 import fnmatch
 import hashlib
 import hmac
@@ -20,32 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tasks.base.config.cluster import bracket_ipv6
+from tasks.base.config.ssh_public_key import SshPublicKey, parse_ssh_public_key
+from tasks.base.local.file_locks import wait_for_lock
 from tasks.errors import AccessDenied, InputError
-
-
-@dataclass(frozen=True)
-class SshPublicKey:
-    """A public key in SSH's wire format: type and blob."""
-
-    type: str
-    blob: bytes
-
-    @property
-    def fingerprint(self) -> str:
-        """The fingerprint in the format of ``ssh-keygen -l``."""
-        digest = base64.b64encode(hashlib.sha256(self.blob).digest()).decode().rstrip("=")
-        return f"{self.type} SHA256:{digest}"
-
-    @property
-    def fingerprint_command(self) -> str:
-        """The command that shows the fingerprint of such a host key on the host itself."""
-        kind = self.type.removeprefix("ssh-").partition("-")[0]
-        return shlex.join(["ssh-keygen", "-lf", f"/etc/ssh/ssh_host_{kind}_key.pub"])
-
-    @property
-    def line(self) -> str:
-        """The key in the format of public key files and the cluster file."""
-        return f"{self.type} {base64.b64encode(self.blob).decode()}"
 
 
 @dataclass(frozen=True)
@@ -122,19 +98,6 @@ class UntrustedHostKey(AccessDenied):
             commands.append(shlex.join(["ssh-keygen", "-R", name, "-f", str(file)]))
         commands.append(f"echo {shlex.quote(f'{name} {self.presented_key.line}')} >> {shlex.quote(str(file))}")
         return " && ".join(commands)
-
-
-def parse_ssh_public_key(text: str) -> SshPublicKey:
-    """Parse ``ssh-ed25519 AAAA... comment``.
-
-    Raises:
-        ValueError: The text is not a public key.
-    """
-    kind, encoded, *_ = text.split()
-    blob = base64.b64decode(encoded, validate=True)
-    if not blob.startswith(len(kind).to_bytes(4, "big") + kind.encode()):
-        raise ValueError(f"the key's content is not of the type {kind}")
-    return SshPublicKey(kind, blob)
 
 
 def parse_known_hosts(text: str, host_name: str) -> KnownHostKeys:
@@ -242,29 +205,39 @@ def _describe_endpoint(trust: HostKeyTrust) -> str:
 
 
 def _store_host_key(trust: HostKeyTrust, presented_key: SshPublicKey) -> None:
-    """Append one line under a file lock: two workers that connect to a new host at the same time agree on its key."""
-    path = trust.known_hosts
+    """Store a key, unless another worker has just stored one for this host: they must agree."""
     try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        known_keys = add_known_host(
+            trust.known_hosts, trust.known_hosts_name, f"{trust.known_hosts_name} {presented_key.line}"
+        )
     except OSError as error:
         raise InputError(
-            f"could not write {path}: {error.strerror}",
+            f"could not write {trust.known_hosts}: {error.strerror}",
             host=trust.host,
             state="nothing was sent to the host",
             remedy="accept-new must store the key: make the file writable, or set another with ssh.known_hosts",
         ) from error
+    if (known_keys.trusted or known_keys.revoked) and presented_key not in known_keys.trusted:
+        raise UntrustedHostKey(trust, presented_key, (*known_keys.trusted, *known_keys.revoked))
+
+
+def add_known_host(path: Path, host_name: str, line: str) -> KnownHostKeys:
+    """Append a line to a ``known_hosts`` file, unless it has keys for that host; returns those.
+
+    Raises:
+        OSError: The file can't be written.
+    """
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "r+b", buffering=0) as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        wait_for_lock(file)
         text = file.read()
-        known_keys = parse_known_hosts(text.decode(errors="replace"), trust.known_hosts_name)
-        if presented_key in known_keys.trusted:
-            return
-        if known_keys.trusted or known_keys.revoked:
-            raise UntrustedHostKey(trust, presented_key, (*known_keys.trusted, *known_keys.revoked))
-        separator = b"" if not text or text.endswith(b"\n") else b"\n"
-        file.write(separator + f"{trust.known_hosts_name} {presented_key.line}\n".encode())
-        os.fsync(file.fileno())
+        known_keys = parse_known_hosts(text.decode(errors="replace"), host_name)
+        if not known_keys.trusted and not known_keys.revoked:
+            separator = b"" if not text or text.endswith(b"\n") else b"\n"
+            file.write(separator + f"{line}\n".encode())
+            os.fsync(file.fileno())
+        return known_keys
 
 
 #: Bits that an RSA key needs at least (NIST SP 800-57 part 1, table 4); OpenSSH still accepts 1024.

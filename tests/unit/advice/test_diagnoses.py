@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from paramiko import AuthenticationException
 
+from tasks.base.config.ssh_public_key import SshPublicKey
 from tasks.base.findings import Finding
 from tasks.base.next_steps import NextStep
 from tasks.data.cluster.member_probe import Handshake, MemberProbe, ProcessProbe
@@ -40,7 +41,7 @@ from tasks.machines.pki.certificates import create_ca_certificate
 from tasks.machines.pki.renewal import host_cert_path
 from tasks.machines.preflight.probe import ListeningSocket
 from tasks.machines.ssh.errors import SshTarget, classify_ssh_error
-from tasks.machines.ssh.host_keys import HostKeyTrust, SshPublicKey, UntrustedHostKey
+from tasks.machines.ssh.host_keys import HostKeyTrust, UntrustedHostKey
 from tests.support.members.member_facts import CLUSTER, HOSTS, Condition, make_cluster_state, make_state_with_versions
 from tests.support.restore.restores import make_cluster
 

@@ -10,14 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks.base.config.ssh_public_key import SshPublicKey, parse_ssh_public_key
 from tasks.errors import AccessDenied, InputError
 from tasks.machines.ssh.host_keys import (
     HostKeyTrust,
-    SshPublicKey,
     load_known_host_keys,
     order_host_key_algorithms,
     parse_known_hosts,
-    parse_ssh_public_key,
     verify_host_key,
 )
 

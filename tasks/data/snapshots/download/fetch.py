@@ -7,7 +7,6 @@ etcd itself has appended. The file gets its name only if all match, and after it
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import os
 from collections import deque
@@ -20,6 +19,7 @@ from typing import BinaryIO
 
 from tasks.base.config.ownership import is_trusted_user
 from tasks.base.local.durable import rename_durably, write_back_early
+from tasks.base.local.file_locks import try_lock
 from tasks.base.local.output_files import check_name_unused
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import ProgressMeter
@@ -383,12 +383,8 @@ def _open_partial_file(destination: Path) -> Iterator[BinaryIO]:
     except OSError as error:
         raise InputError(f"could not write {path}: {error.strerror}", remedy="give another path") from error
     with open(path, "wb", opener=lambda *_: descriptor) as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise InputError(
-                f"{path} is being written by another process", remedy="wait for it, or give another path"
-            ) from None
+        if not try_lock(file):
+            raise InputError(f"{path} is being written by another process", remedy="wait for it, or give another path")
         try:
             os.fchmod(file.fileno(), 0o600)
             file.truncate(0)

@@ -124,7 +124,7 @@ def _build_records(replay: Replay) -> Iterator[tuple[int, bytes]]:
 def _encode_added_member(index: int, member_id: int) -> bytes:
     member = json.dumps({"id": member_id, "peerURLs": [f"unix://absent:{member_id}"]}).encode()
     change = ConfChange(node_id=member_id, context=member).SerializeToString()
-    return Entry(type=MEMBER_CHANGE_ENTRY, term=_TERM, index=index, data=change).SerializeToString()
+    return bytes(Entry(type=MEMBER_CHANGE_ENTRY, term=_TERM, index=index, data=change).SerializeToString())
 
 
 def _has_applied_all_entries(database: Path) -> bool:

@@ -5,7 +5,6 @@ Whatever the write-ahead log can give back is given back; the pages of a damaged
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from tasks.base.config.release import ReleaseSpec
+from tasks.base.local.file_locks import try_lock
 from tasks.data.snapshots.capture.data_dir_copy import list_local_data_dir
 from tasks.data.snapshots.replay.member_log import read_member_log
 from tasks.data.snapshots.salvage.index import Doubt
@@ -97,14 +97,12 @@ def _open_database(path: Path) -> Iterator[BinaryIO]:
             f"{path} can't be read: {error.strerror}", remedy="correct the path or the file's permissions"
         ) from error
     with file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not try_lock(file, is_shared=True):
             raise InputError(
                 f"{path} is in use by a running etcd",
                 state=UNCHANGED_STATE,
                 remedy="if that etcd serves clients, take a snapshot instead; otherwise stop it, then run again",
-            ) from None
+            )
         yield file
 
 

@@ -15,7 +15,6 @@ between versions, and ``etcdutl hashkv``, which 3.5 does not have.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import re
 import shutil
@@ -32,6 +31,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic_core import from_json
 
+from tasks.base.local.file_locks import hold_lock_file, try_lock
 from tasks.base.messages import Message, Options
 from tasks.base.output.progress import PROGRESS_INTERVAL_SECONDS, report_if_slow
 from tasks.base.polling import poll_for
@@ -73,8 +73,7 @@ def local_scratch_directory(parent: Path | None = None, *, needed: int = 0) -> I
             remedy=Message("use another one (", Options("--scratch"), " or TMPDIR)"),
         ) from error
     try:
-        with (scratch_dir / ".lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with hold_lock_file(scratch_dir / ".lock"):
             check_local_disk_space(parent_dir, needed)
             with _remove_if_killed(scratch_dir):
                 yield scratch_dir
@@ -105,10 +104,10 @@ def remove_abandoned_scratch_dirs(parent_dir: Path) -> list[Path]:
         with contextlib.suppress(OSError, RecursionError):  # an exploited etcd may have left a very deep tree
             if scratch_dir.lstat().st_uid != os.geteuid():
                 continue
-            with (scratch_dir / ".lock").open("r+") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(scratch_dir, ignore_errors=True)
-                removed_dirs.append(scratch_dir)
+            with (scratch_dir / ".lock").open("r+b") as lock:
+                if try_lock(lock):
+                    shutil.rmtree(scratch_dir, ignore_errors=True)
+                    removed_dirs.append(scratch_dir)
     return removed_dirs
 
 
