@@ -10,15 +10,9 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
-import subprocess
 import sys
 import time
-import urllib.request
-from base64 import b64encode
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -30,7 +24,6 @@ from tests.lab import releases
 from tests.lab.base import Image
 from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
-from tests.lab.system import wait_until
 from tests.support.bench.figures import Figure, Runs, publish_figure
 from tests.support.bench.manual_restore import REMOVE_OLD_DATA, ManualRestore, lose_majority
 from tests.support.bench.measure import (
@@ -44,6 +37,7 @@ from tests.support.bench.measure import (
     read_peak_memory_mib,
     wall_seconds,
 )
+from tests.support.bench.snapshot_file import create_snapshot
 from tests.support.bench.values import DATA_KINDS
 from tests.support.bench.write_probe import WriteProbe
 from tests.support.cli.cluster_cli import ClusterCli, assert_healthy, etcdctl
@@ -51,45 +45,6 @@ from tests.support.cli.fixtures import MakeProduct
 
 #: Like Ubuntu's default installation, which has zstd for its initramfs.
 IMAGES = (Image(extra_packages=("zstd",) if MEASURING else ()),)
-FILL_PORT = 32379
-
-
-@contextmanager
-def _scratch_member(tools: Path, directory: Path) -> Iterator[str]:
-    """Run a member without fsync on this machine, and yield its endpoint."""
-    client, peer = f"http://127.0.0.1:{FILL_PORT}", f"http://127.0.0.1:{FILL_PORT + 1}"
-    argv = [str(tools / "etcd"), "--unsafe-no-fsync", "--data-dir", str(directory), "--quota-backend-bytes=8589934592"]
-    argv += ["--listen-client-urls", client, "--advertise-client-urls", client]
-    argv += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", f"default={peer}"]
-    member = subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    health = [str(tools / "etcdctl"), "--endpoints", client, "endpoint", "health"]
-    try:
-        wait_until("the member serves", lambda: subprocess.run(health, capture_output=True).returncode == 0, 30)
-        yield client
-    finally:
-        member.kill()
-        member.wait()
-
-
-def create_snapshot(make: Callable[[int], bytes], tools: Path, directory: Path) -> tuple[Path, int]:
-    """Create a snapshot with 1 GB of values, and return its file and its number of keys."""
-    count, file = (MIB << 20) // len(make(0)), directory / "snap.db"
-    with _scratch_member(tools, directory / "scratch") as endpoint:
-
-        def put(number: int) -> None:
-            pair = {"key": b64encode(b"/data/%d" % number).decode(), "value": b64encode(make(number)).decode()}
-            request = urllib.request.Request(f"{endpoint}/v3/kv/put", json.dumps(pair).encode())  # noqa: S310 - ours
-            urllib.request.urlopen(request, timeout=60).close()  # noqa: S310 - likewise
-
-        with ThreadPoolExecutor(4) as pool:
-            list(pool.map(put, range(count)))
-        subprocess.run(
-            [str(tools / "etcdctl"), "--endpoints", endpoint, "snapshot", "save", str(file)],
-            check=True,
-            capture_output=True,
-        )
-    shutil.rmtree(directory / "scratch")
-    return file, count
 
 
 @dataclass
@@ -171,7 +126,8 @@ def test_restore_time_is_compared_with_the_manual_runbook(
     lab: Lab, make_product: MakeProduct, tmp_path: Path, kind: str
 ) -> None:
     tools = releases.ensure_binaries(releases.VERSIONS[0])
-    file, keys = create_snapshot(DATA_KINDS[kind], tools, tmp_path)
+    file, make_value = tmp_path / "snap.db", DATA_KINDS[kind]
+    keys = create_snapshot(map(make_value, range((MIB << 20) // len(make_value(0)))), tools, file)
     product, hosts = make_product(), lab.boot_fresh_hosts(3 if MEASURING else 1, IMAGES)
     product.write_cluster_file(hosts)
     product.bootstrap()

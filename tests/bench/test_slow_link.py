@@ -1,13 +1,11 @@
-"""A backup and a restore from a laptop with a VPN: how long they take, and how many bytes cross the link.
+"""A backup from a laptop with a VPN: how long it takes, and how many bytes cross the link.
 
-The store is a directory on the laptop, which reaches SSH and the client ports. The client that measures the time
-without service is next to the members.
+The store is a directory on the laptop, which reaches SSH and the client ports.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import time
@@ -25,14 +23,13 @@ from tests.lab.hosts import LabHost
 from tests.lab.lab import Lab
 from tests.lab.slow_link import RemoteMachine, Traffic, open_slow_link
 from tests.support.bench.figures import Figure, Runs, publish_figure
-from tests.support.bench.manual_restore import REMOVE_OLD_DATA, SETTINGS, build_ssh_options, lose_majority
+from tests.support.bench.manual_restore import build_ssh_options
 from tests.support.bench.measure import MEASURING, MIB, RUNS, read_peak_memory_mib
-from tests.support.bench.values import json_value
-from tests.support.bench.write_probe import WriteProbe
-from tests.support.cli.cluster_cli import ClusterCli, assert_healthy, etcdctl
+from tests.support.bench.values import mixed_value
+from tests.support.cli.cluster_cli import ClusterCli, etcdctl
 from tests.support.cli.fixtures import MakeProduct
 
-#: It needs three hosts even with tiny data, and each command waits for the link.
+#: Each command waits for the link.
 pytestmark = [] if MEASURING else [pytest.mark.extended]
 
 IMAGES = (Image(extra_packages=("zstd",) if MEASURING else ()),)
@@ -40,14 +37,12 @@ ROUND_TRIP_MS, MBIT_PER_SECOND = 50, 50
 #: With the default size, the database gets about 370 MiB.
 VALUE_BYTES = (MIB << 20) // 3
 
-BACKUP, RESTORE = "`snapshot-backup`", "`disaster-restore`"
+BACKUP = "`snapshot-backup`"
 SAVE = "`etcdctl snapshot save` and `zstd` over ssh"
-COPY = "only copy the survivor's database once, uncompressed"
 SAVE_SCRIPT = (
     f"etcdctl snapshot save /var/lib/by-hand.db >/dev/null 2>&1 && {'zstd -q' if MEASURING else 'gzip'} -c "
     "/var/lib/by-hand.db && rm /var/lib/by-hand.db"
 )
-COPY_SCRIPT = f'{SETTINGS}; cat "$ETCD_DATA_DIR/member/snap/db"'
 
 
 @dataclass
@@ -93,19 +88,6 @@ class SlowLinkBenchmark:
         self.measure(SAVE, lambda: self.download_output(SAVE_SCRIPT))
         self.measure(BACKUP, lambda: self.run_product(BACKUP, "snapshot-backup"))
 
-    def measure_restore(self, keys: int) -> None:
-        """Let all members but the last one lose their data, and restore the cluster from that one."""
-        etcdctl(self.hosts[-1], "put newer-than-the-backup 1")
-        lose_majority(self.hosts)
-        self.measure(COPY, lambda: self.download_output(COPY_SCRIPT))
-        with self.count_bytes(RESTORE), WriteProbe(self.product, self.hosts) as probe:
-            self.run_product(RESTORE, "disaster-restore", "--confirm", "prod-a")
-        self.seconds[RESTORE].append(probe.longest_outage)
-        assert_healthy(self.hosts)
-        for host in self.hosts:
-            host.exec(REMOVE_OLD_DATA)
-            assert json.loads(etcdctl(host, "get /data/ --prefix --keys-only --limit 1 -w json"))["count"] == keys
-
     def describe_runs(self, name: str) -> Runs:
         """Return the runs of a method, with its traffic in its description."""
         down_mib, up_mib = (median(amounts) / (1 << 20) for amounts in zip(*self.traffic[name], strict=True))
@@ -120,32 +102,26 @@ class SlowLinkBenchmark:
         )
 
 
-def fill_cluster(product: ClusterCli, host: LabHost) -> int:
-    """Write values that compress about 8:1, like those of a real Kubernetes cluster; returns their number."""
+def fill_cluster(product: ClusterCli, host: LabHost) -> None:
+    """Write values until the database has its size."""
     ca, cert, key = (product.state_dir / name for name in ("ca.crt", "client.crt", "client.key"))
     count = written_bytes = 0
     with connect_etcd(f"https://{host.address}:2379", ca, cert, key, 60.0) as client:
         while written_bytes < VALUE_BYTES:
-            value = json_value(count)
-            value += os.urandom(len(value) // 11)
+            value = mixed_value(count)
             client.put(b"/data/%d" % count, value)
             count, written_bytes = count + 1, written_bytes + len(value)
-    return count
 
 
 def test_time_and_bytes_on_a_slow_link_are_compared_with_ssh(lab: Lab, make_product: MakeProduct) -> None:
     product, hosts = make_product(), lab.boot_fresh_hosts(3, IMAGES)
     product.write_cluster_file(hosts, snapshots=product.snapshot_settings)
     product.bootstrap()
-    keys = fill_cluster(product, hosts[0])
+    fill_cluster(product, hosts[0])
     with open_slow_link(lab, ROUND_TRIP_MS, MBIT_PER_SECOND) as machine:
         benchmark = SlowLinkBenchmark(product, hosts, machine)
         for _ in range(RUNS):
             benchmark.measure_backups()
-            benchmark.measure_restore(keys)
 
     backups, manual_backups = benchmark.describe_runs(BACKUP), benchmark.describe_runs(SAVE)
     publish_figure(Figure("Slow link: backup", benchmark.describe_setup(BACKUP), backups, {}, manual_backups))
-    title = "Slow link: time without service, if one of three members has survived"
-    setup = f"{benchmark.describe_setup(RESTORE)}. Its bytes include the backup after the restore"
-    publish_figure(Figure(title, setup, benchmark.describe_runs(RESTORE), {}, benchmark.describe_runs(COPY)))

@@ -30,5 +30,11 @@ def json_value(number: int) -> bytes:
     return "\n".join(items).encode()
 
 
+def mixed_value(number: int) -> bytes:
+    """Return about 35 KiB that compress 8:1, like the data of a real Kubernetes cluster."""
+    value = json_value(number)
+    return value + os.urandom(len(value) // 11)
+
+
 #: The function that generates values, by the kind of data.
 DATA_KINDS = {"Kubernetes-like": json_value} | ({"incompressible": random_value} if MEASURING else {})

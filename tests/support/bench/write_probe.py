@@ -28,6 +28,7 @@ class WriteProbe:
         self._has_ended = Event()
         self._started_at = 0.0
         self._write_times: list[float] = []
+        self._first_write_by_host: dict[str, float] = {}
 
     def __enter__(self) -> WriteProbe:
         self._started_at = time.monotonic()
@@ -56,6 +57,17 @@ class WriteProbe:
         """Seconds from the start of the block until the first write after the longest outage."""
         return self._find_longest_outage()[1] - self._started_at
 
+    @property
+    def seconds_until_first_write(self) -> float:
+        """Seconds from the start of the block until any member has accepted a write."""
+        return min(self._write_times) - self._started_at
+
+    @property
+    def seconds_until_all_members_write(self) -> float:
+        """Seconds from the start of the block until each member has accepted a write."""
+        assert len(self._first_write_by_host) == len(self._threads), "a member has accepted no write"
+        return max(self._first_write_by_host.values()) - self._started_at
+
     def _find_longest_outage(self) -> tuple[float, float]:
         times = sorted([self._started_at, *self._write_times])
         return max(pairwise(times), key=lambda pair: pair[1] - pair[0])
@@ -65,4 +77,5 @@ class WriteProbe:
         while not self._has_ended.wait(_PAUSE_SECONDS):
             if put_key(connection, "write-probe"):
                 self._write_times.append(time.monotonic())
+                self._first_write_by_host.setdefault(host.name, time.monotonic())
         connection.close()

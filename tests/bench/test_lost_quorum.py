@@ -1,0 +1,88 @@
+"""Two of three members have lost their data: ``disaster-restore``, and ``etcd --force-new-cluster`` by hand, in turns.
+
+Each case can run alone, as with ``make bench ONLY='lost_quorum and small and restarted'``.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.lab.lab import Lab
+from tests.lab.slow_link import open_slow_link
+from tests.support.bench.figures import Figure, publish_figure
+from tests.support.bench.lost_quorum import LostQuorumBenchmark, RecoveryTimes
+from tests.support.bench.measure import MEASURING, MIB, RUNS, format_step_timings
+from tests.support.cli.fixtures import MakeProduct
+
+#: It needs three hosts even with tiny data.
+pytestmark = [] if MEASURING else [pytest.mark.extended]
+
+ROUND_TRIP_MS, MBIT_PER_SECOND = 50, 50
+ETCD_FLOWS, BY_HAND = "`disaster-restore`", "`etcd --force-new-cluster`, then one learner at a time"
+
+
+class Site(NamedTuple):
+    """The size of the database, and whether the operator is behind a slow link."""
+
+    title: str
+    mib: int
+    is_remote: bool = False
+
+
+SITES = {
+    "small": Site("small database", max(MIB // 10, 1)),
+    "large": Site("large database", MIB),
+    "remote": Site("slow link", max(MIB * 35 // 100, 1), is_remote=True),
+}
+
+
+class PreparedSite(NamedTuple):
+    """A site with its cluster, and the words that run a program on the operator's machine."""
+
+    site: Site
+    benchmark: LostQuorumBenchmark
+    command_prefix: tuple[str, ...]
+
+
+@pytest.fixture(scope="module", params=SITES if MEASURING else ["remote"])
+def prepared_site(request: pytest.FixtureRequest, lab: Lab, make_product: MakeProduct) -> Iterator[PreparedSite]:
+    site = SITES[request.param]
+    benchmark = LostQuorumBenchmark.create(lab, make_product(), site.mib)
+    with ExitStack() as stack:
+        machine = stack.enter_context(open_slow_link(lab, ROUND_TRIP_MS, MBIT_PER_SECOND)) if site.is_remote else None
+        yield PreparedSite(site, benchmark, machine.command_prefix if machine else ())
+
+
+@pytest.mark.parametrize("survivor", ["running", "restarted"])
+def test_restore_from_one_member_is_compared_with_the_way_by_hand(
+    prepared_site: PreparedSite, tmp_path: Path, survivor: str
+) -> None:
+    site, benchmark, command_prefix = prepared_site
+    logs = [tmp_path / f"run-{number}.log" for number in range(RUNS)]
+    manual_times, times = list[RecoveryTimes](), list[RecoveryTimes]()
+
+    def lose_quorum() -> None:
+        benchmark.lose_quorum(restarts_survivor=survivor == "restarted")
+        if MEASURING:
+            os.sync()
+
+    for log in logs:
+        lose_quorum()
+        manual_times.append(benchmark.recover_by_hand(command_prefix))
+        lose_quorum()
+        times.append(benchmark.restore(log, command_prefix))
+
+    link = f", behind {ROUND_TRIP_MS} ms and {MBIT_PER_SECOND} Mbit/s" if site.is_remote else ""
+    setup = f"One of three members still has its {benchmark.database_mib} MiB{link}"
+    for field, subject in (("writable", "until clients write"), ("all_voters", "until three voters run")):
+        product_runs = {ETCD_FLOWS: [getattr(run, field) for run in times]}
+        manual_runs = {BY_HAND: [getattr(run, field) for run in manual_times]}
+        title = f"Lost quorum, {site.title}, {survivor} survivor: {subject}"
+        publish_figure(Figure(title, setup, product_runs, alternatives=manual_runs))
+    print(*format_step_timings(logs), sep="\n")
